@@ -132,7 +132,7 @@ class OutcomeUnknownError(ConsensusError):
         self.typed: Callable[[Any], Any] | None = None
         """Gives the result, once ``retry`` has it, the type that the call would have returned."""
         self.answer: Any = None
-        """The future of what ``retry`` finds out (``retrying``)."""
+        """The future of what ``retry`` finds out (``shared_retry``)."""
 
 
 class SessionExpiredError(OutcomeUnknownError):

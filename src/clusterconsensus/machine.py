@@ -25,8 +25,8 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from clusterconsensus.attributes import Attributes, hints_of
 from clusterconsensus.errors import ApplyError, InvalidChangeError, SettingsError
+from clusterconsensus.machine_state import Attributes, hints_of
 from clusterconsensus.printable import printable
 from clusterconsensus.state import Context, Readable
 

@@ -46,7 +46,6 @@ from clusterconsensus.participant.naming import (
     listed,
 )
 from clusterconsensus.paths import settled
-from clusterconsensus.retrying import answer_to
 from clusterconsensus.runtime import outcomes
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.environment import Environment
@@ -57,6 +56,7 @@ from clusterconsensus.runtime.startup import OpenedMember, open_member
 from clusterconsensus.runtime.status import EventHandler, SnapshotTaken, Status
 from clusterconsensus.runtime.status_report import report
 from clusterconsensus.settings import Settings
+from clusterconsensus.shared_retry import answer_to
 from clusterconsensus.state import Codec, State, check_instance, check_state
 from clusterconsensus.transport.base import ServingTransport, Transport
 from clusterconsensus.transport.tcp import TcpTransport
