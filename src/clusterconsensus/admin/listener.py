@@ -6,7 +6,7 @@
 ``/readyz``     whether it can serve
 ``/metrics``    for Prometheus
 ``/status``     ``Participant.status()`` of each participant here, as JSON
-``/watch``      the whole cluster as a stream of events; see ``watching``
+``/watch``      the whole cluster as a stream of events; see ``event_stream``
 ``/snapshot``   a fresh snapshot of the state, as a file; for who may change the cluster
 ``/_clusterc``  the calls of clients; see ``transport.http.client_api``
 ==============  ====================================================================================
@@ -36,8 +36,8 @@ from starlette.types import ASGIApp
 
 from clusterconsensus import calls
 from clusterconsensus.admin import probes
+from clusterconsensus.admin.event_stream import Put, Watch
 from clusterconsensus.admin.history import History
-from clusterconsensus.admin.watching import Put, Watch
 from clusterconsensus.consensus.types import Member, Seat
 from clusterconsensus.errors import (
     ConsensusError,
@@ -326,7 +326,7 @@ class Admin:
 
 def _relaying() -> ModuleType:
     """Imported for the first one who looks, because it takes a fifth of a second."""
-    from clusterconsensus.admin import relaying
+    from clusterconsensus.admin import relay as relaying
 
     return relaying
 

@@ -8,7 +8,7 @@
              ``findings`` where that is more than silence.
 ==========  ========================================================================================
 
-Whoever looks at one listener sees the whole cluster: ``relaying`` passes on the streams of the
+Whoever looks at one listener sees the whole cluster: ``relay`` passes on the streams of the
 other members.
 """
 
@@ -37,7 +37,7 @@ class Watch(StreamingResponse):
 
     Arguments:
         history: The participant here.
-        relay: Passes on what the other members tell, for ever; see ``relaying``.
+        relay: Passes on what the other members tell, for ever; see ``relay``.
         closing: Done when the listener closes.
         running: All that tell now; this one is among them as long as it does.
     """

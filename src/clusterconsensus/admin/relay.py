@@ -1,6 +1,6 @@
 """Passes on what the listeners of the other members tell.
 
-They are asked for their own streams (``watching``). So a browser speaks to one host only, and
+They are asked for their own streams (``event_stream``). So a browser speaks to one host only, and
 nobody is asked while nobody looks. To import this takes long, because aiohttp does.
 """
 
@@ -15,8 +15,8 @@ from urllib.parse import urlsplit
 import aiohttp
 import msgspec
 
+from clusterconsensus.admin.event_stream import Put, encode
 from clusterconsensus.admin.history import History
-from clusterconsensus.admin.watching import Put, encode
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.monitoring.judging import Finding
 from clusterconsensus.transport.http.client import session_to_members
