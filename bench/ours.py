@@ -14,7 +14,7 @@ from bench.figures import Figures, add_idle_cpu, cpu_seconds, resident_bytes
 from bench.network import free_ports
 from bench.processes import BenchError, Child, Order
 from bench.workload import KEYS, OUTSTANDING, Load
-from clusterconsensus.cli.authority import issue, make_authority
+from clusterconsensus.cli.ca import issue, make_authority
 from clusterconsensus.transport.tls import MEMBER_NAME
 
 PLACES = ("master", "follower")

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from clusterconsensus.cli import backup, main
+from clusterconsensus.cli import main
+from clusterconsensus.cli.commands import snapshot as backup
 from clusterconsensus.storage.disaster_recovery import Survey
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.identity import read_identity

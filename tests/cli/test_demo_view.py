@@ -13,7 +13,7 @@ from clusterconsensus.cli.demo.plan import FaultKind
 from clusterconsensus.cli.demo.processes import ProcessState
 from clusterconsensus.cli.demo.protocol import Status
 from clusterconsensus.cli.demo.report import Failover, Report
-from clusterconsensus.cli.demo.scene import MemberScene, Scene
+from clusterconsensus.cli.demo.view_model import MemberScene, Scene
 
 
 def a_scene() -> Scene:

@@ -14,10 +14,11 @@ import pytest
 from rich.console import Console, RenderableType
 
 from clusterconsensus.admin import Admin
-from clusterconsensus.cli import looking, main
+from clusterconsensus.cli import main
+from clusterconsensus.cli.cluster_view import Watched
+from clusterconsensus.cli.commands import status as looking
 from clusterconsensus.cli.main import build_parser
 from clusterconsensus.cli.reaching import Reach
-from clusterconsensus.cli.watched import Watched
 from clusterconsensus.client import Client
 from clusterconsensus.monitoring import judging
 from clusterconsensus.storage import system

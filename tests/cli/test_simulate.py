@@ -17,7 +17,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from clusterconsensus.cli import main, progress, simulate
+from clusterconsensus.cli import main, progress
+from clusterconsensus.cli.commands import simulate
 from clusterconsensus.simulation.running import runner, seeds
 from clusterconsensus.simulation.running.seeds import Result
 from clusterconsensus.simulation.trouble.plan import FAULTS, Plan

@@ -11,7 +11,9 @@ from typing import Any
 
 import pytest
 
-from clusterconsensus.cli import explore, main, stories
+from clusterconsensus.cli import main
+from clusterconsensus.cli.commands import explore
+from clusterconsensus.cli.commands import story as stories
 from clusterconsensus.consensus import election
 from clusterconsensus.consensus.acceptor import Acceptor
 from clusterconsensus.verification import mutants

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from clusterconsensus.cli import looking
-from clusterconsensus.cli.watched import Watched
+from clusterconsensus.cli.cluster_view import Watched
+from clusterconsensus.cli.commands import status as looking
 
 
 def test_a_terminal_is_sent_text(monkeypatch, capsys):

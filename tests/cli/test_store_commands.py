@@ -10,7 +10,7 @@ import pytest
 
 from clusterconsensus.cli import main
 from clusterconsensus.cli.main import build_parser
-from clusterconsensus.cli.reach_options import addresses
+from clusterconsensus.cli.parsers.connection import addresses
 from tests.patience import PATIENCE
 from tests.processes.served import PROGRAM, Served, command
 from tests.sync.helpers import until

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from clusterconsensus.cli import watched
-from clusterconsensus.cli.watched import Watched
+from clusterconsensus.cli import cluster_view
+from clusterconsensus.cli.cluster_view import Watched
 
 
 def state(member: str, master: str, *members: str) -> dict[str, Any]:
@@ -49,7 +49,7 @@ def test_a_master_that_has_just_been_lost_is_not_heard() -> None:
 
 def test_who_was_removed_goes(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 100.0
-    monkeypatch.setattr(watched, "monotonic", lambda: now)
+    monkeypatch.setattr(cluster_view, "monotonic", lambda: now)
     seen = Watched()
     seen.take("state", state("a", "a", "a", "b"))
     seen.take("state", state("b", "a", "a", "b"))

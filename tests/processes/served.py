@@ -19,7 +19,7 @@ from typing import Any
 from unittest.mock import patch
 
 from clusterconsensus.cli import main
-from clusterconsensus.cli.watched import Watched
+from clusterconsensus.cli.cluster_view import Watched
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 

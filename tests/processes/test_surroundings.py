@@ -147,7 +147,8 @@ asyncio.run(main())
 def test_a_backup_by_another_user_says_whose_it_is() -> None:
     program = """
 import shutil  # which argparse needs, and the other user may not read where Python is
-from clusterconsensus.cli import backup, main
+from clusterconsensus.cli import main
+from clusterconsensus.cli.commands import snapshot
 async def found():
     async with make() as a:
         await a.init_master()

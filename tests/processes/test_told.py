@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from clusterconsensus.cli.watched import Watched
+from clusterconsensus.cli.cluster_view import Watched
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.monitoring.alerts import Alerts
 from tests.participant.helpers import Ports

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from clusterconsensus.cli.inspect import run
+from clusterconsensus.cli.commands.inspect import run
 from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.consensus.log import encode_configuration
 from clusterconsensus.consensus.types import (

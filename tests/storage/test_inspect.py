@@ -11,7 +11,7 @@ from typing import cast
 import msgspec
 import pytest
 
-from clusterconsensus.cli.inspect import run
+from clusterconsensus.cli.commands.inspect import run
 from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.consensus.types import Entry, EntryKind
 from clusterconsensus.errors import DamagedError

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 
-from clusterconsensus.cli.authority import Issued, issue, make_authority
+from clusterconsensus.cli.ca import Issued, issue, make_authority
 from clusterconsensus.transport.tls import MEMBER_NAME, Tls, names_in
 
 

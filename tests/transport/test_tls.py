@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import pkcs7, pkcs12
 
 from clusterconsensus.calls import Permission
-from clusterconsensus.cli.authority import make_authority
+from clusterconsensus.cli.ca import make_authority
 from clusterconsensus.errors import SettingsError, TransportError
 from clusterconsensus.transport import certificate_files
 from clusterconsensus.transport.certificate_files import periods

@@ -17,11 +17,11 @@ from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 from clusterconsensus import __version__
-from clusterconsensus.cli.backup_options import add_recover, add_snapshot
-from clusterconsensus.cli.certs_options import add_certs
-from clusterconsensus.cli.running_options import COMMANDS as RUNNING
-from clusterconsensus.cli.running_options import add_running
-from clusterconsensus.cli.store_options import add_store
+from clusterconsensus.cli.parsers.certs import add_certs
+from clusterconsensus.cli.parsers.cluster import COMMANDS as RUNNING
+from clusterconsensus.cli.parsers.cluster import add_running
+from clusterconsensus.cli.parsers.snapshot import add_recover, add_snapshot
+from clusterconsensus.cli.parsers.store import add_store
 
 MIN_MEMBERS, MAX_MEMBERS = 1, 9
 MIN_SECONDS, MAX_SECONDS = 3.0, 600.0
@@ -316,19 +316,19 @@ def _add_explore(parser: argparse.ArgumentParser) -> None:
 
 def _run(options: argparse.Namespace) -> int:
     if options.command == "inspect":
-        from clusterconsensus.cli import inspect
+        from clusterconsensus.cli.commands import inspect
 
         return inspect.run(options.directory, options.json, options.entries)
     if options.command in ("snapshot", "recover"):
-        from clusterconsensus.cli import backup
+        from clusterconsensus.cli.commands import snapshot
 
-        return backup.run(options)
+        return snapshot.run(options)
     if options.command in RUNNING:
-        from clusterconsensus.cli import running
+        from clusterconsensus.cli.commands import member
 
-        return running.run(options)
+        return member.run(options)
     if options.command == "serve":
-        from clusterconsensus.cli import serve
+        from clusterconsensus.cli.commands import serve
 
         return serve.run(options)
     if options.command in ("lock", "kv"):
@@ -336,15 +336,15 @@ def _run(options: argparse.Namespace) -> int:
 
         return using.run(options)
     if options.command == "certs":
-        from clusterconsensus.cli import certs
+        from clusterconsensus.cli.commands import certs
 
         return certs.run(options)
     if options.command == "simulate":
-        from clusterconsensus.cli import simulate
+        from clusterconsensus.cli.commands import simulate
 
         return simulate.run(options)
     if options.command == "explore":
-        from clusterconsensus.cli import explore
+        from clusterconsensus.cli.commands import explore
 
         return explore.run(options)
     from clusterconsensus.cli import demo

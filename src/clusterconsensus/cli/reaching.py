@@ -18,7 +18,7 @@ import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.calls import Failure
-from clusterconsensus.cli.reach_options import addresses
+from clusterconsensus.cli.parsers.connection import addresses
 from clusterconsensus.client import Client
 from clusterconsensus.errors import DeniedError, NotAppliedError, SettingsError
 from clusterconsensus.runtime.logs import duration

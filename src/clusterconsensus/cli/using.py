@@ -5,19 +5,19 @@ from __future__ import annotations
 import argparse
 import asyncio
 
-from clusterconsensus.cli.running import explain
+from clusterconsensus.cli.commands.member import explain
 from clusterconsensus.errors import ConsensusError
 
 
 def run(options: argparse.Namespace) -> int:
-    """Do what a command line asks for (``store_options``); returns the exit status."""
-    from clusterconsensus.cli import keys, lock
+    """Do what a command line asks for (``store``); returns the exit status."""
+    from clusterconsensus.cli.commands import kv, lock
     from clusterconsensus.cli.reaching import Reach
 
     async def main() -> int:
         async with Reach(options) as reach, await reach.store() as store:
             if options.command == "kv":
-                return await keys.do(store, options)
+                return await kv.do(store, options)
             return await lock.hold(store, options.lock, options.program, options.ttl, options.wait)
 
     try:

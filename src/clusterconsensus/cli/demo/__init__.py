@@ -7,7 +7,7 @@ fail: members that acknowledge too early (there is a switch for tests) are found
 
 Reading order: ``bank`` (the state machine), ``plan`` (options and faults), ``protocol`` (how
 writers speak to members), ``child`` (how each process begins and ends), ``member``, ``writer``,
-``processes``, ``cluster``, ``supervisor`` (the story), ``checker``, ``report``, ``scene`` and
+``processes``, ``cluster``, ``supervisor`` (the story), ``checker``, ``report``, ``view_model`` and
 ``view`` (what there is to see).
 """
 
@@ -30,8 +30,8 @@ from clusterconsensus.cli.demo.checker import JournalError, Verdict
 from clusterconsensus.cli.demo.plan import Options
 from clusterconsensus.cli.demo.processes import DemoError
 from clusterconsensus.cli.demo.report import COULD_NOT_RUN, Report, report_of
-from clusterconsensus.cli.demo.scene import NoView, View
 from clusterconsensus.cli.demo.supervisor import Supervisor
+from clusterconsensus.cli.demo.view_model import NoView, View
 
 __all__ = ["Options", "run"]
 

@@ -26,7 +26,7 @@ from clusterconsensus.cli.demo.cluster import Cluster, ClusterMember, until
 from clusterconsensus.cli.demo.plan import Fault, FaultKind, Options, plan_faults
 from clusterconsensus.cli.demo.processes import Child, DemoError
 from clusterconsensus.cli.demo.report import Failover
-from clusterconsensus.cli.demo.scene import MemberScene, Scene, View
+from clusterconsensus.cli.demo.view_model import MemberScene, Scene, View
 from clusterconsensus.cli.demo.writer import Fate, Journal, Lane, read_journal
 
 WRITERS = 3

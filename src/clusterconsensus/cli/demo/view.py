@@ -22,7 +22,7 @@ from clusterconsensus.cli.console import bars, terminal_size
 from clusterconsensus.cli.demo.bank import ACCOUNTS, OPENING_BALANCE
 from clusterconsensus.cli.demo.processes import ProcessState
 from clusterconsensus.cli.demo.report import Failover, Report
-from clusterconsensus.cli.demo.scene import MemberScene, Scene, View
+from clusterconsensus.cli.demo.view_model import MemberScene, Scene, View
 
 MIN_LIVE_COLUMNS = 32
 MIN_LIVE_LINES = 14

@@ -15,9 +15,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from clusterconsensus.cli.cluster_view import COLUMNS, Watched
 from clusterconsensus.cli.console import bars, make_console, terminal_size
 from clusterconsensus.cli.reaching import Reach
-from clusterconsensus.cli.watched import COLUMNS, Watched
 from clusterconsensus.client import Client
 from clusterconsensus.errors import ElectionError, NotAppliedError, OutcomeUnknownError
 from clusterconsensus.printable import LONGEST_ERROR, printable

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import msgspec
 
+from clusterconsensus.cli.atomic_write import check_place, write_text
 from clusterconsensus.cli.progress import progress
-from clusterconsensus.cli.writing import check_place, write_text
 from clusterconsensus.verification.explorer import Bounds, Exploration, Progress, explore
 
 FOUND = 1

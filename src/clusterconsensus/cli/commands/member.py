@@ -48,28 +48,28 @@ HINTS: tuple[tuple[type[ConsensusError], str], ...] = (
 
 
 def run(options: argparse.Namespace) -> int:
-    """Do what a command line asks for (``running_options``).
+    """Do what a command line asks for (``cluster``).
 
     Returns:
         The exit status: 0 done, 1 the cluster needs a person, 2 wrong options, 3 not done and the
         same may work later, 4 refused, 5 not known.
     """
-    from clusterconsensus.cli import looking
+    from clusterconsensus.cli.commands import status
     from clusterconsensus.cli.reaching import Reach
 
     async def main() -> int:
         async with Reach(options) as reach:
             if options.command == "top":
-                return await looking.top(reach)
+                return await status.top(reach)
             if options.command == "status":
-                return await looking.status(reach, as_json=options.output == "json")
+                return await status.status(reach, as_json=options.output == "json")
             if options.action == "list":
-                return await looking.members(reach, as_json=options.output == "json")
+                return await status.members(reach, as_json=options.output == "json")
             if options.action == "elect":
-                return await looking.elect(reach)
+                return await status.elect(reach)
             async with await reach.client() as client:
                 if options.action == "show":
-                    return await looking.master(client, as_json=options.output == "json")
+                    return await status.master(client, as_json=options.output == "json")
                 await client.call(call_of(options))
             print(f"{DONE[options.action]} {options.id or 'another'}")
             return 0

@@ -6,7 +6,7 @@ import argparse
 from typing import TypeVar
 
 from clusterconsensus.calls import Permission
-from clusterconsensus.cli.reach_options import name
+from clusterconsensus.cli.parsers.connection import name
 
 ParserT = TypeVar("ParserT", bound=argparse.ArgumentParser)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import TypeVar
 
-from clusterconsensus.cli.reach_options import add_reach, address, name
+from clusterconsensus.cli.parsers.connection import add_reach, address, name
 
 ParserT = TypeVar("ParserT", bound=argparse.ArgumentParser)
 

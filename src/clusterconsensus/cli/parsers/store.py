@@ -6,7 +6,7 @@ import argparse
 import socket
 from typing import TypeVar
 
-from clusterconsensus.cli.reach_options import add_reach, address, name, told
+from clusterconsensus.cli.parsers.connection import add_reach, address, name, told
 
 ParserT = TypeVar("ParserT", bound=argparse.ArgumentParser)
 

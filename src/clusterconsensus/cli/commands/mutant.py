@@ -12,8 +12,8 @@ from typing import TextIO
 
 import msgspec
 
-from clusterconsensus.cli import stories
-from clusterconsensus.cli.failures import (
+from clusterconsensus.cli.commands import story
+from clusterconsensus.cli.failure_report import (
     CRASH,
     STATUS,
     tell,
@@ -125,7 +125,7 @@ def _best_known(mutant: Mutant, found: Kill) -> str:
 def _tell_end(mutant: Mutant, out: TextIO) -> None:
     told: list[str] = []
     with mutant.patch():
-        stories.tell(stories.find(mutant.story), told.append)
+        story.tell(story.find(mutant.story), told.append)
     if len(told) > SHOWN_LINES:
         print(f"  ({len(told) - SHOWN_LINES} earlier lines)", file=out)
     for line in told[-SHOWN_LINES:]:
@@ -137,9 +137,9 @@ def _record(mutant: Mutant, found: Kill) -> Recording | None:
     """Run the check once more and write everything down; None where there is nothing to draw."""
     command = f"clusterconsensus simulate --mutant {mutant.name}"
     if mutant.story:
-        recorder = stories.make_recorder(mutant.story, f"{command} --story {mutant.story}")
+        recorder = story.make_recorder(mutant.story, f"{command} --story {mutant.story}")
         with mutant.patch():
-            stories.tell(stories.find(mutant.story), lambda line: None, recorder)
+            story.tell(story.find(mutant.story), lambda line: None, recorder)
         return recorder.recording()
     if mutant.core_seeds is None or not found.how.startswith("core seeds"):
         return None

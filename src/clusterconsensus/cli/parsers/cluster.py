@@ -1,12 +1,12 @@
 """The command lines of ``status``, ``top``, ``member`` and ``master``; what they do is in
-``running``."""
+``member``."""
 
 from __future__ import annotations
 
 import argparse
 from typing import TypeVar
 
-from clusterconsensus.cli.reach_options import add_reach, address, name
+from clusterconsensus.cli.parsers.connection import add_reach, address, name
 
 ParserT = TypeVar("ParserT", bound=argparse.ArgumentParser)
 

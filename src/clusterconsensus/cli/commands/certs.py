@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from clusterconsensus.calls import Permission
-from clusterconsensus.cli.writing import write_text
+from clusterconsensus.cli.atomic_write import write_text
 from clusterconsensus.errors import TransportError
 from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.transport.tls import CLIENT_NAME, MEMBER_NAME
@@ -22,7 +22,7 @@ from clusterconsensus.transport.tls import CLIENT_NAME, MEMBER_NAME
 if TYPE_CHECKING:
     from cryptography import x509
 
-    from clusterconsensus.cli.authority import Issued
+    from clusterconsensus.cli.ca import Issued
 
 DONE = 0
 ENDS_SOON = 1
@@ -32,7 +32,7 @@ AUTHORITY = "authority"
 
 
 def run(options: argparse.Namespace) -> int:
-    """Do what a command line asks for (``certs_options``).
+    """Do what a command line asks for (``certs``).
 
     Returns:
         The exit status: 0 done, 1 a certificate that is shown is not good, 2 refused.
@@ -53,11 +53,11 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _authority(options: argparse.Namespace) -> int:
-    from clusterconsensus.cli import authority
+    from clusterconsensus.cli import ca
 
     directory = Path(options.directory)
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    _write(options, AUTHORITY, authority.make_authority(options.name, options.days))
+    _write(options, AUTHORITY, ca.make_authority(options.name, options.days))
     _say(
         "Whoever has authority.key can make members: keep it, but not on their hosts.",
         f"Next, for each member: clusterconsensus certs member {directory} ID",
@@ -100,13 +100,11 @@ def _sign(
     hosts: Sequence[str] = (),
     listens: bool,
 ) -> None:
-    from clusterconsensus.cli import authority
+    from clusterconsensus.cli import ca
 
     directory = Path(options.directory)
-    signing = authority.read_authority(
-        directory / f"{AUTHORITY}.pem", directory / f"{AUTHORITY}.key"
-    )
-    issued = authority.issue(signing, name, names, options.days, hosts=hosts, listens=listens)
+    signing = ca.read_authority(directory / f"{AUTHORITY}.pem", directory / f"{AUTHORITY}.key")
+    issued = ca.issue(signing, name, names, options.days, hosts=hosts, listens=listens)
     _write(options, stem, issued)
 
 
@@ -124,11 +122,11 @@ def _write(options: argparse.Namespace, stem: str, issued: Issued) -> None:
 
 
 def _show(options: argparse.Namespace) -> int:
-    from clusterconsensus.cli import authority
+    from clusterconsensus.cli import ca
 
     now = datetime.now(UTC)
     status = DONE
-    for certificate in authority.read_certificates(Path(options.file)):
+    for certificate in ca.read_certificates(Path(options.file)):
         begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
         if now < begin:
             ends = f"not good before {begin:%Y-%m-%d %H:%M} UTC"

@@ -37,7 +37,7 @@ Rows = list[tuple[str, str]]
 
 
 def run(options: argparse.Namespace) -> int:
-    """Do what a command line asks for (``backup_options``).
+    """Do what a command line asks for (``snapshot``).
 
     Returns:
         The exit status: 0 done, 1 the input is damaged, 2 refused, 3 ``--accept-loss`` is missing,

@@ -8,7 +8,7 @@ import textwrap
 from pathlib import Path
 from typing import TextIO
 
-from clusterconsensus.cli.writing import write_text
+from clusterconsensus.cli.atomic_write import write_text
 from clusterconsensus.simulation.running.crew import DIED
 from clusterconsensus.simulation.running.runner import Options, run_seed
 from clusterconsensus.simulation.running.seeds import Result, Violation

@@ -19,10 +19,10 @@ from typing import TextIO
 
 import msgspec
 
-from clusterconsensus.cli import failures
-from clusterconsensus.cli.failures import CRASH, SAFETY, STATUS, NotRepeatedError
+from clusterconsensus.cli import failure_report
+from clusterconsensus.cli.atomic_write import check_place
+from clusterconsensus.cli.failure_report import CRASH, SAFETY, STATUS, NotRepeatedError
 from clusterconsensus.cli.progress import progress
-from clusterconsensus.cli.writing import check_place
 from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.simulation.recipes.workload import RECIPES
 from clusterconsensus.simulation.running.diffs import Hunk
@@ -76,9 +76,9 @@ def run(options: argparse.Namespace) -> int:
     _check_combinations(options)
     _hunks(options)
     if options.story is not None:
-        from clusterconsensus.cli import stories
+        from clusterconsensus.cli.commands import story
 
-        return stories.run(options)
+        return story.run(options)
     return _Run(options).run()
 
 
@@ -180,7 +180,7 @@ class _Run:
             if self.settings.state and not self._examine():
                 return SAFETY
             if self.settings.mutant:
-                from clusterconsensus.cli import bugs
+                from clusterconsensus.cli.commands import mutant as bugs
 
                 caught = bugs.kill(self.settings.mutant, self.out, self.report, self.lines)
                 if caught is None:
@@ -189,7 +189,7 @@ class _Run:
                     return caught.status
                 status = self._batch()
                 if not status and caught.plain is not None and self.report is not None:
-                    failures.write_page(self.report, caught.plain, self.out)
+                    failure_report.write_page(self.report, caught.plain, self.out)
                 return status or caught.status
             return self._batch()
         except NotRepeatedError as error:
@@ -227,13 +227,13 @@ class _Run:
         settings, out = self.settings, self.out
         plan = settings.plan(seed)
         if not self.options.json:
-            failures.tell_plan(plan, out)
+            failure_report.tell_plan(plan, out)
             print(file=out, flush=True)
         with self._own_prints():
             result = run_seed(seed, settings)
         self._print_line(result)
         if self.options.verbose and result.trace:
-            recording = failures.record(seed, settings, plan, result)
+            recording = failure_report.record(seed, settings, plan, result)
             if recording.dropped.get("log"):
                 print(f"({recording.dropped['log']:,} earlier lines are left out)", file=out)
             for line in recording.log:
@@ -242,7 +242,7 @@ class _Run:
         if result.violation is not None:
             reduced = settings.actions is not None or settings.until is not None
             with self._own_prints():
-                failures.tell_failure(
+                failure_report.tell_failure(
                     result,
                     settings,
                     out,
@@ -253,8 +253,8 @@ class _Run:
         _tell_result(result, out)
         if self.report is not None:
             with self._own_prints():
-                recording = failures.record(seed, settings, plan, result)
-            failures.write_page(self.report, recording, out)
+                recording = failure_report.record(seed, settings, plan, result)
+            failure_report.write_page(self.report, recording, out)
         return 0
 
     def _print_line(self, result: Result) -> None:
@@ -286,7 +286,7 @@ class _Run:
                     self._print_line(result)
                     if not options.json and result.violation is not None and options.keep_going:
                         print(
-                            f"seed {result.seed}: {failures.head(result.violation)}; replay: "
+                            f"seed {result.seed}: {failure_report.head(result.violation)}; replay: "
                             f"{self.settings.command(result.seed)}",
                             flush=True,
                         )
@@ -316,7 +316,7 @@ class _Run:
         if gravest is not None:
             assert gravest.violation is not None
             print(file=out)
-            failures.tell_failure(
+            failure_report.tell_failure(
                 gravest,
                 self.settings,
                 out,
@@ -325,7 +325,7 @@ class _Run:
             )
             return STATUS[gravest.violation.kind]
         if self.settings.mutant:
-            failures.tell(
+            failure_report.tell(
                 f"the deliberate bug {self.settings.mutant} was NOT caught by these seeds", out
             )
             return 0
@@ -334,7 +334,7 @@ class _Run:
             enough = RARE_SEEDS if options.minutes is None else RARE_NEW_SEEDS
             required = self.settings.are_default and summary.seeds >= enough
         if required and summary.missing:
-            failures.tell(
+            failure_report.tell(
                 "failed: no violation, but the run proves less than it should, because rare paths "
                 "were never reached",
                 out,
@@ -371,7 +371,7 @@ class _Run:
         )
         healed, share = summary.healed_timeouts, summary.share_of_few_ballots
         if healed is not None and share is not None:
-            failures.tell(
+            failure_report.tell(
                 f"after healing a change was applied within {healed[0]:.2f} election timeouts "
                 f"(median), {healed[1]:.2f} (worst); {share:.1%} took at most 3 ballots",
                 out,
@@ -380,7 +380,7 @@ class _Run:
         if summary.failures and not self.options.keep_going:
             return  # it has ended long before it could reach everything
         if summary.missing:
-            failures.tell(f"never reached: {'; '.join(summary.missing)}", out, 2)
+            failure_report.tell(f"never reached: {'; '.join(summary.missing)}", out, 2)
         else:
             print("  every rare path was reached", file=out)
 

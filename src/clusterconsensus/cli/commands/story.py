@@ -16,8 +16,8 @@ from pathlib import Path
 
 import msgspec
 
-from clusterconsensus.cli.failures import CRASH, SAFETY, write_page
-from clusterconsensus.cli.failures import tell as tell_paragraph
+from clusterconsensus.cli.failure_report import CRASH, SAFETY, write_page
+from clusterconsensus.cli.failure_report import tell as tell_paragraph
 from clusterconsensus.simulation.judges.invariants import BrokenError
 from clusterconsensus.simulation.telling.recording import FindingKind, Recorder
 from clusterconsensus.verification import mutants, stories

@@ -1,0 +1,1 @@
+"""Argument parsers. They import no optional dependency, so ``--help`` always works."""
