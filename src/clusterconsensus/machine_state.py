@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final, TypeVar, get_origin, get_type_hints
 import msgspec
 
 from clusterconsensus.codec.canonical import canonical
-from clusterconsensus.codec.kinds import SETS, NestingError, kinds_in
+from clusterconsensus.codec.nesting import SETS, NestingError, kinds_in
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_apart = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode

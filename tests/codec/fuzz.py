@@ -12,7 +12,7 @@ import sys
 from random import Random
 
 from clusterconsensus.codec import MsgpackCodec
-from clusterconsensus.codec.nested import decode_nested
+from clusterconsensus.codec.deep_decode import decode_nested
 from tests.codec.values import Maker
 
 

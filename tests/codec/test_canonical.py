@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from clusterconsensus.codec import MsgpackCodec, result_encoder
-from clusterconsensus.codec.kinds import kinds_in
+from clusterconsensus.codec.nesting import kinds_in
 from tests.codec.fuzz import digest
 from tests.codec.values import NANS, Box, Colour, Crate, Maker
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from clusterconsensus.codec.kinds import EXACT, SETS, check_nesting, fields_of
+from clusterconsensus.codec.nesting import EXACT, SETS, check_nesting, fields_of
 from clusterconsensus.state import Codec
 
 _encode = msgspec.msgpack.Encoder().encode

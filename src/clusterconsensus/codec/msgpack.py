@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.codec.canonical import canonical, is_canonical
-from clusterconsensus.codec.conversions import Conversions
-from clusterconsensus.codec.kinds import EXACT, NestingError, is_flat, kinds_in
-from clusterconsensus.codec.nested import decode_nested
+from clusterconsensus.codec.conversion_warnings import Conversions
+from clusterconsensus.codec.deep_decode import decode_nested
+from clusterconsensus.codec.nesting import EXACT, NestingError, is_flat, kinds_in
 
 LOOKS = 100
 """So many changes are looked at for what arrives as another type. A newcomer's mistake shows in the

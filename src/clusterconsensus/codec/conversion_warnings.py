@@ -8,7 +8,7 @@ from datetime import datetime
 from enum import Enum
 from typing import Any
 
-from clusterconsensus.codec.kinds import SETS, SIMPLE, TEXTS, kinds_in
+from clusterconsensus.codec.nesting import SETS, SIMPLE, TEXTS, kinds_in
 
 logger = logging.getLogger("clusterconsensus.codec")
 
