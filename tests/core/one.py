@@ -6,7 +6,6 @@ from typing import TypeVar
 
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.effects import Effect
-from clusterconsensus.consensus.local import Local
 from clusterconsensus.consensus.log import Log, encode_configuration
 from clusterconsensus.consensus.messages import (
     Accept,
@@ -17,6 +16,7 @@ from clusterconsensus.consensus.messages import (
     Refusal,
 )
 from clusterconsensus.consensus.replica import Replica
+from clusterconsensus.consensus.replica_state import Local
 from clusterconsensus.consensus.types import (
     Ballot,
     Configuration,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from clusterconsensus.consensus import effects, events
-from clusterconsensus.consensus.local import FEATURE_LEVEL, Local
 from clusterconsensus.consensus.log import Log
 from clusterconsensus.consensus.messages import (
     Accept,
@@ -20,6 +19,7 @@ from clusterconsensus.consensus.messages import (
     Reject,
 )
 from clusterconsensus.consensus.replica import Replica
+from clusterconsensus.consensus.replica_state import FEATURE_LEVEL, Local
 from clusterconsensus.consensus.types import NOWHERE, ZERO, Ballot, Entry, EntryKind, Position
 from clusterconsensus.settings import Settings
 from clusterconsensus.verification.explorer.freezing import freeze

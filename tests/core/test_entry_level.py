@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from clusterconsensus.consensus import effects, events
-from clusterconsensus.consensus.local import FEATURE_LEVEL
 from clusterconsensus.consensus.messages import Accepted, Group
+from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.consensus.sessions import (
     UNMARKED_LEVEL,
     decode_groups,

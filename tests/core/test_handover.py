@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.effects import Effect
 from clusterconsensus.consensus.handover import CALM_TIMEOUTS, ENOUGH_SYNCS, LEVEL_ENTRIES
-from clusterconsensus.consensus.local import FEATURE_LEVEL
 from clusterconsensus.consensus.log import encode_configuration
 from clusterconsensus.consensus.messages import (
     Accept,
@@ -24,6 +23,7 @@ from clusterconsensus.consensus.messages import (
     SubmitReply,
     TransferMaster,
 )
+from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.consensus.types import (
     ZERO,
     Ballot,

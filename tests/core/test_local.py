@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from clusterconsensus.consensus import effects
-from clusterconsensus.consensus.local import (
+from clusterconsensus.consensus.log import Log, encode_configuration
+from clusterconsensus.consensus.replica_state import (
     MAX_INSTANCE_JUMP,
     OLDEST_LEVEL,
     RECENT_SYNCS,
     Local,
 )
-from clusterconsensus.consensus.log import Log, encode_configuration
 from clusterconsensus.consensus.types import (
     NOBODY,
     ZERO,

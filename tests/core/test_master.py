@@ -7,7 +7,6 @@ import math
 import pytest
 
 from clusterconsensus.consensus import effects, events
-from clusterconsensus.consensus.local import FEATURE_LEVEL, OLDEST_LEVEL
 from clusterconsensus.consensus.master import GROUP_OVERHEAD_BYTES
 from clusterconsensus.consensus.messages import (
     Accept,
@@ -23,6 +22,7 @@ from clusterconsensus.consensus.messages import (
     SubmitReply,
 )
 from clusterconsensus.consensus.progress import Progress
+from clusterconsensus.consensus.replica_state import FEATURE_LEVEL, OLDEST_LEVEL
 from clusterconsensus.consensus.sessions import (
     CloseSessions,
     decode_groups,

@@ -8,7 +8,6 @@ import pytest
 
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.effects import Effect
-from clusterconsensus.consensus.local import FEATURE_LEVEL
 from clusterconsensus.consensus.membership import MAX_REQUESTS
 from clusterconsensus.consensus.messages import (
     Accept,
@@ -23,6 +22,7 @@ from clusterconsensus.consensus.messages import (
     Promise,
     Refusal,
 )
+from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.consensus.types import Incarnation, Member, Position, Standing
 from clusterconsensus.settings import Settings
 from clusterconsensus.verification.cores.story import Story

@@ -6,9 +6,9 @@ import pytest
 
 from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.events import Event
-from clusterconsensus.consensus.local import Local
 from clusterconsensus.consensus.log import Log
 from clusterconsensus.consensus.replica import Replica
+from clusterconsensus.consensus.replica_state import Local
 from clusterconsensus.consensus.sessions import encode_requests
 from clusterconsensus.consensus.types import Ballot, Position, Role
 from clusterconsensus.settings import Settings

@@ -21,7 +21,7 @@ import msgspec
 import pytest
 
 from clusterconsensus.admin import Admin
-from clusterconsensus.consensus.local import FEATURE_LEVEL, OLDEST_LEVEL
+from clusterconsensus.consensus.replica_state import FEATURE_LEVEL, OLDEST_LEVEL
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.storage.backup import save
 from clusterconsensus.storage.disaster_recovery import recover

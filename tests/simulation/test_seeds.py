@@ -8,9 +8,9 @@ from collections.abc import Iterable, Iterator
 import msgspec
 import pytest
 
-from clusterconsensus.consensus.local import Local
 from clusterconsensus.consensus.recovery import Recovery
 from clusterconsensus.consensus.replica import Replica
+from clusterconsensus.consensus.replica_state import Local
 from clusterconsensus.errors import NotAppliedError
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.simulation.judges.history import History

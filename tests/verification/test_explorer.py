@@ -22,12 +22,12 @@ from clusterconsensus.consensus.catchup import SnapshotSender
 from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.consensus.election import Candidacy, Election
 from clusterconsensus.consensus.events import EndOfTurn, Tick
-from clusterconsensus.consensus.local import Local
 from clusterconsensus.consensus.master import Master
 from clusterconsensus.consensus.messages import Accept, RecoverTell
 from clusterconsensus.consensus.quorum import is_majority
 from clusterconsensus.consensus.recovery import Recovery
 from clusterconsensus.consensus.replica import Replica
+from clusterconsensus.consensus.replica_state import Local
 from clusterconsensus.consensus.types import Incarnation
 from clusterconsensus.verification.cores.story import Story, StoryError, tell
 from clusterconsensus.verification.explorer import Bounds, Progress, explore, search

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections import deque
 
-from clusterconsensus.consensus.local import Local
 from clusterconsensus.consensus.messages import Accepted, Quarantine
 from clusterconsensus.consensus.quorum import majority_size
+from clusterconsensus.consensus.replica_state import Local
 from clusterconsensus.consensus.types import Ballot, Incarnation
 
 CHECKSUMS_KEPT = 8_192

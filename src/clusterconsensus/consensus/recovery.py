@@ -29,8 +29,8 @@ import math
 
 from clusterconsensus.consensus.acceptor import Acceptor
 from clusterconsensus.consensus.effects import FoundRegressed, Recovered
-from clusterconsensus.consensus.local import Local
 from clusterconsensus.consensus.messages import RecoverAsk, RecoverTell, Regressed
+from clusterconsensus.consensus.replica_state import Local
 from clusterconsensus.consensus.types import NOBODY, ZERO, Incarnation
 
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import math
 
-from clusterconsensus.consensus.local import Local
 from clusterconsensus.consensus.master import Master
+from clusterconsensus.consensus.replica_state import Local
 from clusterconsensus.consensus.types import Incarnation
 
 KEEP_TELLING_SECONDS = 10.0

@@ -10,10 +10,10 @@ from collections.abc import Iterable
 
 import msgspec
 
-from clusterconsensus.consensus.local import Local
 from clusterconsensus.consensus.log import Log
 from clusterconsensus.consensus.lost_log import LostLog
 from clusterconsensus.consensus.replica import Replica
+from clusterconsensus.consensus.replica_state import Local
 from clusterconsensus.consensus.types import (
     NOWHERE,
     ZERO,

@@ -7,7 +7,7 @@ import logging
 from collections.abc import MutableMapping
 from typing import Any
 
-from clusterconsensus.consensus.local import Local
+from clusterconsensus.consensus.replica_state import Local
 
 
 class MemberLog(logging.LoggerAdapter[logging.Logger]):

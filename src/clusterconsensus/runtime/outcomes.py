@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from clusterconsensus.consensus.local import FEATURE_LEVEL
+from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.errors import ApplyError
 
 RESULT = b"\0"

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from clusterconsensus.consensus.local import Local
 from clusterconsensus.consensus.replica import Replica
+from clusterconsensus.consensus.replica_state import Local
 from clusterconsensus.consensus.types import (
     Ballot,
     Configuration,

@@ -14,10 +14,10 @@ from typing import Protocol
 import msgspec
 
 from clusterconsensus.consensus.effects import Persist
-from clusterconsensus.consensus.local import Local
 from clusterconsensus.consensus.log import LogError
 from clusterconsensus.consensus.log import decode_configuration as decode_configuration
 from clusterconsensus.consensus.replica import Replica
+from clusterconsensus.consensus.replica_state import Local
 from clusterconsensus.consensus.types import (
     ZERO,
     Ballot,

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from clusterconsensus.consensus.events import Event
-from clusterconsensus.consensus.local import Local
 from clusterconsensus.consensus.messages import Group
 from clusterconsensus.consensus.replica import Replica
+from clusterconsensus.consensus.replica_state import Local
 from clusterconsensus.consensus.replicated_time import ReplicatedTime
 from clusterconsensus.consensus.restart import Durable, restart
 from clusterconsensus.consensus.sessions import encode_requests

@@ -29,7 +29,6 @@ from clusterconsensus.consensus.catchup import Sending, SnapshotReceiver, Snapsh
 from clusterconsensus.consensus.divergence import DivergenceDetector
 from clusterconsensus.consensus.election import Candidacy, Election
 from clusterconsensus.consensus.handover import Handover
-from clusterconsensus.consensus.local import Local
 from clusterconsensus.consensus.log import Log
 from clusterconsensus.consensus.master import Master
 from clusterconsensus.consensus.membership import Membership, Request
@@ -39,6 +38,7 @@ from clusterconsensus.consensus.reads import Reads
 from clusterconsensus.consensus.recovery import Recovery
 from clusterconsensus.consensus.removal_notices import Departure, RemovalNotices
 from clusterconsensus.consensus.replica import Replica
+from clusterconsensus.consensus.replica_state import Local
 from clusterconsensus.consensus.replicated_time import ReplicatedTime
 from clusterconsensus.consensus.types import NOBODY
 from clusterconsensus.settings import Settings

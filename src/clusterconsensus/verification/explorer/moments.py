@@ -28,11 +28,11 @@ import msgspec
 from clusterconsensus.checksum import crc32
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.election import IMMEDIATE_PROBES, Phase
-from clusterconsensus.consensus.local import Local
 from clusterconsensus.consensus.log import Log, LogError
 from clusterconsensus.consensus.lost_log import LostLog
 from clusterconsensus.consensus.messages import Accepted, Message, Promise, PromisePart
 from clusterconsensus.consensus.replica import Replica
+from clusterconsensus.consensus.replica_state import Local
 from clusterconsensus.consensus.replicated_time import ReplicatedTime
 from clusterconsensus.consensus.restart import Durable, restart
 from clusterconsensus.consensus.types import (
