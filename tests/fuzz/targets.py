@@ -525,7 +525,7 @@ class Leaderless:
         return messages.ResponseHeader(revision=revision or 1)
 
     async def change(self, *_: object, **__: object) -> Any:
-        from clusterconsensus.etcd.faults import NO_LEADER, Code, EtcdError
+        from clusterconsensus.etcd.errors import NO_LEADER, Code, EtcdError
 
         raise EtcdError(Code.UNAVAILABLE, NO_LEADER)
 

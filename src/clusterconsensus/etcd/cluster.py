@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from clusterconsensus.etcd.faults import Code, EtcdError, invalid
-from clusterconsensus.etcd.node import Node
+from clusterconsensus.etcd.backend import Node
+from clusterconsensus.etcd.errors import Code, EtcdError, invalid
 from clusterconsensus.etcd.schema import messages
 
 

@@ -16,9 +16,9 @@ from starlette.requests import Request
 
 from clusterconsensus import calls
 from clusterconsensus.etcd import gateway, grpc
+from clusterconsensus.etcd.backend import Node
 from clusterconsensus.etcd.http2 import PREFACE, Connection
 from clusterconsensus.etcd.methods import Method, methods
-from clusterconsensus.etcd.node import Node
 from clusterconsensus.store.member import StoreOnParticipant
 from clusterconsensus.transport.http.connection import names_of
 from clusterconsensus.transport.http.listener import Listener

@@ -18,10 +18,10 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from clusterconsensus.errors import DeniedError
-from clusterconsensus.etcd.faults import HTTP_STATUS, Code, EtcdError, invalid
+from clusterconsensus.etcd.backend import Node
+from clusterconsensus.etcd.errors import HTTP_STATUS, Code, EtcdError, invalid
 from clusterconsensus.etcd.maintenance import VERSION
 from clusterconsensus.etcd.methods import Method
-from clusterconsensus.etcd.node import Node
 
 Demand = Callable[[Method, Request], None]
 PREFIXES = ("/v3", "/v3beta")

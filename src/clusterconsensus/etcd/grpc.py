@@ -13,7 +13,7 @@ from urllib.parse import quote
 from google.protobuf.message import DecodeError
 
 from clusterconsensus.errors import DeniedError
-from clusterconsensus.etcd.faults import NO_LEADER, SERVER_STOPPED, Code, EtcdError
+from clusterconsensus.etcd.errors import NO_LEADER, SERVER_STOPPED, Code, EtcdError
 from clusterconsensus.etcd.http2 import Connection, Stream, block
 from clusterconsensus.etcd.methods import Method
 

@@ -6,8 +6,8 @@ from typing import Any
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.etcd import translate
-from clusterconsensus.etcd.faults import translated
-from clusterconsensus.etcd.node import Node
+from clusterconsensus.etcd.backend import Node
+from clusterconsensus.etcd.errors import translated
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.checks import changes_something, check
 from clusterconsensus.store.operations import Compact, OperationResult, TransactionResult

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any
 
-from clusterconsensus.etcd.faults import Code, EtcdError
-from clusterconsensus.etcd.node import Node
+from clusterconsensus.etcd.backend import Node
+from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.checks import MAX_TTL_SECONDS
 from clusterconsensus.store.operations import GrantLease, LeaseResult, RenewLease, RevokeLease

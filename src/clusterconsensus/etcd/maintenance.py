@@ -7,8 +7,8 @@ from zlib import crc32
 
 import msgspec
 
-from clusterconsensus.etcd.faults import Code, EtcdError
-from clusterconsensus.etcd.node import Node, number_of
+from clusterconsensus.etcd.backend import Node, number_of
+from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.operations import KeyValue
 

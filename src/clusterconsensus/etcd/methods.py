@@ -8,14 +8,14 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.calls import Permission
+from clusterconsensus.etcd.backend import Node
 from clusterconsensus.etcd.cluster import Membership
+from clusterconsensus.etcd.concurrency import Elections, Locks
 from clusterconsensus.etcd.kv import KV
 from clusterconsensus.etcd.leases import Leases
 from clusterconsensus.etcd.maintenance import Maintenance, authenticate
-from clusterconsensus.etcd.node import Node
 from clusterconsensus.etcd.schema import messages
-from clusterconsensus.etcd.turns import Elections, Locks
-from clusterconsensus.etcd.watching import Watches
+from clusterconsensus.etcd.watch import Watches
 
 
 class Method(msgspec.Struct, frozen=True):

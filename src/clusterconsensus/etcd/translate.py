@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from clusterconsensus.etcd.faults import (
+from clusterconsensus.etcd.errors import (
     EMPTY_KEY,
     LEASE_PROVIDED,
     REQUEST_TOO_LARGE,

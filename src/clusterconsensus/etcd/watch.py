@@ -8,8 +8,8 @@ from typing import Any
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.etcd import translate
-from clusterconsensus.etcd.faults import translated
-from clusterconsensus.etcd.node import Node
+from clusterconsensus.etcd.backend import Node
+from clusterconsensus.etcd.errors import translated
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.errors import CompactedError
 from clusterconsensus.store.operations import Range

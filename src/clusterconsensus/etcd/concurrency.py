@@ -7,8 +7,8 @@ from typing import Any
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.etcd import translate
-from clusterconsensus.etcd.faults import Code, EtcdError, translated
-from clusterconsensus.etcd.node import Node
+from clusterconsensus.etcd.backend import Node
+from clusterconsensus.etcd.errors import Code, EtcdError, translated
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.keys import prefix_range
 from clusterconsensus.store.operations import (

@@ -10,7 +10,7 @@ from hashlib import blake2b
 from typing import Any, TypeVar
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.etcd.faults import NO_LEADER, Code, EtcdError, translated
+from clusterconsensus.etcd.errors import NO_LEADER, Code, EtcdError, translated
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.runtime.status import Status
 from clusterconsensus.store.member import StoreOnParticipant
