@@ -20,7 +20,7 @@ from clusterconsensus.cli.commands import status as looking
 from clusterconsensus.cli.main import build_parser
 from clusterconsensus.cli.reaching import Reach
 from clusterconsensus.client import Client
-from clusterconsensus.monitoring import judging
+from clusterconsensus.monitoring import health
 from clusterconsensus.storage import system
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.participant.helpers import Cluster, Ports, cluster, error_of, run, until
@@ -133,7 +133,7 @@ def test_whose_own_certificate_has_expired_is_told(tmp_path: Path, command: Comm
 def test_status_says_when_somebody_is_needed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:
-    monkeypatch.setattr(judging, "SILENT_SECONDS", 0.3)
+    monkeypatch.setattr(health, "SILENT_SECONDS", 0.3)
 
     async def run_all() -> None:
         async with administered(tmp_path, "abc", monkeypatch) as (held, _):

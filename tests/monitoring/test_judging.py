@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from clusterconsensus import Member, Role, Status
-from clusterconsensus.monitoring.judging import duration, findings, why_not_alive, why_not_ready
+from clusterconsensus.monitoring.health import duration, findings, why_not_alive, why_not_ready
 from tests.participant.helpers import cluster, run, until
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from clusterconsensus import DamagedError
-from clusterconsensus.monitoring.judging import findings
+from clusterconsensus.monitoring.health import findings
 from clusterconsensus.runtime.status import Recovered
 from tests.participant.helpers import STEADY, Cluster, cluster, error_of, flip, run, until
 

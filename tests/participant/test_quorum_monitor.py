@@ -17,7 +17,7 @@ from clusterconsensus import (
     ReadFailedError,
     TcpTransport,
 )
-from clusterconsensus.monitoring.judging import findings
+from clusterconsensus.monitoring.health import findings
 from clusterconsensus.runtime.monitors import quorum_monitor
 from tests.participant.helpers import (
     FAST,

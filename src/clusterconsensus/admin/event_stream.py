@@ -24,7 +24,7 @@ from starlette.types import Send
 
 from clusterconsensus.admin.history import History, Row
 from clusterconsensus.errors import ParticipantClosedError
-from clusterconsensus.monitoring.judging import findings
+from clusterconsensus.monitoring.health import findings
 from clusterconsensus.participant.desk import plain
 from clusterconsensus.transport.http.paths import KEEP_ALIVE_SECONDS
 

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.errors import ParticipantClosedError
-from clusterconsensus.monitoring.notices import Notice, notice
+from clusterconsensus.monitoring.event_text import Notice, notice
 from clusterconsensus.participant import Participant
 from clusterconsensus.runtime.status import Status
 

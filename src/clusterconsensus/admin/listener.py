@@ -46,7 +46,7 @@ from clusterconsensus.errors import (
     SettingsError,
     TransportError,
 )
-from clusterconsensus.monitoring.judging import findings
+from clusterconsensus.monitoring.health import findings
 from clusterconsensus.participant import Participant
 from clusterconsensus.participant.desk import ParticipantDesk, plain
 from clusterconsensus.transport.address import format_address, parse_address

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
-from clusterconsensus.monitoring.judging import why_not_alive, why_not_ready
+from clusterconsensus.monitoring.health import why_not_alive, why_not_ready
 from clusterconsensus.participant import Participant
 
 READY_SECONDS = 0.8

@@ -18,7 +18,7 @@ import msgspec
 from clusterconsensus.admin.event_stream import Put, encode
 from clusterconsensus.admin.history import History
 from clusterconsensus.errors import ParticipantClosedError
-from clusterconsensus.monitoring.judging import Finding
+from clusterconsensus.monitoring.health import Finding
 from clusterconsensus.transport.http.client import session_to_members
 from clusterconsensus.transport.http.event_stream import ExpiredError, FollowError, follow
 from clusterconsensus.transport.tls import Tls
