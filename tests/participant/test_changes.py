@@ -27,7 +27,7 @@ from clusterconsensus import (
     SettingsError,
     calls,
 )
-from clusterconsensus.participant.desk import ParticipantDesk
+from clusterconsensus.participant.client_handler import ParticipantDesk
 from clusterconsensus.settings import KIB, MIB
 from tests.participant.helpers import (
     FAST,

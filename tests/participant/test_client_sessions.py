@@ -20,7 +20,7 @@ from clusterconsensus import (
     SettingsError,
     calls,
 )
-from clusterconsensus.participant.desk import ParticipantDesk
+from clusterconsensus.participant.client_handler import ParticipantDesk
 from clusterconsensus.settings import KIB
 from clusterconsensus.storage.disaster_recovery import restore
 from clusterconsensus.storage.files import RealFiles

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from clusterconsensus import ConsensusError, Context, Participant, QueryError, calls
-from clusterconsensus.participant.desk import ParticipantDesk, plain
+from clusterconsensus.participant.client_handler import ParticipantDesk, plain
 from clusterconsensus.transport.base import Desk
 from tests.participant.helpers import Book, cluster, error_of, run
 

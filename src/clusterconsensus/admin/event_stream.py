@@ -25,7 +25,7 @@ from starlette.types import Send
 from clusterconsensus.admin.history import History, Row
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.monitoring.health import findings
-from clusterconsensus.participant.desk import plain
+from clusterconsensus.participant.client_handler import plain
 from clusterconsensus.transport.http.paths import KEEP_ALIVE_SECONDS
 
 Put = Callable[[bytes], Awaitable[None]]

@@ -48,7 +48,7 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.monitoring.health import findings
 from clusterconsensus.participant import Participant
-from clusterconsensus.participant.desk import ParticipantDesk, plain
+from clusterconsensus.participant.client_handler import ParticipantDesk, plain
 from clusterconsensus.transport.address import format_address, parse_address
 from clusterconsensus.transport.http.browsers import is_loopback, only_by_own_name
 from clusterconsensus.transport.http.client_api import client_routes, failed

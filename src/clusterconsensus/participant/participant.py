@@ -37,8 +37,8 @@ from clusterconsensus.errors import (
     SessionExpiredError,
     SettingsError,
 )
-from clusterconsensus.participant.desk import ParticipantDesk
-from clusterconsensus.participant.naming import (
+from clusterconsensus.participant.client_handler import ParticipantDesk
+from clusterconsensus.participant.validation import (
     NAME,
     check_address,
     check_member,

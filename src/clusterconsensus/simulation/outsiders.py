@@ -19,7 +19,7 @@ from clusterconsensus import calls
 from clusterconsensus.client import Client
 from clusterconsensus.errors import ApplyError, ConsensusError, OutcomeUnknownError
 from clusterconsensus.participant import Participant
-from clusterconsensus.participant.desk import ParticipantDesk
+from clusterconsensus.participant.client_handler import ParticipantDesk
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.judges.history import Operation
 from clusterconsensus.simulation.machine import GoneError, Machine
