@@ -11,7 +11,7 @@ from clusterconsensus.consensus.events import OpenSessionLocal
 from clusterconsensus.consensus.messages import Group
 from clusterconsensus.consensus.types import NOBODY
 from clusterconsensus.errors import NotAppliedError, OutcomeUnknownError, SessionExpiredError
-from clusterconsensus.runtime.monitors.measures import Histogram
+from clusterconsensus.runtime.monitors.histograms import Histogram
 from clusterconsensus.runtime.requests.client_requests import ClientRequests
 from clusterconsensus.runtime.requests.flow_control import Window
 from clusterconsensus.settings import KIB, Settings

@@ -6,7 +6,7 @@ from collections import deque
 from time import monotonic
 from typing import Any
 
-from clusterconsensus.runtime.logs import duration
+from clusterconsensus.runtime.logger import duration
 
 KEPT_SECONDS = 300
 KEPT_NOTICES = 100

@@ -21,7 +21,7 @@ from clusterconsensus.calls import Failure
 from clusterconsensus.cli.parsers.connection import addresses
 from clusterconsensus.client import Client
 from clusterconsensus.errors import DeniedError, NotAppliedError, SettingsError
-from clusterconsensus.runtime.logs import duration
+from clusterconsensus.runtime.logger import duration
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.transport.http.client import session_to_members
 from clusterconsensus.transport.http.event_stream import FollowError, follow, reason_of

@@ -12,7 +12,7 @@ import msgspec
 
 from clusterconsensus.consensus.quorum import majority_size
 from clusterconsensus.consensus.types import Role, Standing
-from clusterconsensus.runtime.logs import duration
+from clusterconsensus.runtime.logger import duration
 from clusterconsensus.runtime.monitors.quorum_monitor import SILENT_SECONDS
 from clusterconsensus.runtime.status import Status
 

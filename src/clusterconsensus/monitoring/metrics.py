@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from clusterconsensus.consensus.types import Role, Standing
-from clusterconsensus.runtime.monitors.measures import Distribution
+from clusterconsensus.runtime.monitors.histograms import Distribution
 from clusterconsensus.runtime.status import Status
 
 PREFIX = "clusterconsensus_"

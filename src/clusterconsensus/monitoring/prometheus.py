@@ -30,7 +30,7 @@ from prometheus_client.registry import Collector
 from clusterconsensus.errors import ParticipantClosedError, WrongLoopError
 from clusterconsensus.monitoring import metrics
 from clusterconsensus.participant import Participant
-from clusterconsensus.runtime.monitors.measures import Distribution
+from clusterconsensus.runtime.monitors.histograms import Distribution
 from clusterconsensus.runtime.status import Status
 
 if TYPE_CHECKING:

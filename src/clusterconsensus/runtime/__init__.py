@@ -11,5 +11,5 @@ belongs to the cluster and who leads it, ``snapshots`` are taken, sent and resto
 
 **Around it**: ``startup`` makes a running member from a directory, ``host`` is how its parts see
 it, ``messenger`` and ``envelope`` are its way to the others, ``environment`` and ``worker`` its way
-to the machine, ``events``, ``logs`` and ``status`` what it tells.
+to the machine, ``events``, ``logger`` and ``status`` what it tells.
 """

@@ -24,8 +24,8 @@ from clusterconsensus.consensus.types import ITSELF, Role
 from clusterconsensus.errors import BrokenInvariantError, SnapshotError
 from clusterconsensus.runtime.events import EventPublisher
 from clusterconsensus.runtime.host import Host
+from clusterconsensus.runtime.monitors.histograms import EntrySizes, Histogram
 from clusterconsensus.runtime.monitors.loop_monitor import LoopMonitor
-from clusterconsensus.runtime.monitors.measures import EntrySizes, Histogram
 from clusterconsensus.runtime.requests.client_requests import ClientRequests
 from clusterconsensus.runtime.requests.reads import ReadRequests
 from clusterconsensus.runtime.requests.submits import Submits

@@ -13,7 +13,7 @@ from clusterconsensus.errors import DiskFullError, RemovedError
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.runtime.envelope import EnvelopeValidator
 from clusterconsensus.runtime.environment import Environment
-from clusterconsensus.runtime.logs import MemberLog
+from clusterconsensus.runtime.logger import MemberLog
 from clusterconsensus.runtime.messenger import Messenger
 from clusterconsensus.runtime.status import ParticipantEvent
 from clusterconsensus.runtime.worker import Worker

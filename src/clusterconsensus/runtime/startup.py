@@ -33,7 +33,7 @@ from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.envelope import EnvelopeValidator
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.host import Parts
-from clusterconsensus.runtime.logs import MemberLog
+from clusterconsensus.runtime.logger import MemberLog
 from clusterconsensus.runtime.membership.bootstrap import replacement_of
 from clusterconsensus.runtime.snapshots.restore import restore
 from clusterconsensus.runtime.worker import Worker, call

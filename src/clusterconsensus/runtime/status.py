@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.consensus.types import Ballot, Configuration, Member, Role, Seat
-from clusterconsensus.runtime.monitors.measures import Distribution
+from clusterconsensus.runtime.monitors.histograms import Distribution
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):

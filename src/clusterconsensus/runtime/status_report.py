@@ -8,7 +8,7 @@ from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.types import member_id_of
 from clusterconsensus.errors import OutOfFilesError
 from clusterconsensus.runtime.driver import Driver
-from clusterconsensus.runtime.monitors.measures import Distribution
+from clusterconsensus.runtime.monitors.histograms import Distribution
 from clusterconsensus.runtime.status import Status
 from clusterconsensus.storage.identity import Identity
 

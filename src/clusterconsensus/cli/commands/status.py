@@ -21,7 +21,7 @@ from clusterconsensus.cli.reaching import Reach
 from clusterconsensus.client import Client
 from clusterconsensus.errors import ElectionError, NotAppliedError, OutcomeUnknownError
 from clusterconsensus.printable import LONGEST_ERROR, printable
-from clusterconsensus.runtime.logs import duration
+from clusterconsensus.runtime.logger import duration
 
 WELL = 0
 NEEDS_SOMEBODY = 1

@@ -24,7 +24,7 @@ from clusterconsensus.consensus.types import (
 )
 from clusterconsensus.errors import ConsensusError, ElectionError
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.monitors.measures import CommitTimes
+from clusterconsensus.runtime.monitors.histograms import CommitTimes
 from clusterconsensus.runtime.requests.membership_requests import MembershipRequests
 from clusterconsensus.runtime.status import BecameMaster, LostMaster, MasterChanged
 

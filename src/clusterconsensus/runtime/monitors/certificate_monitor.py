@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.logs import Reminder, duration
+from clusterconsensus.runtime.logger import Reminder, duration
 
 LOOK_SECONDS = 60.0
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from clusterconsensus.runtime.logs import MemberLog, duration
+from clusterconsensus.runtime.logger import MemberLog, duration
 
 AT_LEAST_SECONDS = 0.5
 """A shorter delay is not worth a line..."""

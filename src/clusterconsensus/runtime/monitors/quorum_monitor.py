@@ -16,12 +16,12 @@ from clusterconsensus.consensus.quorum import majority_size
 from clusterconsensus.consensus.types import Incarnation, Member, Seat
 from clusterconsensus.printable import printable
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.logs import Reminder, duration
+from clusterconsensus.runtime.logger import Reminder, duration
 from clusterconsensus.runtime.membership.bootstrap import replacement_of
+from clusterconsensus.runtime.membership.initial_members import Roster
 from clusterconsensus.runtime.membership.leadership import Leadership
-from clusterconsensus.runtime.membership.roster import Roster
 from clusterconsensus.runtime.monitors.certificate_monitor import CertificateMonitor
-from clusterconsensus.runtime.monitors.rival_monitor import RivalMonitor
+from clusterconsensus.runtime.monitors.name_conflict_monitor import RivalMonitor
 from clusterconsensus.runtime.requests.membership_requests import JoinRequests
 
 LOOK_SECONDS = 1.0

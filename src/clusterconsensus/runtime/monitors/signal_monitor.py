@@ -11,7 +11,7 @@ import asyncio
 import os
 import signal
 
-from clusterconsensus.runtime.logs import MemberLog
+from clusterconsensus.runtime.logger import MemberLog
 
 LOOK_AFTER_SECONDS = 5.0
 """A program may set its handlers after it has started its member."""

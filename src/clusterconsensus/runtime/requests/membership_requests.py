@@ -22,7 +22,7 @@ from clusterconsensus.errors import (
     RemovedError,
 )
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.logs import because
+from clusterconsensus.runtime.logger import because
 from clusterconsensus.runtime.requests.pending import AwaitedRequest, PendingRequests
 
 CATCHES_UP = (Action.ADD, Action.ADD_LEARNER, Action.REPLACE, Action.PROMOTE)

@@ -14,7 +14,7 @@ from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.types import ITSELF
 from clusterconsensus.errors import ConsensusError, OverloadedError, ReadFailedError
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.logs import because
+from clusterconsensus.runtime.logger import because
 from clusterconsensus.runtime.requests.busy_polling import BusyPolling
 from clusterconsensus.runtime.requests.pending import PendingRequest, PendingRequests
 from clusterconsensus.runtime.requests.shared_future import SharedFuture

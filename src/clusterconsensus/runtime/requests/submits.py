@@ -33,8 +33,8 @@ from clusterconsensus.errors import (
     SessionExpiredError,
 )
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.logs import because
-from clusterconsensus.runtime.monitors.measures import Histogram
+from clusterconsensus.runtime.logger import because
+from clusterconsensus.runtime.monitors.histograms import Histogram
 from clusterconsensus.runtime.requests.flow_control import (
     RetransmissionTimer,
     Window,

@@ -25,7 +25,7 @@ from clusterconsensus.errors import ConsensusError, ParticipantClosedError, Snap
 from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.runtime.applier import ENCODE, Capture
 from clusterconsensus.runtime.host import Parts
-from clusterconsensus.runtime.monitors.measures import Histogram
+from clusterconsensus.runtime.monitors.histograms import Histogram
 from clusterconsensus.runtime.worker import call
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 

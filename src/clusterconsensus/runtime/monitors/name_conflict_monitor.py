@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from clusterconsensus.printable import printable
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.logs import Reminder
+from clusterconsensus.runtime.logger import Reminder
 
 SILENT_SECONDS = 25.0
 """A rival that was not heard for this long is gone."""
