@@ -3,10 +3,10 @@
 import asyncio
 
 from clusterconsensus.state import Context
-from clusterconsensus.store.checks import check, check_question, end_of
+from clusterconsensus.store.api import Verbs
 from clusterconsensus.store.housekeeping import Housekeeping, Window
 from clusterconsensus.store.state import StoreState
-from clusterconsensus.store.verbs import Verbs
+from clusterconsensus.store.validation import check, check_question, end_of
 
 
 class MemoryStore(Verbs):

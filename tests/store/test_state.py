@@ -25,8 +25,8 @@ from clusterconsensus.store import (
     StoreState,
     Transaction,
 )
-from clusterconsensus.store.checks import MAX_KEY_BYTES, MAX_OPERATIONS, MAX_VALUE_BYTES
 from clusterconsensus.store.operations import Compact, GrantLease, RenewLease, RevokeLease
+from clusterconsensus.store.validation import MAX_KEY_BYTES, MAX_OPERATIONS, MAX_VALUE_BYTES
 
 ALL = Range(b"\0", b"\0")
 

@@ -57,7 +57,7 @@ from clusterconsensus.transport.http.listener import Listener
 from clusterconsensus.transport.tls import Tls, check_protection
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.member import StoreOnParticipant
+    from clusterconsensus.store.embedded import StoreOnParticipant
 
 MAX_PROBING = 64
 """Connections of those who have no certificate."""

@@ -13,7 +13,7 @@ from clusterconsensus.errors import ConsensusError
 from clusterconsensus.etcd.errors import NO_LEADER, Code, EtcdError, translated
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.runtime.status import Status
-from clusterconsensus.store.member import StoreOnParticipant
+from clusterconsensus.store.embedded import StoreOnParticipant
 from clusterconsensus.store.operations import Change, Range, RangeResult, Result
 from clusterconsensus.store.state import StoreState
 

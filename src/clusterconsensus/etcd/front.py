@@ -19,7 +19,7 @@ from clusterconsensus.etcd import gateway, grpc
 from clusterconsensus.etcd.backend import Node
 from clusterconsensus.etcd.http2 import PREFACE, Connection
 from clusterconsensus.etcd.methods import Method, methods
-from clusterconsensus.store.member import StoreOnParticipant
+from clusterconsensus.store.embedded import StoreOnParticipant
 from clusterconsensus.transport.http.connection import names_of
 from clusterconsensus.transport.http.listener import Listener
 from clusterconsensus.transport.tls import CONNECTION_SECONDS, Tls, check_protection, names_in

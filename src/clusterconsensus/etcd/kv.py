@@ -9,8 +9,8 @@ from clusterconsensus.etcd import translate
 from clusterconsensus.etcd.backend import Node
 from clusterconsensus.etcd.errors import translated
 from clusterconsensus.etcd.schema import messages
-from clusterconsensus.store.checks import changes_something, check
 from clusterconsensus.store.operations import Compact, OperationResult, TransactionResult
+from clusterconsensus.store.validation import changes_something, check
 
 
 class KV:

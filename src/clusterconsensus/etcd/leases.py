@@ -12,9 +12,9 @@ from typing import Any
 from clusterconsensus.etcd.backend import Node
 from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.schema import messages
-from clusterconsensus.store.checks import MAX_TTL_SECONDS
 from clusterconsensus.store.operations import GrantLease, LeaseResult, RenewLease, RevokeLease
 from clusterconsensus.store.state import StoreState
+from clusterconsensus.store.validation import MAX_TTL_SECONDS
 
 SHORTEST_SECONDS = 2
 """As in etcd a lease outlives an election."""

@@ -14,7 +14,6 @@ from clusterconsensus.etcd.errors import (
     invalid,
 )
 from clusterconsensus.etcd.schema import messages
-from clusterconsensus.store.checks import MAX_OPERATIONS, MAX_VALUE_BYTES
 from clusterconsensus.store.operations import (
     Compare,
     CompareResult,
@@ -34,6 +33,7 @@ from clusterconsensus.store.operations import (
     Transaction,
     TransactionResult,
 )
+from clusterconsensus.store.validation import MAX_OPERATIONS, MAX_VALUE_BYTES
 
 # -- requests
 

@@ -11,9 +11,9 @@ from clusterconsensus.etcd import translate
 from clusterconsensus.etcd.backend import Node
 from clusterconsensus.etcd.errors import translated
 from clusterconsensus.etcd.schema import messages
+from clusterconsensus.store.api import Watching
 from clusterconsensus.store.errors import CompactedError
 from clusterconsensus.store.operations import Range
-from clusterconsensus.store.verbs import Watching
 
 MAX_WAITING_RESPONSES = 64
 """Responses that wait for a client; then its watches wait, and read history when it goes on."""

@@ -4,13 +4,16 @@
 ``cli``) uses one from outside. Both have the same verbs and recipes, which are in ``Verbs``.
 
 Reading order: ``operations`` (what can be asked), ``keyspace`` and ``state`` (the state machine),
-``housekeeping`` (what the master does by itself), ``verbs``, ``lease``, ``recipes``.
+``housekeeping`` (what the master does by itself), ``api``, ``lease``, ``recipes``.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from clusterconsensus.store.api import Verbs
+from clusterconsensus.store.codec import StoreCodec
+from clusterconsensus.store.embedded import Store, StoreOnParticipant
 from clusterconsensus.store.errors import (
     CompactedError,
     DuplicateKeyError,
@@ -24,7 +27,6 @@ from clusterconsensus.store.errors import (
 )
 from clusterconsensus.store.housekeeping import Window
 from clusterconsensus.store.lease import Lease
-from clusterconsensus.store.member import Store, StoreOnParticipant
 from clusterconsensus.store.operations import (
     Compare,
     CompareResult,
@@ -38,9 +40,7 @@ from clusterconsensus.store.operations import (
     SortTarget,
     Transaction,
 )
-from clusterconsensus.store.plain import StoreCodec
 from clusterconsensus.store.state import StoreState
-from clusterconsensus.store.verbs import Verbs
 
 if TYPE_CHECKING:
     from clusterconsensus.store.client import StoreClient

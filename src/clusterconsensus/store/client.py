@@ -13,7 +13,8 @@ import msgspec
 from clusterconsensus.client import Client
 from clusterconsensus.errors import ApplyError, ConsensusError, OutcomeUnknownError
 from clusterconsensus.runtime.environment import boot_seconds
-from clusterconsensus.store.checks import check, check_question
+from clusterconsensus.store.api import Consistency, Verbs, Watching
+from clusterconsensus.store.codec import follow_result, result_of
 from clusterconsensus.store.errors import refusal
 from clusterconsensus.store.operations import (
     Change,
@@ -24,8 +25,7 @@ from clusterconsensus.store.operations import (
     RangeResult,
     Result,
 )
-from clusterconsensus.store.plain import follow_result, result_of
-from clusterconsensus.store.verbs import Consistency, Verbs, Watching
+from clusterconsensus.store.validation import check, check_question
 
 FOLLOW_SECONDS = 5.0
 """How long a member waits for events before it says that there were none. Twice as long it is given

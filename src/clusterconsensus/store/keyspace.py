@@ -11,7 +11,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice
 
-from clusterconsensus.store.checks import end_of
 from clusterconsensus.store.errors import CompactedError, FutureRevisionError
 from clusterconsensus.store.operations import (
     Compare,
@@ -25,6 +24,7 @@ from clusterconsensus.store.operations import (
     SortTarget,
 )
 from clusterconsensus.store.sorted_map import SortedMap
+from clusterconsensus.store.validation import end_of
 
 Revision = tuple[int, tuple[Event, ...]]
 """A revision, and all that changed in it."""

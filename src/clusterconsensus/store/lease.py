@@ -18,7 +18,7 @@ from clusterconsensus.store.errors import LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.operations import GrantLease, LeaseResult, RenewLease, RevokeLease
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.verbs import Verbs
+    from clusterconsensus.store.api import Verbs
 
 CLOCKS_DIFFER = 0.01
 """How much faster one clock may run than another, as a fraction."""

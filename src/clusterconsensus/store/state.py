@@ -14,13 +14,6 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.state import Context, Readable
-from clusterconsensus.store.checks import (
-    MAX_OPERATIONS,
-    changes_something,
-    check,
-    check_question,
-    end_of,
-)
 from clusterconsensus.store.errors import (
     InvalidOperationError,
     KeyNotFoundError,
@@ -53,6 +46,13 @@ from clusterconsensus.store.operations import (
     TransactionResult,
 )
 from clusterconsensus.store.sorted_map import SortedMap
+from clusterconsensus.store.validation import (
+    MAX_OPERATIONS,
+    changes_something,
+    check,
+    check_question,
+    end_of,
+)
 from clusterconsensus.store.watch import WatchHub
 
 SNAPSHOT_FORMAT = 1

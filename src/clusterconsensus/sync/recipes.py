@@ -15,7 +15,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from clusterconsensus.store.errors import LeaseLostError
 from clusterconsensus.store.keys import Text
-from clusterconsensus.store.recipes import barrier, counter, election, group, map, queue, turns
+from clusterconsensus.store.recipes import barrier, counter, election, group, lock, map, queue
 from clusterconsensus.sync.bridge import Bridge
 from clusterconsensus.sync.described import described_by
 
@@ -51,8 +51,8 @@ class Twin(Generic[TwinT]):
             self._call(close)
 
 
-@described_by(turns.Turn)
-class Turn(Twin[turns.Turn]):
+@described_by(lock.Turn)
+class Turn(Twin[lock.Turn]):
     """Something that is had in turn, by one thread after the other in the whole cluster::
 
         with store.lock("nightly-import") as lock:

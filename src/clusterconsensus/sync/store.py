@@ -10,7 +10,8 @@ from typing import Any, Generic, Self, TypeVar
 
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.participant import Participant
-from clusterconsensus.store import member as inside
+from clusterconsensus.store import embedded as inside
+from clusterconsensus.store.api import Consistency, Verbs, Watching
 from clusterconsensus.store.housekeeping import Window
 from clusterconsensus.store.keys import Text
 from clusterconsensus.store.lease import Lease
@@ -24,7 +25,6 @@ from clusterconsensus.store.operations import (
     TransactionResult,
 )
 from clusterconsensus.store.state import StoreState
-from clusterconsensus.store.verbs import Consistency, Verbs, Watching
 from clusterconsensus.sync.bridge import Bridge
 from clusterconsensus.sync.described import described_by
 from clusterconsensus.sync.loop_thread import LoopThread, shared

@@ -15,7 +15,7 @@ from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.judges.invariants import BrokenError
 from clusterconsensus.simulation.judges.witness import HEAD_BYTES, Witness
 from clusterconsensus.simulation.machine import GoneError, Machine
-from clusterconsensus.store.member import StoreOnParticipant
+from clusterconsensus.store.embedded import StoreOnParticipant
 from clusterconsensus.store.operations import Change, Event, Result
 from clusterconsensus.store.state import StoreState
 

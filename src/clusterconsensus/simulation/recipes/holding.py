@@ -8,7 +8,7 @@ from random import Random
 
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.recipes.company import Company, HostedStore
-from clusterconsensus.store.recipes.turns import Lock, ReadLock, Semaphore, Turn, WriteLock
+from clusterconsensus.store.recipes.lock import Lock, ReadLock, Semaphore, Turn, WriteLock
 
 TTLS = (1.0, 2.0, 5.0)
 LIMIT = 2

@@ -11,8 +11,8 @@ from clusterconsensus.simulation.judges.models import Model
 from clusterconsensus.simulation.recipes import holding, others
 from clusterconsensus.simulation.recipes.company import Company
 from clusterconsensus.state import Codec
+from clusterconsensus.store.codec import StoreCodec
 from clusterconsensus.store.operations import Delete, Put, Range
-from clusterconsensus.store.plain import StoreCodec
 from clusterconsensus.store.state import StoreState
 
 RECIPES: dict[str, Callable[[Cluster, bool], Company]] = {

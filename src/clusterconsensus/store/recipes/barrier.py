@@ -18,7 +18,7 @@ from clusterconsensus.store.operations import (
 from clusterconsensus.store.recipes.group import Group
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.verbs import Verbs
+    from clusterconsensus.store.api import Verbs
 
 
 class Barrier:

@@ -14,10 +14,10 @@ from clusterconsensus.store.operations import (
     SortOrder,
     SortTarget,
 )
-from clusterconsensus.store.recipes.turns import Turn
+from clusterconsensus.store.recipes.lock import Turn
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.verbs import Verbs
+    from clusterconsensus.store.api import Verbs
 
 
 class Term(Turn):

@@ -14,7 +14,7 @@ from clusterconsensus.store.lease import Lease
 from clusterconsensus.store.operations import Range
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.verbs import Verbs
+    from clusterconsensus.store.api import Verbs
 
 
 class Group:

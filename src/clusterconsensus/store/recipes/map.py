@@ -12,7 +12,7 @@ from clusterconsensus.store.keys import Text, encoded
 from clusterconsensus.store.operations import Compare, CompareResult, CompareTarget, Put
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.verbs import Verbs
+    from clusterconsensus.store.api import Verbs
 
 ValueT = TypeVar("ValueT")
 

@@ -28,10 +28,10 @@ from clusterconsensus.store.operations import (
     Transaction,
     TransactionResult,
 )
-from clusterconsensus.store.recipes.holding import Guarded
+from clusterconsensus.store.recipes.lease_guard import Guarded
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.verbs import Verbs
+    from clusterconsensus.store.api import Verbs
 
 LOOK_AT = 32
 """Entries that a consumer looks at to find a free one; twice as many if all are taken."""

@@ -38,9 +38,9 @@ from clusterconsensus.store.recipes.barrier import Barrier, DoubleBarrier
 from clusterconsensus.store.recipes.counter import Counter
 from clusterconsensus.store.recipes.election import Election
 from clusterconsensus.store.recipes.group import Group
+from clusterconsensus.store.recipes.lock import Lock, ReadLock, Semaphore, WriteLock
 from clusterconsensus.store.recipes.map import Map
 from clusterconsensus.store.recipes.queue import Queue
-from clusterconsensus.store.recipes.turns import Lock, ReadLock, Semaphore, WriteLock
 
 ValueT = TypeVar("ValueT")
 

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Self, TypeVar
 from clusterconsensus.store.errors import LeaseLostError
 from clusterconsensus.store.keys import Text, encoded
 from clusterconsensus.store.operations import KeyValue
-from clusterconsensus.store.recipes.holding import Guarded
-from clusterconsensus.store.recipes.line import Place, everybody_in
+from clusterconsensus.store.recipes.lease_guard import Guarded
+from clusterconsensus.store.recipes.wait_queue import Place, everybody_in
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.verbs import Verbs
+    from clusterconsensus.store.api import Verbs
 
 
 ASK_SECONDS = 1.0

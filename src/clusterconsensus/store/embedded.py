@@ -17,13 +17,13 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.participant import Participant
 from clusterconsensus.runtime.environment import boot_seconds
-from clusterconsensus.store.checks import check, check_question, end_of
+from clusterconsensus.store.api import Consistency, Verbs, Watching
+from clusterconsensus.store.codec import StoreCodec
 from clusterconsensus.store.errors import refusal
 from clusterconsensus.store.housekeeping import Housekeeping, Window
 from clusterconsensus.store.operations import Announce, Change, Range, RangeResult, Result
-from clusterconsensus.store.plain import StoreCodec
 from clusterconsensus.store.state import StoreState
-from clusterconsensus.store.verbs import Consistency, Verbs, Watching
+from clusterconsensus.store.validation import check, check_question, end_of
 
 
 class StoreOnParticipant(Verbs):

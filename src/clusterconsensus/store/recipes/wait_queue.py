@@ -27,10 +27,10 @@ from clusterconsensus.store.operations import (
     SortOrder,
     SortTarget,
 )
-from clusterconsensus.store.recipes.holding import Guarded
+from clusterconsensus.store.recipes.lease_guard import Guarded
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.verbs import Verbs
+    from clusterconsensus.store.api import Verbs
 
 logger = logging.getLogger("clusterconsensus.store")
 
