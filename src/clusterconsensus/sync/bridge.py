@@ -12,8 +12,8 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from clusterconsensus.errors import BlockingCallError, ParticipantClosedError
+from clusterconsensus.sync.call_queue import Call, Calls, NotBegunError
 from clusterconsensus.sync.loop_thread import LoopThread
-from clusterconsensus.sync.posting import Call, Calls, NotBegunError
 
 ResultT = TypeVar("ResultT")
 

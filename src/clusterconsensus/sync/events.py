@@ -8,7 +8,7 @@ from typing import Self
 from clusterconsensus.runtime import events as runtime
 from clusterconsensus.runtime.status import ParticipantEvent
 from clusterconsensus.sync.bridge import Bridge
-from clusterconsensus.sync.posting import Call
+from clusterconsensus.sync.call_queue import Call
 
 
 class EventStream:
