@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus.testing import TransportSuite
-from clusterconsensus.testing.ways import DamagingWay
+from clusterconsensus.testing.proxies import DamagingWay
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 sys.path.append(str(EXAMPLES))

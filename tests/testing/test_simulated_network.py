@@ -12,7 +12,7 @@ from clusterconsensus import Member, Transport
 from clusterconsensus.settings import MIB
 from clusterconsensus.simulation import Network, SimulatedTransport, World
 from clusterconsensus.testing import TransportSuite
-from clusterconsensus.testing.neighbour import Answering
+from clusterconsensus.testing.peer_process import Answering
 from tests.simulation.test_network import Watched
 
 GARBLED = 20

@@ -12,7 +12,7 @@ from clusterconsensus import Settings, TcpTransport, Tls, Transport
 from clusterconsensus.cli import main
 from clusterconsensus.settings import KIB, MIB
 from clusterconsensus.testing import TransportSuite, examine
-from clusterconsensus.testing.ground import THREAD
+from clusterconsensus.testing.harness import THREAD
 from clusterconsensus.transport import frames, peer
 from tests.testing import wrong_transports as wrong
 

@@ -12,8 +12,8 @@ or without it::
     if __name__ == "__main__":
         print(examine(TestMine).describe())
 
-Reading order: ``suite``; ``transports`` with ``correspondence`` (messages and who judges them),
-``ways`` (bad networks), ``neighbour`` (another process), ``ground`` (all of these together) and
+Reading order: ``suite``; ``transports`` with ``messages`` (messages and who judges them),
+``proxies`` (bad networks), ``peer_process`` (another process), ``harness`` (all of these together) and
 ``cluster``; ``files``; ``states``.
 """
 

@@ -22,9 +22,9 @@ from clusterconsensus.participant import Participant
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.storage.files import Files, LockHeldError, WritableFile
 from clusterconsensus.testing.cluster import QUICK, Written
-from clusterconsensus.testing.neighbour import START_SECONDS
+from clusterconsensus.testing.peer_process import START_SECONDS
+from clusterconsensus.testing.proxies import free_address
 from clusterconsensus.testing.suite import ConformanceError, Suite, require
-from clusterconsensus.testing.ways import free_address
 from clusterconsensus.transport.tcp import TcpTransport
 
 DATA = bytes(range(256)) * 5

@@ -22,8 +22,8 @@ from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import TransportError
 from clusterconsensus.settings import KIB, MIB
 from clusterconsensus.testing.cluster import live_through_a_failover
-from clusterconsensus.testing.correspondence import AGAIN_SECONDS, SMALLEST_BYTES, Recorder, until
-from clusterconsensus.testing.ground import SHOP, SHOQ, End, Ground
+from clusterconsensus.testing.harness import SHOP, SHOQ, End, Ground
+from clusterconsensus.testing.messages import AGAIN_SECONDS, SMALLEST_BYTES, Recorder, until
 from clusterconsensus.testing.suite import ConformanceError, require
 
 

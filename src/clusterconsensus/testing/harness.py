@@ -21,10 +21,10 @@ from typing import Any
 
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.settings import MIB
-from clusterconsensus.testing.correspondence import AGAIN_SECONDS, SMALLEST_BYTES, Post, Recorder
-from clusterconsensus.testing.neighbour import Neighbour, answers, neighbour
+from clusterconsensus.testing.messages import AGAIN_SECONDS, SMALLEST_BYTES, Post, Recorder
+from clusterconsensus.testing.peer_process import Neighbour, answers, neighbour
+from clusterconsensus.testing.proxies import DamagingWay, damaging_way, free_address, silent_address
 from clusterconsensus.testing.suite import ConformanceError, Suite, require
-from clusterconsensus.testing.ways import DamagingWay, damaging_way, free_address, silent_address
 from clusterconsensus.transport.base import Transport
 
 SHOP, SHOQ = "shop", "shoq"

@@ -18,11 +18,11 @@ from multiprocessing.context import SpawnProcess
 from typing import TYPE_CHECKING
 
 from clusterconsensus.consensus.types import Member
-from clusterconsensus.testing.correspondence import Post
+from clusterconsensus.testing.messages import Post
 from clusterconsensus.transport.base import Transport
 
 if TYPE_CHECKING:
-    from clusterconsensus.testing.ground import Ground
+    from clusterconsensus.testing.harness import Ground
 
 
 MAX_ANSWERS = 1_000
