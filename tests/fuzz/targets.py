@@ -346,7 +346,7 @@ async def served() -> AsyncIterator[Feed]:
     """A listener for clients; gives what a connection of its does with all it receives."""
     from starlette.applications import Starlette
 
-    from clusterconsensus.transport.http.client_api import client_routes
+    from clusterconsensus.transport.asgi.client_api import client_routes
     from tests.http.helpers import listening
 
     class Desk:
@@ -462,8 +462,8 @@ class Context:
 async def parcels() -> AsyncIterator[Target]:
     """What a peer says over gRPC; damaged behind its checksum, too."""
     from clusterconsensus.transport.grpc import members_pb2 as pb
+    from clusterconsensus.transport.grpc.batches import Packer, parcel
     from clusterconsensus.transport.grpc.incoming import IncomingCalls
-    from clusterconsensus.transport.grpc.parcels import Packer, parcel
 
     shared = endpoint()
     hello = parcel(pb.Content(hello=pb.Hello(run=7)).SerializeToString())

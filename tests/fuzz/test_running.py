@@ -32,7 +32,7 @@ from clusterconsensus.transport.frames import (
 )
 from clusterconsensus.transport.grpc import clients_pb2, outgoing
 from clusterconsensus.transport.grpc import members_pb2 as pb
-from clusterconsensus.transport.grpc.parcels import parcel
+from clusterconsensus.transport.grpc.batches import parcel
 from tests.fuzz.mutating import mutated
 from tests.fuzz.targets import CALLS, TESTS, golden, request
 from tests.http.test_bodies import golden as bodies

@@ -16,7 +16,7 @@ from clusterconsensus.consensus.messages import Identify
 from clusterconsensus.transport import envelope
 from clusterconsensus.transport.grpc import GrpcTransport, incoming, outgoing
 from clusterconsensus.transport.grpc import members_pb2 as pb
-from clusterconsensus.transport.grpc.parcels import Packer, parcel
+from clusterconsensus.transport.grpc.batches import Packer, parcel
 from tests.transport.helpers import SMALL, Recorder, member, run, until
 
 RAW = Member("raw", "127.0.0.1:9")

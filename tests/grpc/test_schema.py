@@ -25,8 +25,8 @@ from clusterconsensus.consensus.types import Ballot, Incarnation
 from clusterconsensus.transport import envelope
 from clusterconsensus.transport import grpc as package
 from clusterconsensus.transport.grpc import members_pb2
+from clusterconsensus.transport.grpc.batches import Packer, Reader, parcel, unpack
 from clusterconsensus.transport.grpc.conversion import message_from_proto, message_to_proto
-from clusterconsensus.transport.grpc.parcels import Packer, Reader, parcel, unpack
 from tests.core.test_messages import EARLIER, EXAMPLES
 from tests.core.test_messages import GOLDEN as PACKED
 

@@ -13,8 +13,8 @@ from starlette.applications import Starlette
 from clusterconsensus.calls import Call
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.transport.address import parse_address
-from clusterconsensus.transport.http.client_api import client_routes
-from clusterconsensus.transport.http.listener import Listener
+from clusterconsensus.transport.asgi.client_api import client_routes
+from clusterconsensus.transport.asgi.listener import Listener
 
 
 class Scripted:

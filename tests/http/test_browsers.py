@@ -10,8 +10,8 @@ import pytest
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
+from clusterconsensus.transport.asgi.origin_check import is_loopback
 from clusterconsensus.transport.http import HttpTransport
-from clusterconsensus.transport.http.browsers import is_loopback
 from tests.http.helpers import Scripted, listening
 from tests.http.test_transport import ACCEPT_BY_HAND, answering, body_of
 from tests.transport.helpers import Recorder, member, run

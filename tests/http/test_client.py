@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from clusterconsensus import ApplyError, Context, Member, Participant, calls, client, errors
-from clusterconsensus.client import Client
+from clusterconsensus.client import Client, failover
 from clusterconsensus.errors import (
     ConsensusError,
     NoMasterError,
@@ -24,7 +24,7 @@ from clusterconsensus.errors import (
     TransportError,
 )
 from clusterconsensus.state import Readable
-from clusterconsensus.transport.http import HttpTransport, failover
+from clusterconsensus.transport.http import HttpTransport
 from tests.http.helpers import Scripted, listening, served
 from tests.participant.helpers import FAST
 from tests.transport.helpers import free_port, member, run, until

@@ -13,7 +13,7 @@ from clusterconsensus import calls, errors
 from clusterconsensus.calls import Permission
 from clusterconsensus.errors import ConsensusError, NoMasterError, OverloadedError
 from clusterconsensus.store.errors import CompactedError
-from clusterconsensus.transport.http import listener
+from clusterconsensus.transport.asgi import listener
 from clusterconsensus.transport.http.paths import VERBS
 from tests.http.helpers import Scripted, served
 from tests.transport.helpers import run

@@ -20,8 +20,8 @@ from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import TransportError
 from clusterconsensus.settings import Settings
 from clusterconsensus.transport.address import within_file_limit
-from clusterconsensus.transport.http import admission, connection, listener
-from clusterconsensus.transport.http.listener import Listener
+from clusterconsensus.transport.asgi import admission, connection, listener
+from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.http.transport import HttpTransport
 from tests.http.helpers import Raw, listening, raw
 from tests.transport.certificates import names_of, write

@@ -22,7 +22,8 @@ from clusterconsensus.consensus.messages import Accept, Accepted, Message, ReadA
 from clusterconsensus.settings import KIB, MIB
 from clusterconsensus.testing import TransportSuite, examine
 from clusterconsensus.transport import connections, envelope
-from clusterconsensus.transport.http import incoming, listener
+from clusterconsensus.transport.asgi import listener
+from clusterconsensus.transport.http import incoming
 from clusterconsensus.transport.http.bodies import checksum
 from clusterconsensus.transport.http.transport import HttpTransport
 from clusterconsensus.transport.tls import Tls

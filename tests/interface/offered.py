@@ -39,7 +39,7 @@ MODULES = (
     "clusterconsensus.transport.base",
     "clusterconsensus.transport.grpc",
     "clusterconsensus.transport.http",
-    "clusterconsensus.transport.http.listener",
+    "clusterconsensus.transport.asgi.listener",
 )
 """Those that the documentation imports from."""
 

@@ -7,10 +7,11 @@ from pathlib import Path
 from clusterconsensus import calls
 from clusterconsensus.admin import listener as admin
 from clusterconsensus.transport import frames
+from clusterconsensus.transport.asgi import admission, client_api, connection, listener
+from clusterconsensus.transport.grpc import batches, server, unary
 from clusterconsensus.transport.grpc import client_service as grpc_clients
 from clusterconsensus.transport.grpc import incoming as grpc_incoming
-from clusterconsensus.transport.grpc import parcels, server, unary
-from clusterconsensus.transport.http import admission, bodies, client_api, connection, listener
+from clusterconsensus.transport.http import bodies
 from clusterconsensus.transport.tcp import incoming
 
 PAGE = Path(__file__).parents[2] / "docs" / "security.md"
@@ -51,12 +52,12 @@ def test_every_limit_is_what_the_page_says() -> None:
         "a message of a member": (
             size,
             f"{TIMES[bodies.GROWTH]} that, as JSON",
-            f"{TIMES[parcels.GROWTH]} that",
+            f"{TIMES[batches.GROWTH]} that",
         ),
         "a call of a client": (
             "",
             f"{size}, at `Admin` {client_api.MAX_BODY_BYTES // MIB} MiB",
-            f"{TIMES[parcels.GROWTH]} {size}",
+            f"{TIMES[batches.GROWTH]} {size}",
         ),
         "time for it to arrive": ("", arrival, f"{unary.ARRIVAL_SECONDS:g} s"),
         "lists and objects in a call": ("", *(f"{calls.MAX_NESTED:,}",) * 2),

@@ -50,10 +50,10 @@ from clusterconsensus.monitoring.health import findings
 from clusterconsensus.participant import Participant
 from clusterconsensus.participant.client_handler import ParticipantDesk, plain
 from clusterconsensus.transport.address import format_address, parse_address
-from clusterconsensus.transport.http.browsers import is_loopback, only_by_own_name
-from clusterconsensus.transport.http.client_api import client_routes, failed
-from clusterconsensus.transport.http.connection import names_of
-from clusterconsensus.transport.http.listener import Listener
+from clusterconsensus.transport.asgi.client_api import client_routes, failed
+from clusterconsensus.transport.asgi.connection import names_of
+from clusterconsensus.transport.asgi.listener import Listener
+from clusterconsensus.transport.asgi.origin_check import is_loopback, only_by_own_name
 from clusterconsensus.transport.tls import Tls, check_protection
 
 if TYPE_CHECKING:

@@ -17,10 +17,10 @@ import msgspec
 
 from clusterconsensus.admin.event_stream import Put, encode
 from clusterconsensus.admin.history import History
+from clusterconsensus.client.http import session_to_members
+from clusterconsensus.client.sse import ExpiredError, FollowError, follow
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.monitoring.health import Finding
-from clusterconsensus.transport.http.client import session_to_members
-from clusterconsensus.transport.http.event_stream import ExpiredError, FollowError, follow
 from clusterconsensus.transport.tls import Tls
 
 AGAIN_SECONDS = 1.0

@@ -20,12 +20,12 @@ from clusterconsensus import calls
 from clusterconsensus.calls import Failure
 from clusterconsensus.cli.parsers.connection import addresses
 from clusterconsensus.client import Client
+from clusterconsensus.client.failover import UnreachedError
+from clusterconsensus.client.http import session_to_members
+from clusterconsensus.client.sse import FollowError, follow, reason_of
 from clusterconsensus.errors import DeniedError, NotAppliedError, SettingsError
 from clusterconsensus.runtime.logger import duration
 from clusterconsensus.store.client import StoreClient
-from clusterconsensus.transport.http.client import session_to_members
-from clusterconsensus.transport.http.event_stream import FollowError, follow, reason_of
-from clusterconsensus.transport.http.failover import UnreachedError
 from clusterconsensus.transport.http.paths import KEEP_ALIVE_SECONDS
 from clusterconsensus.transport.tls import Tls
 

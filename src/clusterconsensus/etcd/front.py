@@ -20,8 +20,8 @@ from clusterconsensus.etcd.backend import Node
 from clusterconsensus.etcd.http2 import PREFACE, Connection
 from clusterconsensus.etcd.methods import Method, methods
 from clusterconsensus.store.embedded import StoreOnParticipant
-from clusterconsensus.transport.http.connection import names_of
-from clusterconsensus.transport.http.listener import Listener
+from clusterconsensus.transport.asgi.connection import names_of
+from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.tls import CONNECTION_SECONDS, Tls, check_protection, names_in
 
 GREETING_SECONDS = 10.0

@@ -17,13 +17,13 @@ import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.client import Client
+from clusterconsensus.client.failover import Failover, LostError, UnreachedError
 from clusterconsensus.errors import ApplyError, ConsensusError, OutcomeUnknownError
 from clusterconsensus.participant import Participant
 from clusterconsensus.participant.client_handler import ParticipantDesk
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.judges.history import Operation
 from clusterconsensus.simulation.machine import GoneError, Machine
-from clusterconsensus.transport.http.failover import Failover, LostError, UnreachedError
 from clusterconsensus.transport.http.paths import VERBS
 from clusterconsensus.transport.tls import Tls
 

@@ -39,7 +39,7 @@ def as_json() -> Form:
 
 def as_protocol_buffer() -> Form:
     """The gRPC transport's."""
-    from clusterconsensus.transport.grpc.parcels import Packer, Reader, parcel, unpack
+    from clusterconsensus.transport.grpc.batches import Packer, Reader, parcel, unpack
 
     packer, reader = Packer(), Reader(MAX_BYTES)
 

@@ -2,7 +2,7 @@
 
 - ``members.proto``, ``clients.proto``: the services, described for people; ``*_pb2*`` is generated;
 - ``conversion``: the protocol's messages as protocol buffers, and back;
-- ``parcels``: how many of them travel together;
+- ``batches``: how many of them travel together;
 - ``outgoing`` and ``incoming``: the sending and the receiving side; ``probe``: who is there at all;
 - ``member_calls`` and ``client_service``: calls that are answered;
 - ``server``, ``transport``: all of it together.

@@ -24,8 +24,8 @@ from clusterconsensus.consensus.types import Member
 from clusterconsensus.transport.endpoint import Attachment, Endpoint
 from clusterconsensus.transport.frames import Fault, FrameError
 from clusterconsensus.transport.grpc import members_pb2 as pb
+from clusterconsensus.transport.grpc.batches import Reader, Source, received, unpack
 from clusterconsensus.transport.grpc.credentials import Context, Identity, demand_member, identify
-from clusterconsensus.transport.grpc.parcels import Reader, Source, received, unpack
 from clusterconsensus.transport.grpc.probe import is_gone
 
 HANDSHAKE_SECONDS = 3.0

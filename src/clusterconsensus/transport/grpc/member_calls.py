@@ -24,9 +24,9 @@ from clusterconsensus.transport.envelope import EnvelopeError
 from clusterconsensus.transport.frames import FrameError
 from clusterconsensus.transport.grpc import members_pb2 as pb
 from clusterconsensus.transport.grpc import unary
+from clusterconsensus.transport.grpc.batches import Reader
 from clusterconsensus.transport.grpc.conversion import header_to_proto, message_to_proto
 from clusterconsensus.transport.grpc.credentials import Context, demand_member, identify
-from clusterconsensus.transport.grpc.parcels import Reader
 
 ANSWER_SECONDS = 10.0
 """How long a call without a deadline of its own waits."""

@@ -22,8 +22,8 @@ from google.protobuf.message import DecodeError
 from clusterconsensus.transport.endpoint import logger
 from clusterconsensus.transport.frames import Fault
 from clusterconsensus.transport.grpc import members_pb2 as pb
+from clusterconsensus.transport.grpc.batches import parcel, received
 from clusterconsensus.transport.grpc.credentials import channel_credentials
-from clusterconsensus.transport.grpc.parcels import parcel, received
 from clusterconsensus.transport.grpc.probe import Found
 from clusterconsensus.transport.peer import Channel, Connection, Peer
 

@@ -15,11 +15,11 @@ from clusterconsensus.transport.address import (
 )
 from clusterconsensus.transport.base import Desk
 from clusterconsensus.transport.endpoint import Attachment, Endpoint
+from clusterconsensus.transport.grpc.batches import GROWTH
 from clusterconsensus.transport.grpc.client_service import ClientService
 from clusterconsensus.transport.grpc.credentials import server_credentials
 from clusterconsensus.transport.grpc.incoming import IncomingCall, IncomingCalls
 from clusterconsensus.transport.grpc.member_calls import MemberCalls
-from clusterconsensus.transport.grpc.parcels import GROWTH
 from clusterconsensus.transport.send_queue import WRITE_BYTES
 from clusterconsensus.transport.tls import CONNECTION_SECONDS
 

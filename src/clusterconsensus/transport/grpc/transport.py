@@ -10,8 +10,8 @@ from clusterconsensus.transport.base import Desk
 from clusterconsensus.transport.connections import ConnectionManager
 from clusterconsensus.transport.endpoint import Endpoint, logger
 from clusterconsensus.transport.envelope import EnvelopeError
+from clusterconsensus.transport.grpc.batches import Packer
 from clusterconsensus.transport.grpc.outgoing import OutgoingCall
-from clusterconsensus.transport.grpc.parcels import Packer
 from clusterconsensus.transport.grpc.probe import probe
 from clusterconsensus.transport.grpc.server import GrpcServer
 from clusterconsensus.transport.peer import Peer

@@ -13,8 +13,8 @@ from typing import Any
 
 import grpc
 
+from clusterconsensus.transport.grpc.batches import received
 from clusterconsensus.transport.grpc.credentials import Context
-from clusterconsensus.transport.grpc.parcels import received
 
 ARRIVAL_SECONDS = 60.0
 """A request must have arrived after this long."""

@@ -23,6 +23,9 @@ from typing import TYPE_CHECKING, Any
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import DeniedError
 from clusterconsensus.printable import printable
+from clusterconsensus.transport.asgi.connection import names_of, on_next_request
+from clusterconsensus.transport.asgi.listener import Listener
+from clusterconsensus.transport.asgi.origin_check import demand_no_page
 from clusterconsensus.transport.endpoint import Attachment, Endpoint
 from clusterconsensus.transport.frames import Fault, FrameError
 from clusterconsensus.transport.http.bodies import (
@@ -38,10 +41,7 @@ from clusterconsensus.transport.http.bodies import (
     listed,
     max_body_bytes,
 )
-from clusterconsensus.transport.http.browsers import demand_no_page
-from clusterconsensus.transport.http.connection import names_of, on_next_request
 from clusterconsensus.transport.http.json_messages import WORDS
-from clusterconsensus.transport.http.listener import Listener
 from clusterconsensus.transport.peer import Channel
 
 if TYPE_CHECKING:

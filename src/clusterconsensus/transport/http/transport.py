@@ -19,17 +19,17 @@ from typing import TYPE_CHECKING, Any
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.settings import Settings
 from clusterconsensus.transport.address import parse_address, within_file_limit
+from clusterconsensus.transport.asgi.client_api import ClientApi
+from clusterconsensus.transport.asgi.connection import names_of
+from clusterconsensus.transport.asgi.listener import Listener
+from clusterconsensus.transport.asgi.origin_check import is_loopback, only_by_own_name
 from clusterconsensus.transport.base import Desk
 from clusterconsensus.transport.connections import ConnectionManager
 from clusterconsensus.transport.endpoint import Endpoint, logger
 from clusterconsensus.transport.envelope import EnvelopeError
 from clusterconsensus.transport.http import needs_extra
 from clusterconsensus.transport.http.bodies import GROWTH, Packer, Reader, max_body_bytes
-from clusterconsensus.transport.http.browsers import is_loopback, only_by_own_name
-from clusterconsensus.transport.http.client_api import ClientApi
-from clusterconsensus.transport.http.connection import names_of
 from clusterconsensus.transport.http.incoming import PATHS, HttpServer, respond
-from clusterconsensus.transport.http.listener import Listener
 from clusterconsensus.transport.http.outgoing import OutgoingConnection
 from clusterconsensus.transport.peer import Peer
 from clusterconsensus.transport.tls import Tls

@@ -19,6 +19,7 @@ import msgspec
 from clusterconsensus import calls
 from clusterconsensus.affinity import LoopAffinity
 from clusterconsensus.calls import Call
+from clusterconsensus.client.failover import Failover
 from clusterconsensus.consensus.sessions import FIRST_SECRET_NUMBER
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import (
@@ -31,7 +32,6 @@ from clusterconsensus.errors import (
     SessionExpiredError,
 )
 from clusterconsensus.shared_retry import answer_to
-from clusterconsensus.transport.http.failover import Failover
 from clusterconsensus.transport.tls import Tls
 
 TIMEOUT_SECONDS = 10.0
@@ -96,7 +96,7 @@ class Client:
 
     def _make_asker(self, addresses: Sequence[str], cluster: str, tls: Tls | None) -> Failover:
         """What leads to the members."""
-        from clusterconsensus.transport.http.client import HttpClient  # which needs an extra
+        from clusterconsensus.client.http import HttpClient  # which needs an extra
 
         return HttpClient(addresses, cluster, tls)
 

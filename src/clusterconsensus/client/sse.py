@@ -10,11 +10,11 @@ from collections.abc import AsyncIterator, Mapping
 import msgspec
 
 from clusterconsensus import calls
+from clusterconsensus.client.failover import UnreachedError
+from clusterconsensus.client.http import CONNECT_SECONDS
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.transport import tls
 from clusterconsensus.transport.http import needs_extra
-from clusterconsensus.transport.http.client import CONNECT_SECONDS
-from clusterconsensus.transport.http.failover import UnreachedError
 from clusterconsensus.transport.http.paths import KEEP_ALIVE_SECONDS
 
 try:

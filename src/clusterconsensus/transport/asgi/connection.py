@@ -19,8 +19,8 @@ from typing import Any, cast
 import msgspec
 
 from clusterconsensus import calls
+from clusterconsensus.transport.asgi.admission import Admission
 from clusterconsensus.transport.http import needs_extra
-from clusterconsensus.transport.http.admission import Admission
 from clusterconsensus.transport.tls import (
     CONNECTION_SECONDS,
     caller_in,

@@ -27,9 +27,9 @@ from clusterconsensus.transport.address import (
     parse_address,
     within_file_limit,
 )
+from clusterconsensus.transport.asgi.admission import Admission
+from clusterconsensus.transport.asgi.connection import HttpConnection
 from clusterconsensus.transport.http import needs_extra
-from clusterconsensus.transport.http.admission import Admission
-from clusterconsensus.transport.http.connection import HttpConnection
 from clusterconsensus.transport.tls import CONNECTION_SECONDS, Tls
 
 try:

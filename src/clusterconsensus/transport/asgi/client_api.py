@@ -5,7 +5,7 @@ participant here; ``GET`` serves for ``status``. The body is a JSON object with 
 call, the answer is JSON. A failure is a ``calls.Failure`` with a within_file_limit status, and with
 ``Retry-After`` where the same call may succeed later.
 
-Who asks, and for which cluster, is looked at before the body is read; ``browsers`` tells what pages
+Who asks, and for which cluster, is looked at before the body is read; ``origin_check`` tells what pages
 may ask.
 """
 
@@ -37,10 +37,10 @@ from clusterconsensus.errors import (
     SnapshotError,
 )
 from clusterconsensus.printable import printable
+from clusterconsensus.transport.asgi.connection import caller_of, logger, names_of
+from clusterconsensus.transport.asgi.origin_check import demand_no_page
 from clusterconsensus.transport.base import Desk
 from clusterconsensus.transport.http import needs_extra
-from clusterconsensus.transport.http.browsers import demand_no_page
-from clusterconsensus.transport.http.connection import caller_of, logger, names_of
 from clusterconsensus.transport.http.paths import (
     ACKED_HEADER,
     PREFIX,

@@ -12,11 +12,11 @@ import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.calls import Failure
+from clusterconsensus.client.failover import Failover, UnreachedError
+from clusterconsensus.client.failover import LostError as _LostError
 from clusterconsensus.errors import ConsensusError, InvalidChangeError
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.http import needs_extra
-from clusterconsensus.transport.http.failover import Failover, UnreachedError
-from clusterconsensus.transport.http.failover import LostError as _LostError
 from clusterconsensus.transport.http.paths import ACKED_HEADER, TIMEOUT_HEADER, path_of
 from clusterconsensus.transport.tls import Tls, names_in
 

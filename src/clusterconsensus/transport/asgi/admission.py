@@ -19,7 +19,7 @@ from clusterconsensus.errors import OverloadedError
 from clusterconsensus.transport.endpoint import RateLimitedLog
 
 if TYPE_CHECKING:
-    from clusterconsensus.transport.http.connection import HttpConnection
+    from clusterconsensus.transport.asgi.connection import HttpConnection
 
 KEPT_PART = 8
 """Such a part of the places is not for clients."""
