@@ -12,9 +12,9 @@ import msgspec
 import pytest
 
 from clusterconsensus.cli import main
-from clusterconsensus.simulation.running import runner, seeds
-from clusterconsensus.simulation.running.seeds import Result
-from clusterconsensus.simulation.trouble.plan import Plan
+from clusterconsensus.simulation.faults.plan import Plan
+from clusterconsensus.simulation.runner import runner, seeds
+from clusterconsensus.simulation.runner.seeds import Result
 
 QUICK = ["--members", "3", "--seconds", "1", "--faults", "cut,loss,kill"]
 FRAGILE = [

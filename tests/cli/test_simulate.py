@@ -19,9 +19,9 @@ import pytest
 
 from clusterconsensus.cli import main, progress
 from clusterconsensus.cli.commands import simulate
-from clusterconsensus.simulation.running import runner, seeds
-from clusterconsensus.simulation.running.seeds import Result
-from clusterconsensus.simulation.trouble.plan import FAULTS, Plan
+from clusterconsensus.simulation.faults.plan import FAULTS, Plan
+from clusterconsensus.simulation.runner import runner, seeds
+from clusterconsensus.simulation.runner.seeds import Result
 from clusterconsensus.verification.mutants import MUTANTS
 from tests.cli.simulating import QUICK, child, lines_of, pretend, run
 from tests.patience import PATIENCE

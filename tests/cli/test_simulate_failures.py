@@ -14,11 +14,11 @@ import msgspec
 import pytest
 
 from clusterconsensus.cli import main
-from clusterconsensus.simulation import states as kit
-from clusterconsensus.simulation.running import runner, seeds
-from clusterconsensus.simulation.running.seeds import Result, Violation
-from clusterconsensus.simulation.states import Findings
-from clusterconsensus.simulation.trouble.plan import Plan
+from clusterconsensus.simulation import state_checks as kit
+from clusterconsensus.simulation.faults.plan import Plan
+from clusterconsensus.simulation.runner import runner, seeds
+from clusterconsensus.simulation.runner.seeds import Result, Violation
+from clusterconsensus.simulation.state_checks import Findings
 from clusterconsensus.verification import mutants
 from tests.cli.simulating import FRAGILE, PLANTED, QUICK, first_failure, lines_of, run
 

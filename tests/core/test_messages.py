@@ -61,7 +61,7 @@ from clusterconsensus.consensus.types import (
     Position,
     SnapshotId,
 )
-from clusterconsensus.simulation.telling.describe import describe
+from clusterconsensus.simulation.report.describe import describe
 
 encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(Message).decode

@@ -19,9 +19,9 @@ from typing import Any
 import msgspec
 
 import clusterconsensus
-from clusterconsensus.simulation.judges.history import Operation
-from clusterconsensus.simulation.judges.linearizability import check as linearizable
-from clusterconsensus.simulation.judges.models import MapModel
+from clusterconsensus.simulation.checkers.history import Operation
+from clusterconsensus.simulation.checkers.linearizability import check as linearizable
+from clusterconsensus.simulation.checkers.models import MapModel
 from tests.patience import PATIENCE
 from tests.processes.member import Order
 from tests.processes.operations import gathered, outcomes, placed

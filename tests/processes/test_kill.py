@@ -18,10 +18,10 @@ from typing import Any
 
 import pytest
 
-from clusterconsensus.simulation.judges.history import Operation
-from clusterconsensus.simulation.judges.linearizability import Verdict
-from clusterconsensus.simulation.judges.linearizability import check as linearizable
-from clusterconsensus.simulation.judges.models import MapModel
+from clusterconsensus.simulation.checkers.history import Operation
+from clusterconsensus.simulation.checkers.linearizability import Verdict
+from clusterconsensus.simulation.checkers.linearizability import check as linearizable
+from clusterconsensus.simulation.checkers.models import MapModel
 from tests.patience import PATIENCE
 from tests.processes.children import Group, check, until
 from tests.processes.operations import with_a_stale_read

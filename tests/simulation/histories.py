@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, NamedTuple
 
-from clusterconsensus.simulation.judges.history import History, Operation
-from clusterconsensus.simulation.judges.linearizability import Verdict
-from clusterconsensus.simulation.judges.models import (
+from clusterconsensus.simulation.checkers.history import History, Operation
+from clusterconsensus.simulation.checkers.linearizability import Verdict
+from clusterconsensus.simulation.checkers.models import (
     BankModel,
     BankState,
     CounterModel,

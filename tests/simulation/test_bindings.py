@@ -7,8 +7,8 @@ import asyncio
 import msgspec
 
 from clusterconsensus.settings import KIB, Settings
+from clusterconsensus.simulation.checkers.models import MapState
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.judges.models import MapState
 from clusterconsensus.simulation.machine import Machine
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.storage.identity import read_identity

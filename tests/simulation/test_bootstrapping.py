@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterconsensus.simulation.bootstrapping import bootstrap
+from clusterconsensus.simulation.bootstrap_scenario import bootstrap
 from clusterconsensus.verification.mutants.scenes import FORMING_SEEDS
 
 

@@ -12,8 +12,8 @@ import pytest
 from clusterconsensus.errors import ConsensusError, OutcomeUnknownError, SessionExpiredError
 from clusterconsensus.participant import Participant
 from clusterconsensus.settings import KIB, Settings
+from clusterconsensus.simulation.checkers.models import MapState
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.judges.models import MapState
 from clusterconsensus.simulation.machine import GoneError
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.simulation.world.network import kind_of

@@ -10,8 +10,8 @@ import pytest
 
 from clusterconsensus.consensus.types import Member, Role
 from clusterconsensus.settings import KIB, Settings
+from clusterconsensus.simulation.checkers.models import MapState
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.judges.models import MapState
 from clusterconsensus.simulation.machine import Machine
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.storage import backup, disaster_recovery

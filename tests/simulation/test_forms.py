@@ -6,8 +6,8 @@ import pytest
 
 from clusterconsensus.consensus.messages import Accept
 from clusterconsensus.simulation import draw, run
-from clusterconsensus.simulation.running import seeds
-from clusterconsensus.simulation.world.forms import EVERY, FORMS, Check, check_of, checked
+from clusterconsensus.simulation.runner import seeds
+from clusterconsensus.simulation.world.wire_formats import EVERY, FORMS, Check, check_of, checked
 from clusterconsensus.transport.envelope import opened, sealed
 
 SEED = 19

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from clusterconsensus.simulation.judges.history import Operation
-from clusterconsensus.simulation.judges.linearizability import check
+from clusterconsensus.simulation.checkers.history import Operation
+from clusterconsensus.simulation.checkers.linearizability import check
 from tests.searches import how_many
 from tests.simulation.histories import (
     BANK,

@@ -11,15 +11,15 @@ from clusterconsensus.consensus.messages import Action
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.participant import Participant
 from clusterconsensus.settings import KIB, Settings
+from clusterconsensus.simulation.checkers.durable_view import Platter
+from clusterconsensus.simulation.checkers.invariants import BrokenError
+from clusterconsensus.simulation.checkers.models import CounterState
+from clusterconsensus.simulation.checkers.snapshots import read_whole
+from clusterconsensus.simulation.checkers.state_invariants import ClusterGhost
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.judges.invariants import BrokenError
-from clusterconsensus.simulation.judges.models import CounterState
-from clusterconsensus.simulation.judges.platter import Platter
-from clusterconsensus.simulation.judges.snapshots import read_whole
-from clusterconsensus.simulation.judges.witness import ClusterGhost
+from clusterconsensus.simulation.faults.bit_rot import damage, damage_last_write
 from clusterconsensus.simulation.machine import GoneError, Machine
 from clusterconsensus.simulation.operators import Operators
-from clusterconsensus.simulation.trouble.rotting import damage, damage_last_write
 from clusterconsensus.simulation.world.disk import PowerFailure
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.simulation.world.worker import SimulatedWorker

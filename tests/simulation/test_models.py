@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from clusterconsensus.codec import MsgpackCodec
-from clusterconsensus.simulation.judges.models import (
+from clusterconsensus.simulation.checkers.models import (
     BankModel,
     BankState,
     CounterModel,

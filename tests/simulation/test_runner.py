@@ -11,19 +11,19 @@ import msgspec
 import pytest
 
 from clusterconsensus.cli.main import build_parser
-from clusterconsensus.simulation.running import crew, runner, seeds
-from clusterconsensus.simulation.running.crew import DIED, Crew
-from clusterconsensus.simulation.running.diffs import Hunk, StaleMutantError
-from clusterconsensus.simulation.running.runner import (
+from clusterconsensus.simulation.faults.plan import draw
+from clusterconsensus.simulation.runner import runner, seeds, worker_pool
+from clusterconsensus.simulation.runner.patching import Hunk, StaleMutantError
+from clusterconsensus.simulation.runner.runner import (
     REQUIRED,
     Options,
     Summary,
     run_seed,
     run_seeds,
 )
-from clusterconsensus.simulation.running.seeds import Result, Violation
-from clusterconsensus.simulation.states import LoadError
-from clusterconsensus.simulation.trouble.plan import draw
+from clusterconsensus.simulation.runner.seeds import Result, Violation
+from clusterconsensus.simulation.runner.worker_pool import DIED, Crew
+from clusterconsensus.simulation.state_checks import LoadError
 
 QUICK = Options(members=3, seconds=1.0, faults=("cut", "loss", "kill"))
 
@@ -131,7 +131,7 @@ def test_a_seed_that_kills_its_process_is_a_crash_of_that_seed(states: str) -> N
 
 
 def test_a_seed_that_never_ends_is_a_crash(states: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(crew, "MAX_SEED_SECONDS", 1.5)
+    monkeypatch.setattr(worker_pool, "MAX_SEED_SECONDS", 1.5)
     options = msgspec.structs.replace(QUICK, state=f"{states}:Hangs", changes=f"{states}:nine")
     summary = run_seeds([7], options, jobs=2)
     assert [failure.seed for failure in summary.failures] == [7]
@@ -152,7 +152,7 @@ def test_leaving_the_crew_ends_every_process() -> None:
 def test_a_worker_ends_when_its_orders_end(states: str) -> None:
     """In the middle of a seed too, so that nothing is left behind by who was killed."""
     options = msgspec.structs.replace(QUICK, state=f"{states}:Hangs", changes=f"{states}:nine")
-    worker = crew.Worker(options)
+    worker = worker_pool.Worker(options)
     try:
         worker.give(0, 1)
         worker.orders.close()

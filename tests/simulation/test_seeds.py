@@ -13,12 +13,12 @@ from clusterconsensus.consensus.replica import Replica
 from clusterconsensus.consensus.replica_state import Local
 from clusterconsensus.errors import NotAppliedError
 from clusterconsensus.runtime.applier import Applier
-from clusterconsensus.simulation.judges.history import History
-from clusterconsensus.simulation.judges.models import MapModel, MapState
-from clusterconsensus.simulation.running.seeds import Result, run
-from clusterconsensus.simulation.running.verdicts import against_model, out_of_order
-from clusterconsensus.simulation.telling.recording import Recorder
-from clusterconsensus.simulation.trouble.plan import BY_NAME, FAULTS, Plan, draw
+from clusterconsensus.simulation.checkers.history import History
+from clusterconsensus.simulation.checkers.models import MapModel, MapState
+from clusterconsensus.simulation.faults.plan import BY_NAME, FAULTS, Plan, draw
+from clusterconsensus.simulation.report.recording import Recorder
+from clusterconsensus.simulation.runner.final_checks import against_model, out_of_order
+from clusterconsensus.simulation.runner.seeds import Result, run
 from clusterconsensus.simulation.workloads import BUILT_IN, OwnWorkload, built_in
 from clusterconsensus.state import Context, Readable
 from clusterconsensus.verification.mutants import apply

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from clusterconsensus.codec import MsgpackCodec
-from clusterconsensus.simulation.shapes import LEAVES, REFUSED, draw_value, shown
+from clusterconsensus.simulation.codec_workload import LEAVES, REFUSED, draw_value, shown
 
 
 def kinds(value: Any) -> Counter[str]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from clusterconsensus.simulation.running.runner import Options, in_use, lost, run_seed
-from clusterconsensus.simulation.running.seeds import Result, Violation
-from clusterconsensus.simulation.running.shrinking import BUDGET_RUNS, shrink
-from clusterconsensus.simulation.trouble.plan import Plan, draw
+from clusterconsensus.simulation.faults.plan import Plan, draw
+from clusterconsensus.simulation.runner.runner import Options, in_use, lost, run_seed
+from clusterconsensus.simulation.runner.seeds import Result, Violation
+from clusterconsensus.simulation.runner.shrinking import BUDGET_RUNS, shrink
 from clusterconsensus.verification.mutants import MUTANTS
 
 BROKEN = Violation("safety", "I-4", "two logs part", 9.0)

@@ -15,16 +15,20 @@ from typing import Any
 import pytest
 
 from clusterconsensus import Context, State
-from clusterconsensus.simulation.states import (
+from clusterconsensus.simulation.state_checks import (
     Finding,
     Findings,
     LoadError,
     check_state,
+    determinism,
     load_state,
     load_workload,
-    processes,
 )
-from clusterconsensus.simulation.states.sentinels import ForbiddenCallError, Watch, watched
+from clusterconsensus.simulation.state_checks.forbidden_calls import (
+    ForbiddenCallError,
+    Watch,
+    watched,
+)
 from clusterconsensus.state import Readable, whole
 from tests.simulation import wrong_states
 from tests.simulation.wrong_states import workload
@@ -144,7 +148,7 @@ def test_a_process_that_dies() -> None:
 
 
 def test_a_process_that_takes_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(processes, "TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(determinism, "TIMEOUT_SECONDS", 0.01)
     finding = only(check_everywhere("Map", hash_seeds=(0,)))
     assert "is not done after 0.01 seconds" in finding.seen
 

@@ -9,7 +9,7 @@ import pytest
 from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.consensus.types import NOWHERE, Position
 from clusterconsensus.errors import DamagedError, DiskFullError
-from clusterconsensus.simulation.judges.platter import Platter
+from clusterconsensus.simulation.checkers.durable_view import Platter
 from clusterconsensus.simulation.world.content import Image
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage.inspect import WHOLE, inspect

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterator
 from difflib import get_close_matches
 
-from clusterconsensus.simulation.running.diffs import (
+from clusterconsensus.simulation.runner.patching import (
     SOURCE,
     Hunk,
     StaleMutantError,

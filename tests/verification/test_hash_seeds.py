@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from clusterconsensus.simulation.running.children import answer
+from clusterconsensus.simulation.runner.subprocesses import answer
 from tests.searches import how_many
 
 PROGRAM = """
-from clusterconsensus.simulation.running.seeds import run
-from clusterconsensus.simulation.trouble.plan import draw
+from clusterconsensus.simulation.runner.seeds import run
+from clusterconsensus.simulation.faults.plan import draw
 from clusterconsensus.verification.explorer import Bounds, explore
 from clusterconsensus.verification.mutants import order_under
 

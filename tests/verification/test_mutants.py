@@ -20,7 +20,7 @@ import pytest
 
 from clusterconsensus.consensus.acceptor import Acceptor
 from clusterconsensus.consensus.log import Log
-from clusterconsensus.simulation.running.diffs import Hunk, applied
+from clusterconsensus.simulation.runner.patching import Hunk, applied
 from clusterconsensus.storage import records, segments
 from clusterconsensus.verification import stories
 from clusterconsensus.verification.cores.story import tell

@@ -13,8 +13,8 @@ import os
 import msgspec
 import pytest
 
-from clusterconsensus.simulation.running.runner import Options, run_seeds
-from clusterconsensus.simulation.trouble.plan import FAULTS, draw
+from clusterconsensus.simulation.faults.plan import FAULTS, draw
+from clusterconsensus.simulation.runner.runner import Options, run_seeds
 from clusterconsensus.simulation.workloads import BUILT_IN
 from clusterconsensus.verification.explorer import Bounds, explore
 from tests.patience import BUSY

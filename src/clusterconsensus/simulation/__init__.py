@@ -11,26 +11,26 @@ happens. The command ``clusterconsensus simulate`` does the first two.
 Reading order
 =============
 
-``world`` (virtual time, network, disks), ``judges`` (who believes nobody), ``machine`` and
+``world`` (virtual time, network, disks), ``checkers`` (who believes nobody), ``machine`` and
 ``cluster`` (participants on top of the one, watched by the other), ``workloads`` and ``clients``
-(work), ``trouble`` (what goes wrong, and the plan of it), ``running`` (one seed, many, a failing
-one made smaller), ``telling`` (the trace, the recording, the page).
+(work), ``faults`` (what goes wrong, and the plan of it), ``runner`` (one seed, many, a failing
+one made smaller), ``report`` (the trace, the recording, the page).
 
-Beside whole clusters: ``states`` (users' state machines, by themselves). What only proves the
+Beside whole clusters: ``state_checks`` (users' state machines, by themselves). What only proves the
 library is in ``verification``.
 """
 
 from __future__ import annotations
 
+from clusterconsensus.simulation.checkers.history import History, Operation
+from clusterconsensus.simulation.checkers.invariants import BrokenError
 from clusterconsensus.simulation.cluster import Cluster, LivenessError
-from clusterconsensus.simulation.judges.history import History, Operation
-from clusterconsensus.simulation.judges.invariants import BrokenError
+from clusterconsensus.simulation.faults.plan import FAULTS, Action, Fault, Plan, draw
 from clusterconsensus.simulation.machine import GoneError, Machine
-from clusterconsensus.simulation.running.seeds import Result, Violation, run
-from clusterconsensus.simulation.states import Findings, check_state
-from clusterconsensus.simulation.telling.recording import Recorder, Recording
-from clusterconsensus.simulation.telling.report import render
-from clusterconsensus.simulation.trouble.plan import FAULTS, Action, Fault, Plan, draw
+from clusterconsensus.simulation.report.recording import Recorder, Recording
+from clusterconsensus.simulation.report.report import render
+from clusterconsensus.simulation.runner.seeds import Result, Violation, run
+from clusterconsensus.simulation.state_checks import Findings, check_state
 from clusterconsensus.simulation.workloads import OwnWorkload, Workload
 from clusterconsensus.simulation.world.disk import Disk, PowerFailure
 from clusterconsensus.simulation.world.guard import RealWorldError

@@ -7,7 +7,7 @@ effect, while its old self waits for ever. A call whose outcome is unknown is as
 its session, if the member lives and the client has the patience.
 
 Some clients call the participant of a machine, as the program does that embeds it. Others are no
-members, and have the real ``Client`` (``outsiders``).
+members, and have the real ``Client`` (``external_clients``).
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from clusterconsensus.errors import (
     ReadFailedError,
 )
 from clusterconsensus.participant import Participant
+from clusterconsensus.simulation.checkers.history import History, Operation
+from clusterconsensus.simulation.checkers.state_invariants import Witness
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.judges.history import History, Operation
-from clusterconsensus.simulation.judges.witness import Witness
+from clusterconsensus.simulation.external_clients import Outsider, operation_asked
 from clusterconsensus.simulation.machine import GoneError, Machine
-from clusterconsensus.simulation.outsiders import Outsider, operation_asked
 from clusterconsensus.simulation.workloads import Workload
 
 Mode = Literal["linearizable", "lease", "local"]

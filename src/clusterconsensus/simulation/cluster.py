@@ -21,14 +21,14 @@ from clusterconsensus.consensus.types import (
 )
 from clusterconsensus.participant import Participant
 from clusterconsensus.settings import Settings
-from clusterconsensus.simulation.judges.invariants import BrokenError, rule_of
-from clusterconsensus.simulation.judges.replay import Replay
-from clusterconsensus.simulation.judges.witness import ClusterGhost
-from clusterconsensus.simulation.lives import Life
+from clusterconsensus.simulation.checkers.invariants import BrokenError, rule_of
+from clusterconsensus.simulation.checkers.replay import Replay
+from clusterconsensus.simulation.checkers.state_invariants import ClusterGhost
+from clusterconsensus.simulation.effect_observer import Watch
+from clusterconsensus.simulation.incarnation import Life
 from clusterconsensus.simulation.machine import Machine
-from clusterconsensus.simulation.telling.recording import MarkKind, Recorder, SpanKind
-from clusterconsensus.simulation.telling.trace import Trace
-from clusterconsensus.simulation.watching import Watch
+from clusterconsensus.simulation.report.recording import MarkKind, Recorder, SpanKind
+from clusterconsensus.simulation.report.trace import Trace
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.simulation.world.network import Network
 from clusterconsensus.state import Codec, State

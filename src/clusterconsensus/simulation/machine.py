@@ -29,9 +29,9 @@ from clusterconsensus.consensus.types import (
 from clusterconsensus.errors import ConsensusError, DamagedError, StorageError, WrongDirectoryError
 from clusterconsensus.participant import Participant
 from clusterconsensus.runtime.environment import Environment
-from clusterconsensus.simulation.judges.snapshots import SnapshotsOnDisk
-from clusterconsensus.simulation.judges.witness import Listener, Witness
-from clusterconsensus.simulation.lives import DIRECTORY, Damage, Life
+from clusterconsensus.simulation.checkers.snapshots import SnapshotsOnDisk
+from clusterconsensus.simulation.checkers.state_invariants import Listener, Witness
+from clusterconsensus.simulation.incarnation import DIRECTORY, Damage, Life
 from clusterconsensus.simulation.world.clock import BootClock
 from clusterconsensus.simulation.world.disk import Disk, PowerFailure
 from clusterconsensus.simulation.world.loop import SimulatedLoop

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, Protocol
 
-from clusterconsensus.simulation import shapes
-from clusterconsensus.simulation.judges.models import (
+from clusterconsensus.simulation import codec_workload
+from clusterconsensus.simulation.checkers.models import (
     BankModel,
     BankState,
     CounterModel,
@@ -118,7 +118,7 @@ def _queue(chance: Random, count: int) -> Any:
 
 
 def built_in(name: str) -> Workload:
-    """A workload of this package: ``map``, ``counter``, ``bank``, ``queue`` or ``shapes``."""
+    """A workload of this package: ``map``, ``counter``, ``bank``, ``queue`` or ``codec_workload``."""
     if name == "map":
         return _Built(name, MapModel(), MapState, _map)
     if name == "counter":
@@ -127,14 +127,16 @@ def built_in(name: str) -> Workload:
         return _Built(name, BankModel(), BankState, _bank)
     if name == "queue":
         return _Built(name, QueueModel(), QueueState, _queue)
-    if name == shapes.NAME:
-        return _Built(name, shapes.ShapesModel(), shapes.ShapesState, shapes.draw)
+    if name == codec_workload.NAME:
+        return _Built(
+            name, codec_workload.ShapesModel(), codec_workload.ShapesState, codec_workload.draw
+        )
     raise ValueError(f"no workload {name!r}; there are {', '.join(BUILT_IN)}")
 
 
 PLAIN = ("map", "counter", "bank", "queue")
 """Those whose calls JSON can hold, as clients need it that are no members."""
-BUILT_IN = (*PLAIN, shapes.NAME)
+BUILT_IN = (*PLAIN, codec_workload.NAME)
 
 
 class OwnWorkload:

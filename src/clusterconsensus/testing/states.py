@@ -11,7 +11,7 @@ from inspect import getattr_static
 from typing import Any, ClassVar
 
 from clusterconsensus.simulation import OwnWorkload, check_state, draw, run
-from clusterconsensus.simulation.states import load_state, load_workload
+from clusterconsensus.simulation.state_checks import load_state, load_workload
 from clusterconsensus.state import State
 from clusterconsensus.testing.suite import Suite, require
 

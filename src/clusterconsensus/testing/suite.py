@@ -11,7 +11,7 @@ import unittest
 from collections.abc import Callable
 from inspect import cleandoc
 
-from clusterconsensus.simulation.states import Finding, Findings
+from clusterconsensus.simulation.state_checks import Finding, Findings
 
 
 class ConformanceError(AssertionError):

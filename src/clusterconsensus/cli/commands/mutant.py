@@ -20,9 +20,9 @@ from clusterconsensus.cli.failure_report import (
     tell_explanation,
     write_page,
 )
-from clusterconsensus.simulation.running.seeds import Violation
-from clusterconsensus.simulation.telling.explanations import RULES
-from clusterconsensus.simulation.telling.recording import FindingKind, Recorder, Recording
+from clusterconsensus.simulation.report.explanations import RULES
+from clusterconsensus.simulation.report.recording import FindingKind, Recorder, Recording
+from clusterconsensus.simulation.runner.seeds import Violation
 from clusterconsensus.verification import mutants
 from clusterconsensus.verification.cores.fuzz import Schedule
 from clusterconsensus.verification.cores.notes import Notes

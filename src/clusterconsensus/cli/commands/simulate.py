@@ -24,9 +24,10 @@ from clusterconsensus.cli.atomic_write import check_place
 from clusterconsensus.cli.failure_report import CRASH, SAFETY, STATUS, NotRepeatedError
 from clusterconsensus.cli.progress import progress
 from clusterconsensus.printable import LONGEST_ERROR, printable
+from clusterconsensus.simulation.faults.plan import BY_NAME, FAULTS
 from clusterconsensus.simulation.recipes.workload import RECIPES
-from clusterconsensus.simulation.running.diffs import Hunk
-from clusterconsensus.simulation.running.runner import (
+from clusterconsensus.simulation.runner.patching import Hunk
+from clusterconsensus.simulation.runner.runner import (
     BEYOND,
     Options,
     Summary,
@@ -34,8 +35,7 @@ from clusterconsensus.simulation.running.runner import (
     run_seed,
     run_seeds,
 )
-from clusterconsensus.simulation.running.seeds import Result
-from clusterconsensus.simulation.trouble.plan import BY_NAME, FAULTS
+from clusterconsensus.simulation.runner.seeds import Result
 from clusterconsensus.simulation.workloads import BUILT_IN
 
 RARE_MISSING = 5
@@ -165,7 +165,7 @@ class _Run:
         except ValueError as error:
             refuse(f"--actions: {error}")
         if options.state is not None:
-            from clusterconsensus.simulation.states import LoadError
+            from clusterconsensus.simulation.state_checks import LoadError
 
             try:
                 settings.make_workload()
@@ -206,7 +206,7 @@ class _Run:
 
     def _examine(self) -> bool:
         """Look at a user's state by itself; whether the cluster is worth a try."""
-        from clusterconsensus.simulation.states import check_state
+        from clusterconsensus.simulation.state_checks import check_state
 
         settings = self.settings
         print(f"examining {settings.state} by itself", file=self.out, flush=True)

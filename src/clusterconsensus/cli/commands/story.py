@@ -18,8 +18,8 @@ import msgspec
 
 from clusterconsensus.cli.failure_report import CRASH, SAFETY, write_page
 from clusterconsensus.cli.failure_report import tell as tell_paragraph
-from clusterconsensus.simulation.judges.invariants import BrokenError
-from clusterconsensus.simulation.telling.recording import FindingKind, Recorder
+from clusterconsensus.simulation.checkers.invariants import BrokenError
+from clusterconsensus.simulation.report.recording import FindingKind, Recorder
 from clusterconsensus.verification import mutants, stories
 from clusterconsensus.verification.cores import story as scripts
 from clusterconsensus.verification.cores.notes import Notes

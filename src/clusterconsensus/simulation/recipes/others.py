@@ -8,7 +8,7 @@ from random import Random
 
 from clusterconsensus.errors import ConsensusError, Outcome
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.recipes.company import Company, HostedStore
+from clusterconsensus.simulation.recipes.actors import Company, HostedStore
 from clusterconsensus.store.errors import CompactedError, LeaseLostError
 from clusterconsensus.store.operations import Event
 from clusterconsensus.store.recipes.queue import Entry

@@ -6,20 +6,20 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
+from clusterconsensus.simulation.checkers.models import Model
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.judges.models import Model
-from clusterconsensus.simulation.recipes import holding, others
-from clusterconsensus.simulation.recipes.company import Company
+from clusterconsensus.simulation.recipes import locks, others
+from clusterconsensus.simulation.recipes.actors import Company
 from clusterconsensus.state import Codec
 from clusterconsensus.store.codec import StoreCodec
 from clusterconsensus.store.operations import Delete, Put, Range
 from clusterconsensus.store.state import StoreState
 
 RECIPES: dict[str, Callable[[Cluster, bool], Company]] = {
-    "lock": holding.lock,
-    "semaphore": holding.semaphore,
-    "read-write-lock": holding.read_write_lock,
-    "election": holding.election,
+    "lock": locks.lock,
+    "semaphore": locks.semaphore,
+    "read-write-lock": locks.read_write_lock,
+    "election": locks.election,
     "store-counter": others.Counting,
     "store-queue": others.Queueing,
     "watch": others.Watching,

@@ -23,8 +23,8 @@ from typing import Protocol
 from clusterconsensus.consensus import messages
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import TransportError
-from clusterconsensus.simulation.world.forms import Check
 from clusterconsensus.simulation.world.loop import SimulatedLoop, World
+from clusterconsensus.simulation.world.wire_formats import Check
 from clusterconsensus.transport.base import Receiver
 from clusterconsensus.transport.frames import (
     Frame,

@@ -36,14 +36,14 @@ from clusterconsensus.consensus.types import (
 )
 from clusterconsensus.consensus.types import Member as Peer
 from clusterconsensus.settings import Settings
-from clusterconsensus.simulation.judges.invariants import BrokenError, rule_of
-from clusterconsensus.simulation.telling.describe import (
+from clusterconsensus.simulation.checkers.invariants import BrokenError, rule_of
+from clusterconsensus.simulation.report.describe import (
     describe,
     describe_change,
     describe_entry,
     describe_seats,
 )
-from clusterconsensus.simulation.telling.recording import Fate
+from clusterconsensus.simulation.report.recording import Fate
 from clusterconsensus.verification.cores.ghost import CoreGhost
 from clusterconsensus.verification.cores.machine import Done, Opened
 from clusterconsensus.verification.cores.member import Call, Member, ReadCall

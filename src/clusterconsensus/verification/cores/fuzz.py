@@ -29,7 +29,7 @@ from clusterconsensus.consensus import events
 from clusterconsensus.consensus.messages import Action
 from clusterconsensus.consensus.types import Configuration, EntryKind, Incarnation
 from clusterconsensus.settings import Settings
-from clusterconsensus.simulation.judges.observed import decode_configuration
+from clusterconsensus.simulation.checkers.member_view import decode_configuration
 from clusterconsensus.verification.cores.cluster import Cluster, Packet
 from clusterconsensus.verification.cores.member import Member
 

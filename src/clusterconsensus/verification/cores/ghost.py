@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from clusterconsensus.simulation.judges.invariants import BrokenError, Ghost
+from clusterconsensus.simulation.checkers.invariants import BrokenError, Ghost
 from clusterconsensus.verification.cores.machine import Machine
 
 __all__ = ["BrokenError", "CoreGhost"]

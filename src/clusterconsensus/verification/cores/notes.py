@@ -14,8 +14,8 @@ import msgspec
 from clusterconsensus.consensus import effects
 from clusterconsensus.consensus.messages import Accept, Message
 from clusterconsensus.consensus.types import Role, member_id_of
-from clusterconsensus.simulation.telling.describe import describe
-from clusterconsensus.simulation.telling.recording import Fate, MarkKind, Recorder, SpanKind
+from clusterconsensus.simulation.report.describe import describe
+from clusterconsensus.simulation.report.recording import Fate, MarkKind, Recorder, SpanKind
 
 if TYPE_CHECKING:
     from clusterconsensus.verification.cores.cluster import Packet

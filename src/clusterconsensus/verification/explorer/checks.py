@@ -36,8 +36,8 @@ from clusterconsensus.consensus.types import (
     Position,
     Role,
 )
-from clusterconsensus.simulation.judges.observed import BrokenError
-from clusterconsensus.simulation.judges.rules import Rules
+from clusterconsensus.simulation.checkers.member_view import BrokenError
+from clusterconsensus.simulation.checkers.rules import Rules
 from clusterconsensus.verification.durable_log import DurableLog
 from clusterconsensus.verification.explorer.disks import Disk
 

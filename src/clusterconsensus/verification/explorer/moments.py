@@ -46,7 +46,7 @@ from clusterconsensus.consensus.types import (
     member_id_of,
 )
 from clusterconsensus.settings import Settings
-from clusterconsensus.simulation.judges.invariants import rule_of
+from clusterconsensus.simulation.checkers.invariants import rule_of
 from clusterconsensus.verification.durable_log import DurableLog
 from clusterconsensus.verification.explorer import checks
 from clusterconsensus.verification.explorer.checks import Observation

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from clusterconsensus.simulation.judges.observed import BrokenError
+from clusterconsensus.simulation.checkers.member_view import BrokenError
 from clusterconsensus.verification.explorer.bounds import Bounds
 from clusterconsensus.verification.explorer.space import Act, Move, Played, Space, State
 from clusterconsensus.verification.explorer.telling import Counterexample, counterexample

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
 
-from clusterconsensus.simulation.running.diffs import StaleMutantError
+from clusterconsensus.simulation.runner.patching import StaleMutantError
 from clusterconsensus.verification.mutants.kills import (
     Kill,
     kill,

@@ -17,9 +17,9 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
-from clusterconsensus.simulation.running import seeds
-from clusterconsensus.simulation.running.children import answer
-from clusterconsensus.simulation.trouble import plan
+from clusterconsensus.simulation.faults import plan
+from clusterconsensus.simulation.runner import seeds
+from clusterconsensus.simulation.runner.subprocesses import answer
 from clusterconsensus.verification import stories
 from clusterconsensus.verification.cores.cluster import Cluster, Packet
 from clusterconsensus.verification.cores.fuzz import Schedule

@@ -29,8 +29,8 @@ from clusterconsensus.runtime.requests.submits import Submits
 from clusterconsensus.runtime.startup import OpenedMember, open_member
 from clusterconsensus.runtime.status import EventHandler
 from clusterconsensus.settings import Settings
+from clusterconsensus.simulation.checkers.models import MapState
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.judges.models import MapState
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.storage.identity import read_identity

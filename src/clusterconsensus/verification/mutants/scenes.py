@@ -15,12 +15,12 @@ from clusterconsensus import calls
 from clusterconsensus.errors import OutcomeUnknownError, SessionExpiredError, SnapshotError
 from clusterconsensus.participant import Participant
 from clusterconsensus.settings import KIB, Settings
-from clusterconsensus.simulation.bootstrapping import bootstrap
+from clusterconsensus.simulation.bootstrap_scenario import bootstrap
+from clusterconsensus.simulation.checkers.models import CounterState
+from clusterconsensus.simulation.checkers.quiescence import left_over
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.judges.models import CounterState
-from clusterconsensus.simulation.judges.rest import left_over
+from clusterconsensus.simulation.external_clients import Outsider
 from clusterconsensus.simulation.machine import Machine
-from clusterconsensus.simulation.outsiders import Outsider
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.simulation.world.network import kind_of
 from clusterconsensus.storage.records import HEADER_BYTES

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from clusterconsensus.simulation.running.diffs import Hunk, applied
+from clusterconsensus.simulation.runner.patching import Hunk, applied
 
 TEXT = Path(__file__).with_name("mutants.txt")
 

@@ -1,0 +1,185 @@
+"""Simulated clusters that form from the list of members that each of them was given (I6).
+
+One seed is one course: the members are started at some time, lose messages, processes and power
+while they form their cluster, and one of them loses its disk after the first change was
+acknowledged. What was acknowledged must survive that, there must be one cluster and no other, and
+whoever has lost its disk must be able to take its place again. Who got nothing yet by then comes
+back at another address. In the end all members get other addresses, at once or one after the other,
+and must find each other by a new list (I5).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from clusterconsensus.consensus.types import Member
+from clusterconsensus.errors import ConsensusError
+from clusterconsensus.participant import Participant
+from clusterconsensus.settings import KIB, Settings
+from clusterconsensus.simulation.checkers.invariants import BrokenError
+from clusterconsensus.simulation.checkers.models import CounterState
+from clusterconsensus.simulation.cluster import Cluster
+from clusterconsensus.simulation.machine import GoneError, Machine
+from clusterconsensus.simulation.world.loop import World
+
+NAMES = "abc"
+TROUBLE_SECONDS = 6.0
+PATIENCE_SECONDS = 60.0
+
+
+async def _add(participant: Participant[Any]) -> int:
+    return int(await participant.submit(["add", 1], timeout=1.0))
+
+
+async def _count(participant: Participant[Any]) -> int:
+    return int(await participant.read(lambda state: state.state.total, timeout=5.0))
+
+
+class Course:
+    """One cluster, from its first start to its first lost disk."""
+
+    def __init__(self, seed: int) -> None:
+        settings = Settings(segment_bytes=64 * KIB)
+        self.cluster = Cluster(World(seed), CounterState, settings)
+        self.cluster.members = {name: name for name in NAMES}
+        self.chance = self.cluster.world.chance("bootstrapping")
+        self.acknowledged = 0
+
+    def run(self) -> None:
+        """Live through it.
+
+        Raises:
+            BrokenError: a rule does not hold.
+        """
+        self.cluster.run(self._main(), until=300.0)
+
+    async def _main(self) -> None:
+        cluster, network = self.cluster, self.cluster.network
+        machines = [cluster.add_machine(name) for name in NAMES]
+        network.loss = self.chance.choice((0.0, 0.05, 0.3))
+        living = [asyncio.ensure_future(self._live(machine)) for machine in machines]
+        writer = await self._first_acknowledged()
+        for task in living:
+            task.cancel()
+        await asyncio.gather(*living, return_exceptions=True)
+        await self._leave_early(machines)
+        network.loss = 0.0
+        victim = self.chance.choice([writer, *machines])
+        victim.crash()
+        victim.wipe()
+        for machine in machines:
+            machine.start()  # does nothing where it runs
+        await self._all_up()
+        others = [machine for machine in machines if machine is not victim]
+        await self._survives(others)
+        await self._until_done(
+            others, lambda participant: participant.replace_participant(victim.member, timeout=20.0)
+        )
+        await self._survives([victim])
+        self._is_one(machines)
+        await self._move(machines)
+        self._is_one(machines)
+
+    async def _leave_early(self, machines: list[Machine]) -> None:
+        """Have those come back at other addresses that got nothing yet of their cluster."""
+        for machine in machines:
+            status = machine.participant and machine.participant.status()
+            if status and status.cluster_id and not status.last_sequence:
+                machine.kill()
+                machine.member = Member(machine.id, f"{machine.id}2")
+                members = self.cluster.members or {}
+                self.cluster.members = members | {machine.id: machine.member.address}
+                machine.start()
+
+    async def _move(self, machines: list[Machine]) -> None:
+        """Have all of them come back at other addresses."""
+        cluster, chance = self.cluster, self.chance
+        way = chance.choice(("swapped", "at once", "one after the other"))
+        places = "bca" if way == "swapped" else "xyz"
+        cluster.members = dict(zip(NAMES, places, strict=True))
+        parting = [machines]
+        if way == "one after the other":
+            parting = [[machine] for machine in chance.sample(machines, len(machines))]
+        for leaving in parting:
+            for machine in leaving:
+                chance.choice((machine.kill, machine.crash))()
+                machine.member = Member(machine.id, cluster.members[machine.id])
+            for machine in leaving:
+                machine.start()
+            await self._all_up()
+            self.acknowledged = await self._until_done(leaving, _add)
+        if not await cluster.until(
+            lambda: all(self._knows_addresses(machine) for machine in machines), PATIENCE_SECONDS
+        ):
+            raise BrokenError("I5", f"the new addresses ({way}) do not get known")
+        for machine in machines:
+            await self._survives([machine])
+
+    def _knows_addresses(self, machine: Machine) -> bool:
+        """Whether the committed configuration of a member says where everybody is."""
+        if machine.participant is None:
+            return False
+        status = machine.participant.status()
+        found = {seat.id: seat.address for seat in status.members}
+        return status.configuration_committed and found == self.cluster.members
+
+    async def _live(self, machine: Machine) -> None:
+        """Start, and end a few times in some way."""
+        chance = self.chance
+        while self.cluster.world.now < TROUBLE_SECONDS:
+            await asyncio.sleep(chance.random())
+            machine.start()
+            await asyncio.sleep(chance.expovariate(1.0))
+            if machine.runs and chance.random() < 0.7:
+                chance.choice((machine.kill, machine.crash))()
+        machine.start()
+
+    async def _first_acknowledged(self) -> Machine:
+        """Ask everybody for a change until one is acknowledged; returns who did that."""
+        while True:
+            for machine in self.cluster.up:
+                try:
+                    self.acknowledged = max(self.acknowledged, await machine.ask(_add))
+                except (ConsensusError, GoneError):
+                    continue
+                return machine
+            await asyncio.sleep(0.05)
+
+    async def _all_up(self) -> None:
+        machines = self.cluster.machines.values()
+        if not await self.cluster.until(
+            lambda: all(machine.participant for machine in machines), PATIENCE_SECONDS
+        ):
+            raise BrokenError("I-22", "not all members start again")
+
+    async def _until_done(self, machines: list[Machine], call: Any) -> Any:
+        ends = self.cluster.world.now + PATIENCE_SECONDS
+        while True:
+            for machine in machines:
+                try:
+                    return await machine.ask(call)
+                except (ConsensusError, GoneError) as error:
+                    last = error
+            if self.cluster.world.now > ends:
+                raise BrokenError("I6", f"the cluster does not go on: {last}")
+            await asyncio.sleep(0.1)
+
+    async def _survives(self, machines: list[Machine]) -> None:
+        count = await self._until_done(machines, _count)
+        if count < self.acknowledged:
+            raise BrokenError("I6", f"{self.acknowledged} was acknowledged, and {count} is there")
+
+    def _is_one(self, machines: list[Machine]) -> None:
+        found = {
+            machine.participant.status().cluster_id
+            for machine in machines
+            if machine.participant is not None
+        }
+        if len(found) != 1:
+            raise BrokenError("I6", f"one list has founded several clusters: {sorted(found)}")
+
+
+def bootstrap(seed: int) -> None:
+    """Live through one course; raises ``BrokenError`` if a rule does not hold."""
+    Course(seed).run()

@@ -1,0 +1,391 @@
+"""What no member knows: the whole truth about a simulated cluster, and the invariants over it.
+
+``Ghost`` is told every durable unit, every message, every turn and everything that is applied, of
+all members, and raises ``BrokenError`` at the first of them after which an invariant does not hold.
+The numbers are those of section 12 of ``docs/protocol.md``; another rule is named where that one is
+broken before any invariant is.
+
+Reading order: ``rules`` (what must hold, given the facts), ``member_view`` (a member from outside),
+``global_history`` (what is remembered), ``message_invariants`` (what is said), and here what is written and done.
+
+The ghost believes no member about its own disk: what is durable is read off the simulated disk
+(``Observed``), and what was written is what the core asked to be written. It counts majorities
+itself, too: a bug of the functions that members use must not deceive it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from clusterconsensus.consensus.effects import Effect, Persist
+from clusterconsensus.consensus.types import (
+    MAX_REMOVED,
+    ZERO,
+    Ballot,
+    Entry,
+    EntryKind,
+    Incarnation,
+    Position,
+)
+from clusterconsensus.simulation.checkers.member_view import (
+    BrokenError,
+    Observed,
+    Seen,
+    decode_configuration,
+    plain,
+    rule_of,
+)
+from clusterconsensus.simulation.checkers.message_invariants import Speech
+
+__all__ = ["BrokenError", "Ghost", "Observed", "Seen", "decode_configuration", "rule_of"]
+
+TIME_NOISE_SECONDS = 1e-3
+"""What is lost where times since 1970 are added up."""
+
+
+class Ghost(Speech):
+    """Checks one cluster.
+
+    Arguments:
+        members: The cluster's own table of members, by incarnation; may grow.
+    """
+
+    # -- effects
+
+    def on_persist(self, member: Observed, batch: Persist) -> None:
+        """The core asks for a durable unit."""
+        seen = self._seen[member.name]
+        cut = batch.truncate_from
+        if cut is not None:
+            self.rules.may_cut(member, cut, max(seen.commit_before, seen.base.seq))
+            if cut <= seen.last_seq:
+                first = Position(seen.ballot_at(cut), cut)
+                self.rules.gives_up(member, first, chosen=self.is_chosen(first))
+            del seen.written[cut - seen.base.seq - 1 :]
+            seen.cuts.append((batch.ticket, cut))
+            seen.cut_off(cut - 1)
+        if batch.base is not None:
+            self._on_new_base(member, seen, batch.base)
+        for entry in batch.entries:
+            self.rules.continues(member, entry, seen.last_seq)
+            before = seen.ballot_at(entry.seq - 1)
+            held = entry.crc, before, entry.time
+            found = self.entries.setdefault((entry.seq, entry.ballot), held)
+            self.rules.is_same_entry(member, entry, before, found)
+            if entry.kind == EntryKind.CONFIG and entry.ballot.owner == member.name:
+                self._on_new_configuration(member, entry)
+            if member.local.leads and entry.ballot == member.running.master.ballot:
+                self._on_stamp(member, seen, entry)
+            seen.written.append(entry.ballot)
+        self._follow_time(member, seen)
+        if batch.recovering is False:
+            seen.leaves_recovery = True
+            self._on_recovered(member)
+
+    def _follow_time(self, member: Observed, seen: Seen) -> None:
+        """Note since when the log of a member ends with an entry of this time, by its own clock.
+        What it ends with only within a moment, while its end is replaced, does not count."""
+        seq = seen.last_seq
+        known = self.entries.get((seq, seen.ballot_at(seq)))
+        if known is not None:
+            stamp = known[2]
+        else:  # what the beginning of a cluster or a restore wrote
+            stamp = self._entry(member, seq).time if seq > seen.base.seq else 0.0
+        now = member.local.now
+        if stamp == seen.stamp:
+            return
+        if seen.stamp_since < now:
+            seen.stamp_before = seen.stamp, seen.stamp_since
+        before, since = seen.stamp_before
+        seen.stamp, seen.stamp_since = stamp, since if stamp == before else now
+
+    def _on_stamp(self, member: Observed, seen: Seen, entry: Entry) -> None:
+        """A master writes an entry: it bears the time of its wall clock, or that of the log, which
+        has gone on since then, where the log is ahead (R10)."""
+        local = member.local
+        gone = local.now - seen.stamp_since
+        soonest = max(local.wall_seconds, seen.stamp + self.slowest_time * gone)
+        latest = max(local.wall_seconds, seen.stamp + gone)
+        if not soonest - TIME_NOISE_SECONDS <= entry.time <= latest + TIME_NOISE_SECONDS:
+            self.fail(
+                "R10",
+                f"{member} writes {entry} at {entry.time:.3f}; by its clock, and by its log, "
+                f"it is {soonest:.3f} to {latest:.3f}",
+            )
+
+    def _on_new_base(self, member: Observed, seen: Seen, base: Position) -> None:
+        """The log gives way to a snapshot (S3, S4)."""
+        self.rules.may_begin_behind(member, base, seen.commit_before, member.durable_snapshot)
+        self.rules.is_of_the_cluster("S5", member, base, chosen=self.is_chosen(base))
+        for seq in range(base.seq + 1, seen.last_seq + 1):
+            position = Position(seen.ballot_at(seq), seq)
+            self.rules.gives_up(member, position, chosen=self.is_chosen(position))
+        seen.base = base
+        seen.written.clear()
+
+    def _on_new_configuration(self, member: Observed, entry: Entry) -> None:
+        chosen = self.chosen.get(entry.seq)
+        if entry.seq == 1 or (chosen is not None and chosen.ballot == entry.ballot):
+            return
+        if member.local.leads and member.local.log.last_seq >= entry.seq:
+            own = [seq for ballot, seq in self.chosen_in if ballot == entry.ballot]
+            if not own:
+                self.fail("I-11", f"{member} appends {entry} before an own entry is chosen")
+            previous = decode_configuration(entry.payload).previous_seq
+            if previous not in self.chosen:
+                self.fail("M2", f"{member} appends {entry}, but {previous} is not chosen")
+            self._on_votes(member, entry, previous)
+
+    def _on_votes(self, member: Observed, entry: Entry, previous: int) -> None:
+        """Whoever gets a vote keeps pace with the log (M4): it has acknowledged the entry by which
+        it was to get one, and all that the master held two election timeouts ago."""
+        _, before = self.configuration_at(previous)
+        for name in decode_configuration(entry.payload).voters:
+            if name in before.voters or not before.voters:
+                continue
+            since = 0
+            for seq, configuration in reversed(self.configurations):
+                seat = configuration.seat(name)
+                if seq <= previous and (seat is None or not seat.promoting):
+                    break
+                since = seq
+            due = max(since, self._seen[member.name].end_before(member.local))
+            held = self.acknowledged.get(name, {}).get(entry.ballot)
+            if not since or held is None or held.seq < due:
+                self.fail("M4", f"{member} gives {name} a vote, which holds {held} and not {due}")
+            if (name, entry.ballot) not in self.whole:
+                self.fail("M4", f"{member} gives {name} a vote, which never said that it is whole")
+
+    def _on_recovered(self, member: Observed) -> None:
+        """It wants its vote: it must hold everything chosen that it ever said it holds (W5)."""
+        for last in self.acknowledged.get(member.name, {}).values():
+            seq, ballot = last.seq, last.ballot
+            while seq and not self.is_chosen(Position(ballot, seq)):
+                found = self.entries.get((seq, ballot))
+                seq, ballot = (seq - 1, found[1]) if found is not None else (0, ZERO)
+            held = not seq or self._holds(member, seq, ballot)
+            self.rules.has_again(member, Position(ballot, seq), held=held)
+
+    # -- turns
+
+    def on_start(self, member: Observed) -> None:
+        """A member has opened its disk and is about to take part."""
+        local = member.local
+        earlier = self._seen.get(member.name)
+        self._seen[member.name] = Seen(member)
+        self._leases.pop(member.name, None)
+        promised = max(self.promises.get(member.name, ZERO), member.durable_promise)
+        self.rules.remembers_promise(member, local.promised, promised)
+        is_chosen = not local.commit or local.commit in self.chosen
+        self.rules.starts_with(member, local.commit, chosen=is_chosen)
+        if local.commit < member.durable_snapshot:
+            self.fail("I-6", f"{member} starts before its snapshot {member.durable_snapshot}")
+        base = local.log.base
+        if base.seq > member.durable_snapshot or not self.is_chosen(base):
+            self.fail("S6", f"{member} starts behind {base}, snapshot {member.durable_snapshot}")
+        self._check_configuration(member)
+        if local.recovering:
+            return  # it knows that it lost something
+        if member.recovering and not (earlier is not None and earlier.leaves_recovery):
+            self.fail("I-19", f"{member} forgot that it is recovering")
+        self._check_kept(member, earlier)
+
+    def on_running(self, member: Observed) -> None:
+        """It takes part from now on: its clock runs."""
+        self._seen[member.name].stamp_since = member.local.now
+
+    def _check_configuration(self, member: Observed) -> None:
+        """What a member takes for the chosen configuration, after its log was read or replaced: not
+        one that a log held which is given up (S4, M1)."""
+        found = member.local.log.committed_configuration(member.local.commit)
+        if member.local.commit and plain(found) != plain(
+            self.configuration_at(member.local.commit)
+        ):
+            self.fail("S4", f"{member} believes in the configuration {found}, which was not chosen")
+
+    def _check_kept(self, member: Observed, earlier: Seen | None) -> None:
+        """Whatever was durable is there, or is in a snapshot (I-21)."""
+        log = member.local.log
+        base = log.base
+        # An opening that finds a snapshot which the log does not lead to begins behind it (S4):
+        # what the log held behind that belongs to another one.
+        switched = base.seq > 0 and member.durable_ballot(base.seq) not in (None, base.ballot, ZERO)
+        # A cut that was written and not synced may have survived the crash.
+        cut = min((seq for _, seq in earlier.cuts), default=None) if earlier else None
+        if switched:
+            cut = base.seq + 1 if cut is None else min(cut, base.seq + 1)
+        first = max(base.seq, member.durable_base.seq) + 1
+        for seq in range(first, member.durable_last + 1):
+            ballot = member.durable_ballot(seq)
+            if log.ballot_at(seq) != ballot:
+                chosen = self.chosen.get(seq)
+                if cut is None or seq < cut or (chosen is not None and chosen.ballot == ballot):
+                    self.fail("I-21", f"{member} starts without {seq}, which its disk held durably")
+
+    def on_turn(self, member: Observed, effects: Sequence[Effect]) -> None:
+        """A member's turn has ended; its effects are not performed yet."""
+        local = member.local
+        log = local.log
+        seen = self._seen[member.name]
+        for effect in effects:
+            if isinstance(effect, Persist):
+                seen.follow(effect, self._chosen_voters)
+                if local.leads and effect.entries:
+                    self._on_appended(member, seen, effect.entries)
+        seen.held_back = local.leads and member.running.master.holding
+        if local.promised is not seen.promised:
+            self.rules.keeps_promise(member, local.promised, seen.promised)
+            seen.promised = local.promised
+        if local.role is not seen.role:
+            seen.role = local.role
+            if local.leads:
+                self._on_master(member)
+        if seen.cuts:
+            waiting = local.tickets[0].number if local.tickets else math.inf
+            seen.cuts = [each for each in seen.cuts if each[0] >= waiting]
+        if local.snapshot is not seen.snapshot:
+            self._on_snapshot(member, seen)
+        begins_anew = local.log.base is not seen.log_base
+        if begins_anew:
+            seen.log_base = local.log.base
+            self.rules.may_forget(member, seen.log_base, member.durable_snapshot)
+            is_chosen = self.is_chosen(seen.log_base)
+            self.rules.is_of_the_cluster("S6", member, seen.log_base, chosen=is_chosen)
+        if local.log.promoting and local.leads:
+            seen.follow_end(local)
+        seen.commit_before = seen.commit
+        if local.commit != seen.commit:
+            self.rules.keeps_commit(member, local.commit, seen.commit)
+            self._on_commit(member, seen.commit, local.commit)
+            seen.commit = local.commit
+        if begins_anew:
+            self._check_configuration(member)
+        durable = log.durable_seq, log.ballot_at(log.durable_seq)
+        if durable != seen.durable:
+            seen.durable = durable
+            self._check_durable(member, *durable)
+
+    def _on_appended(self, member: Observed, seen: Seen, entries: Sequence[Entry]) -> None:
+        """A master has appended something, and its turn is over."""
+        local, master = member.local, member.running.master
+        if seen.held_back and master.holding:
+            self.fail("E11", f"{member} appends {entries[0]} while it hands over")
+        if local.settings.lease_reads and entries[-1].kind == EntryKind.CONFIG:
+            # By what each member has granted, and by the configuration that is in force now.
+            ends = {name: progress.lease_ends for name, progress in master.progress.items()}
+            ends[member.name] = math.inf
+            until = sorted(ends.get(name, -math.inf) for name in seen.voters_in_force)
+            if master.reads.lease_ends > until[(len(until) - 1) // 2]:
+                self.fail("L2", f"{member} has a lease by voters of before {entries[-1]}")
+
+    def _check_durable(self, member: Observed, seq: int, ballot: Ballot | None) -> None:
+        """What a member takes for durable is: acknowledgements, its own copy as a master, and what
+        it applies all go by that (D3 to D5)."""
+        if seq and (ballot is None or not self._holds(member, seq, ballot)):
+            held = f"{seq}@{member.durable_ballot(seq)}"
+            self.fail("D3", f"{member} takes {seq}@{ballot} for durable, and its disk holds {held}")
+
+    def _on_snapshot(self, member: Observed, seen: Seen) -> None:
+        snapshot, before = member.local.snapshot, seen.snapshot
+        if snapshot is None:
+            return  # its file turned out to be damaged when it was read for somebody
+        seen.snapshot = snapshot
+        if before is not None and snapshot.seq < before.seq:
+            self.fail("I-6", f"{member} goes back from the snapshot of {before} to {snapshot}")
+        if not self.is_chosen(snapshot.position):
+            self.fail("S5", f"{member} has a snapshot of {snapshot}, which is not chosen")
+        self.rules.may_count_on(member, snapshot.seq, member.durable_snapshot)
+
+    def _on_master(self, member: Observed) -> None:
+        ballot = member.running.master.ballot
+        if self.masters.setdefault(ballot, member.name) != member.name:
+            self.fail("I-2", f"{member} and {self.masters[ballot]} lead in {ballot}")
+        self.rules.may_stand(member, ballot, recovering=member.recovering)
+        voters = self._seen[member.name].voters_in_force
+        if member.name not in voters:
+            self.fail("E6", f"{member} leads in {ballot}, and has no vote among {voters}")
+        granted = self.granted.get(ballot, set()) | {member.name}
+        promised = [name for name in voters if name in granted and not self._is_gone(name, ballot)]
+        self.rules.is_elected(member, member.name, ballot, promised, len(voters))
+        log = member.local.log
+        lower = max((seq for chosen_in, seq in self.chosen_in if chosen_in < ballot), default=0)
+        if lower > log.base.seq:
+            chosen = Position(self.chosen[lower].ballot, lower)
+            self.rules.leads_with(member, ballot, chosen, log.ballot_at(lower))
+
+    def _is_gone(self, name: Incarnation, ballot: Ballot) -> bool:
+        """Whether somebody was removed in a lower ballot: its promise counts for nobody (I-20)."""
+        gone = self.removed.get(name)
+        return gone is not None and gone[1] < ballot
+
+    def _on_commit(self, member: Observed, before: int, commit: int) -> None:
+        local = member.local
+        log = local.log
+        ballot = log.ballot_at(commit)
+        if log.base.seq > before and not self.is_chosen(log.base):
+            self.fail("S5", f"{member} installs a snapshot of {log.base}, which is not chosen")
+        for seq in range(max(before, log.base.seq) + 1, commit + 1):
+            chosen = self.chosen.get(seq)
+            if chosen is None:
+                entry = self._entry(member, seq)
+                before_it = self.chosen.get(seq - 1)
+                if before_it is not None and entry.time < before_it.time:
+                    self.fail(
+                        "R10", f"the time of {entry}, {entry.time}, is below {before_it.time}"
+                    )
+                self.chosen[seq] = entry
+                self.on_chosen(entry)
+                if entry.kind == EntryKind.CONFIG:
+                    self._on_configuration(entry, ballot or ZERO)
+            else:
+                entry = log.entry(seq) if log.is_cached(seq) else chosen
+                if chosen is not entry:
+                    held = log.ballot_at(seq), entry.crc
+                    self.rules.agrees(member, seq, held, (chosen.ballot, chosen.crc))
+        if self.chosen_in and commit <= self.chosen_in[-1][1]:
+            return
+        ballot = ballot or ZERO
+        leads = local.leads and ballot == member.running.master.ballot
+        voters = self._seen[member.name].voters_in_force  # not what it says of itself (M5)
+        if len(set(voters)) != len(voters):
+            self.fail("I-12", f"a voter counts twice in {voters}")
+        holders = self.holders(voters, commit, ballot)
+        position = Position(ballot, commit)
+        self.rules.may_commit(member, position, holders, len(voters), leads=leads)
+        self.chosen_in.append((ballot, commit))
+
+    def on_chosen(self, entry: Entry) -> None:
+        """An entry is chosen, for the first time anywhere; in order of sequence. For subclasses."""
+
+    def _entry(self, member: Observed, seq: int) -> Entry:
+        log = member.local.log
+        return log.entry(seq) if log.is_cached(seq) else member.durable_entry(seq)
+
+    def _on_configuration(self, entry: Entry, ballot: Ballot) -> None:
+        after = decode_configuration(entry.payload)
+        if self.configurations:
+            before = self.configurations[-1][1]
+            changed = set(before.voters) ^ set(after.voters)
+            if before.voters and len(changed) > 1:
+                self.fail("I-11", f"{entry} changes {before.voters} to {after.voters}")
+            gone = [*before.removed, *sorted(set(before.everyone) - set(after.everyone))]
+            if list(after.removed) != gone[-MAX_REMOVED:]:
+                self.fail("I-20", f"{entry} remembers {after.removed}, removed were {gone}")
+            for name in gone:
+                self.removed.setdefault(name, (entry.seq, ballot))
+        back = sorted(self.removed.keys() & set(after.everyone))
+        if back:
+            self.fail("I-20", f"{entry} brings back {back}")
+        if not any(seat.is_voter and seat.priority for seat in after.seats):
+            self.fail("M9", f"{entry} leaves nobody who may lead: {after.seats}")
+        addresses = [seat.address for seat in after.seats]
+        if len(set(addresses)) < len(addresses):
+            self.fail("I5", f"{entry} gives two members one address: {addresses}")
+        self.configurations.append((entry.seq, after))
+
+    def check_deeply(self, member: Observed) -> None:
+        """The slow checks of the parts themselves."""
+        running = member.running
+        running.local.log.check()
+        running.check()

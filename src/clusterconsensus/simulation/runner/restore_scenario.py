@@ -1,0 +1,171 @@
+"""A cluster is lost for good and restored from a backup, and its old clients go on as if nothing
+had happened (X6).
+
+They have sessions that the backup knows, and some that it does not, and changes whose outcome they
+never heard. New clients come, too. Nobody may be given the answer to somebody else's change, and
+nobody may be told that a change is applied which is not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+
+from clusterconsensus.consensus.sessions import FIRST_SECRET_NUMBER
+from clusterconsensus.consensus.types import EntryKind
+from clusterconsensus.errors import ApplyError, ConsensusError, Outcome
+from clusterconsensus.simulation.checkers.member_view import decode_configuration
+from clusterconsensus.simulation.clients import Clients
+from clusterconsensus.simulation.cluster import Cluster, LivenessError
+from clusterconsensus.simulation.external_clients import Outsider, operation_asked
+from clusterconsensus.simulation.incarnation import DIRECTORY
+from clusterconsensus.simulation.machine import Machine
+from clusterconsensus.simulation.world.content import Image
+from clusterconsensus.simulation.world.disk import Disk
+from clusterconsensus.storage.backup import save
+from clusterconsensus.storage.disaster_recovery import restore
+from clusterconsensus.storage.offline import directory_history
+
+BACKUP = "/backup"
+VISITORS = 6
+"""So many clients come right after the backup, and so many new ones after the restore."""
+START_SECONDS = 30.0
+
+
+class Restoring:
+    """The end of one cluster, and the beginning of the next one.
+
+    Arguments:
+        old: What is lost. It is at rest.
+        clients: Those of it that are no members go on.
+    """
+
+    def __init__(self, old: Cluster, clients: Clients) -> None:
+        self._old = old
+        self._clients = clients
+        self._chance = old.world.chance("restoring")
+        self._new = Cluster(old.world, old.make_state, old.settings, old.codec, network=old.network)
+        self._new.uses_leases = old.uses_leases
+        self._new.trace = old.trace
+
+    async def run(self) -> None:
+        """Live through it.
+
+        Raises:
+            BrokenError: a rule does not hold.
+            LivenessError: the restored cluster does not serve.
+        """
+        old, new, chance = self._old, self._new, self._chance
+        backup = self._back_up()
+        self._clients.left += self._visitors(old, "v")
+        going_on = [
+            asyncio.ensure_future(self._clients.call_outside(f"{place} late", client, chance))
+            for place, client in enumerate(self._clients.left)
+        ]
+        await asyncio.sleep(chance.choice((0.002, 0.01, 0.5)))
+        for machine in old.machines.values():
+            machine.is_lost = True
+            machine.kill()
+        old.did("everything is lost, and a new cluster begins with the backup")
+        await asyncio.gather(*going_on)
+        try:
+            await self._begin(backup)
+            await self._go_on()
+        finally:
+            new.end()
+
+    def _back_up(self) -> bytes:
+        """A backup of somebody who runs."""
+        machine = self._chance.choice(self._old.sound_voters())
+        disk = Disk(machine.disk.snapshot_image())
+        save(disk, DIRECTORY, BACKUP)
+        return disk.read(BACKUP)
+
+    def _visitors(self, cluster: Cluster, name: str) -> list[Outsider]:
+        return [
+            Outsider(cluster, f"{name}{number}", self._old.world.chance(f"{name} {number}"))
+            for number in range(VISITORS)
+        ]
+
+    async def _begin(self, backup: bytes) -> None:
+        new = self._new
+        for machine_id in self._old.machines:
+            new.add_machine(machine_id)
+        machine = self._chance.choice(list(new.machines.values()))
+        machine.disk.restore_image(Image(files={BACKUP: backup}))
+        made = restore(
+            machine.disk,
+            BACKUP,
+            DIRECTORY,
+            cluster="simulated",
+            member=machine.member,
+            cluster_id=f"{self._chance.getrandbits(128):032x}",
+            disk_id=f"{self._chance.getrandbits(128):032x}",
+            segment_bytes=new.settings.segment_bytes,
+        )
+        self._remember(machine, made.last_seq)
+        machine.start()
+        if not await new.until(lambda: new.masters, START_SECONDS):
+            raise LivenessError(f"the restored cluster has no master: {machine.reason}")
+
+    def _remember(self, machine: Machine, last_seq: int) -> None:
+        """What was chosen up to the backup is chosen here, and its last entry is the new
+        cluster's."""
+        old, new = self._old.ghost, self._new.ghost
+        *_, last = directory_history(machine.disk, DIRECTORY).entries()
+        for seq in range(1, last_seq + 1):
+            entry = last if seq == last_seq else old.chosen[seq]
+            new.chosen[seq] = entry
+            new.on_chosen(entry)
+            if entry.kind == EntryKind.CONFIG:
+                new.configurations.append((seq, decode_configuration(entry.payload)))
+        new.results[:] = old.results[: len(new.order)]
+        new.refused = set(old.refused)
+
+    async def _go_on(self) -> None:
+        """Old and new clients make changes at once, and old ones ask what became of others."""
+        clients, new, chance = self._clients, self._new, self._chance
+        clients.cluster = new
+        self._judge_sessions()
+        calls: list[Awaitable[object]] = []
+        for client in clients.left:
+            client.line.simulated = new
+            if client.unknown is not None:
+                calls.append(self._ask_again(client))
+        everybody = [*clients.left, *self._visitors(new, "w")]
+        chance.shuffle(everybody)
+        for _ in range(3):
+            calls += [
+                clients.call_outside(f"{place} later", client, chance)
+                for place, client in enumerate(everybody)
+            ]
+            await asyncio.gather(*calls)
+            calls.clear()
+        new.ghost.sometimes["restored"] += 1
+        self._old.sometimes.update(new.sometimes)
+
+    def _judge_sessions(self) -> None:
+        """No session that an old client has a secret number of is known in the new cluster (X6)."""
+        (machine, *_) = self._new.masters
+        driver = machine.participant and machine.participant._driver
+        for client in self._clients.left:
+            number = client._session
+            if driver and number >= FIRST_SECRET_NUMBER and driver.client_sessions._find(number):
+                text = f"{machine} takes session {number}, which was opened in another cluster"
+                self._new.ghost.fail("X6", text)
+
+    async def _ask_again(self, client: Outsider) -> None:
+        """Whoever gets an answer believes it."""
+        assert client.unknown is not None
+        operation, error = client.unknown
+        ghost, number = self._new.ghost, operation.number
+        operation_asked.set(number)
+        try:
+            result = await client.ask_again(error, self._new.settings.read_timeout_seconds)
+        except ApplyError:
+            ghost.on_answer(number, None)
+        except ConsensusError as found:
+            if found.outcome is Outcome.NOT_APPLIED:
+                ghost.on_refusal(number)
+        else:
+            ghost.on_answer(number, self._clients.encoded(result))
