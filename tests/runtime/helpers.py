@@ -26,7 +26,7 @@ from clusterconsensus.runtime.requests.flow_control import Window
 from clusterconsensus.runtime.requests.submits import Submits
 from clusterconsensus.settings import Settings
 from clusterconsensus.state import Codec, Context, Readable, State
-from clusterconsensus.verification.mutants.stand_in import StandIn
+from clusterconsensus.verification.mutants.fake_host import StandIn
 
 T = TypeVar("T")
 

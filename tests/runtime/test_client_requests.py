@@ -15,7 +15,7 @@ from clusterconsensus.runtime.monitors.histograms import Histogram
 from clusterconsensus.runtime.requests.client_requests import ClientRequests
 from clusterconsensus.runtime.requests.flow_control import Window
 from clusterconsensus.settings import KIB, Settings
-from clusterconsensus.verification.mutants.stand_in import StandIn
+from clusterconsensus.verification.mutants.fake_host import StandIn
 from tests.runtime.helpers import failure, run
 
 SMALL = Settings(max_change_bytes=4 * KIB, max_pending_bytes=4 * KIB).validate()

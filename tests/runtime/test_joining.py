@@ -21,7 +21,7 @@ from clusterconsensus.runtime.requests.membership_requests import (
     JoinRequests,
     MembershipRequests,
 )
-from clusterconsensus.verification.mutants.stand_in import StandIn
+from clusterconsensus.verification.mutants.fake_host import StandIn
 from tests.runtime.helpers import NEVER, failure, run
 
 ME = Member("d", "10.0.0.4:1")

@@ -19,7 +19,7 @@ from clusterconsensus.storage import disk_thread
 from clusterconsensus.storage.files import RealFile, RealFiles
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.verification.journals.model import ballot, entries, read_all
-from clusterconsensus.verification.mutants.stand_in import StandIn
+from clusterconsensus.verification.mutants.fake_host import StandIn
 from tests.participant.helpers import until
 from tests.runtime.helpers import run
 

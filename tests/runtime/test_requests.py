@@ -29,7 +29,7 @@ from clusterconsensus.runtime.requests.membership_requests import MembershipRequ
 from clusterconsensus.runtime.requests.pending import RETRY_SOON_SECONDS
 from clusterconsensus.runtime.requests.reads import ReadRequests
 from clusterconsensus.settings import Settings
-from clusterconsensus.verification.mutants.stand_in import StandIn
+from clusterconsensus.verification.mutants.fake_host import StandIn
 from tests.runtime.helpers import NEVER, failure, run
 
 B = Incarnation("b@1")

@@ -27,7 +27,7 @@ from clusterconsensus.settings import Settings
 from clusterconsensus.storage.files import RealFiles, WritableFile
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 from clusterconsensus.storage.snapshot_store import SnapshotStore
-from clusterconsensus.verification.mutants.stand_in import StandIn
+from clusterconsensus.verification.mutants.fake_host import StandIn
 from tests.runtime.hand import HandWorker, head_of, store_in
 from tests.runtime.helpers import (
     CODEC,

@@ -24,7 +24,7 @@ from clusterconsensus.runtime.requests.flow_control import Window
 from clusterconsensus.runtime.requests.submits import MAX_REQUESTS_PER_GROUP, Submits
 from clusterconsensus.settings import KIB
 from clusterconsensus.simulation.checkers.quiescence import left_over
-from clusterconsensus.verification.mutants.stand_in import StandIn
+from clusterconsensus.verification.mutants.fake_host import StandIn
 from tests.runtime.helpers import Bench, changes, failure, quiet, request, run, session, unknown
 from tests.runtime.helpers import Member as Machine
 from tests.searches import how_many

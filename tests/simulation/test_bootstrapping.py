@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from clusterconsensus.simulation.bootstrap_scenario import bootstrap
-from clusterconsensus.verification.mutants.scenes import FORMING_SEEDS
+from clusterconsensus.verification.mutants.cluster_checks import FORMING_SEEDS
 
 
 @pytest.mark.parametrize("seed", sorted({*range(8), *FORMING_SEEDS}))

@@ -11,7 +11,7 @@ import pytest
 from clusterconsensus.simulation.world.content import SECTOR_BYTES, Content, Image
 from clusterconsensus.simulation.world.disk import HOLDER, Disk, PowerFailure
 from clusterconsensus.storage.files import LockHeldError, WritableFile
-from clusterconsensus.verification.journals.power import (
+from clusterconsensus.verification.journals.crash_states import (
     MOST_WRITES,
     crash_states,
     every_cut,

@@ -53,7 +53,7 @@ from clusterconsensus.storage.offline import directory_history, file_history
 from clusterconsensus.storage.segments import segment_path
 from clusterconsensus.storage.snapshot_format import SnapshotHead, encode
 from clusterconsensus.storage.snapshot_store import SnapshotStore, snapshot_names, snapshot_path
-from clusterconsensus.verification.journals.power import crash_states, whole_writes
+from clusterconsensus.verification.journals.crash_states import crash_states, whole_writes
 from tests.storage import model
 from tests.storage.model import DISK, PATH, SMALL_BYTES, after_power_failure, ballot, open_journal
 

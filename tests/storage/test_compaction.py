@@ -13,7 +13,7 @@ from clusterconsensus.errors import BrokenInvariantError, DamagedError, StorageP
 from clusterconsensus.simulation.world.disk import Disk, PowerFailure
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.storage.segments import segment_numbers, segment_path
-from clusterconsensus.verification.journals.power import crash_states, whole_writes
+from clusterconsensus.verification.journals.crash_states import crash_states, whole_writes
 from tests.storage.model import (
     DISK,
     PATH,

@@ -26,7 +26,7 @@ from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage.files import Files, RealFiles, WritableFile
 from clusterconsensus.storage.index import SPACING_BYTES
 from clusterconsensus.storage.journal import Journal
-from clusterconsensus.verification.journals.power import crash_states, whole_writes
+from clusterconsensus.verification.journals.crash_states import crash_states, whole_writes
 from tests.searches import how_many
 from tests.storage.model import (
     PATH,

@@ -14,7 +14,7 @@ from clusterconsensus.simulation.world.disk import Disk, DiskFile, PowerFailure
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.snapshot_format import encode
 from clusterconsensus.storage.snapshot_store import SnapshotStore, snapshot_names, snapshot_path
-from clusterconsensus.verification.journals.power import crash_states, whole_writes
+from clusterconsensus.verification.journals.crash_states import crash_states, whole_writes
 from tests.storage.model import PATH, after_power_failure, entries
 from tests.storage.snapshots import (
     SESSIONS,

@@ -22,8 +22,12 @@ from clusterconsensus.storage.records import HEADER_BYTES
 from clusterconsensus.storage.segments import segment_path
 from clusterconsensus.verification.journals import checks as journals
 from clusterconsensus.verification.journals.checks import check_crash_states
-from clusterconsensus.verification.journals.lives import DisprovedError, Life, live
-from clusterconsensus.verification.journals.power import crash_states, every_cut, whole_writes
+from clusterconsensus.verification.journals.crash_states import (
+    crash_states,
+    every_cut,
+    whole_writes,
+)
+from clusterconsensus.verification.journals.scenarios import DisprovedError, Life, live
 from tests.searches import IS_FULL, how_many
 from tests.storage.model import (
     DISK,

@@ -25,7 +25,7 @@ from clusterconsensus.simulation.report.recording import FindingKind, Recorder, 
 from clusterconsensus.simulation.runner.seeds import Violation
 from clusterconsensus.verification import mutants
 from clusterconsensus.verification.cores.fuzz import Schedule
-from clusterconsensus.verification.cores.notes import Notes
+from clusterconsensus.verification.cores.recorder import Notes
 from clusterconsensus.verification.mutants import Kill, Mutant, StaleMutantError
 from clusterconsensus.verification.mutants.table import EXPECT
 

@@ -22,7 +22,7 @@ from clusterconsensus.simulation.checkers.invariants import BrokenError
 from clusterconsensus.simulation.report.recording import FindingKind, Recorder
 from clusterconsensus.verification import mutants, stories
 from clusterconsensus.verification.cores import story as scripts
-from clusterconsensus.verification.cores.notes import Notes
+from clusterconsensus.verification.cores.recorder import Notes
 from clusterconsensus.verification.cores.story import Story, StoryError
 
 SHIPPED = Path(stories.__file__).parent

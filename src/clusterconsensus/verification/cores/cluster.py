@@ -44,10 +44,10 @@ from clusterconsensus.simulation.report.describe import (
     describe_seats,
 )
 from clusterconsensus.simulation.report.recording import Fate
-from clusterconsensus.verification.cores.ghost import CoreGhost
+from clusterconsensus.verification.cores.checker import CoreGhost
 from clusterconsensus.verification.cores.machine import Done, Opened
 from clusterconsensus.verification.cores.member import Call, Member, ReadCall
-from clusterconsensus.verification.cores.notes import UNNUMBERED, Notes
+from clusterconsensus.verification.cores.recorder import UNNUMBERED, Notes
 from clusterconsensus.verification.durable_log import DurableLog
 
 encode = msgspec.msgpack.Encoder().encode

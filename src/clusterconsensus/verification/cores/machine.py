@@ -16,7 +16,7 @@ from clusterconsensus.consensus.types import Configuration, Entry, Position
 from clusterconsensus.runtime import outcomes
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.state import Context, Readable
-from clusterconsensus.verification.cores.store import Content, Head, Snapshot
+from clusterconsensus.verification.cores.disk import Content, Head, Snapshot
 
 STALE = b"stale"
 

@@ -26,8 +26,8 @@ from clusterconsensus.consensus.types import (
     incarnation,
 )
 from clusterconsensus.settings import Settings
+from clusterconsensus.verification.cores.disk import Snapshot, Store
 from clusterconsensus.verification.cores.machine import Machine
-from clusterconsensus.verification.cores.store import Snapshot, Store
 
 
 @dataclass

@@ -42,7 +42,7 @@ from clusterconsensus.verification.durable_log import DurableLog
 from clusterconsensus.verification.explorer.disks import Disk
 
 if TYPE_CHECKING:
-    from clusterconsensus.verification.explorer.moments import Moment
+    from clusterconsensus.verification.explorer.member_state import Moment
 
 rules = Rules()
 

@@ -17,8 +17,8 @@ import msgspec
 
 from clusterconsensus.simulation.checkers.member_view import BrokenError
 from clusterconsensus.verification.explorer.bounds import Bounds
+from clusterconsensus.verification.explorer.counterexample import Counterexample, counterexample
 from clusterconsensus.verification.explorer.space import Act, Move, Played, Space, State
-from clusterconsensus.verification.explorer.telling import Counterexample, counterexample
 
 PROGRESS_STATES = 10_000
 """After how many new states ``on_progress`` is called."""

@@ -31,7 +31,7 @@ from clusterconsensus.consensus.types import (
 )
 from clusterconsensus.verification.explorer.bounds import COUNTED, Bounds
 from clusterconsensus.verification.explorer.checks import Observation, Truth, View
-from clusterconsensus.verification.explorer.moments import (
+from clusterconsensus.verification.explorer.member_state import (
     BEAT,
     TICK,
     WALL_START,

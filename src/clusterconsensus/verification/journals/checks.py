@@ -1,7 +1,7 @@
 """The proof of the journal: what a power failure leaves, and what rots.
 
 ``check_crash_states`` lives a member's life and opens every disk that a power failure could leave
-at any operation (``lives``). ``check_flips`` lets every byte of a small directory rot in turn. Both
+at any operation (``scenarios``). ``check_flips`` lets every byte of a small directory rot in turn. Both
 run the real identity and journal; they stop at the first thing that is wrong and tell it in their
 report.
 
@@ -31,7 +31,7 @@ from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage.identity import IDENTITY, open_directory
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.storage.records import HEADER_BYTES
-from clusterconsensus.verification.journals.lives import DisprovedError, Life, live
+from clusterconsensus.verification.journals.crash_states import every_cut
 from clusterconsensus.verification.journals.model import (
     DIRECTORY,
     DISK_ID,
@@ -42,7 +42,7 @@ from clusterconsensus.verification.journals.model import (
     entries,
     read_all,
 )
-from clusterconsensus.verification.journals.power import every_cut
+from clusterconsensus.verification.journals.scenarios import DisprovedError, Life, live
 
 Progress = Callable[[int], None]
 """Told now and then how much has been checked."""
@@ -80,7 +80,7 @@ def check_crash_states(
         Counts: ``states`` (disks opened), ``torn writes`` (that were found), ``interrupted
         recoveries`` (disks that a power failure during a recovery left), ``deaths`` (of processes,
         whose unsynced writes the next one found), ``salvaged`` (damaged journals that began anew)
-        and ``lives``.
+        and ``scenarios``.
     """
     names = ("states", "torn writes", "interrupted recoveries", "deaths", "salvaged", "lives")
     counts = dict.fromkeys(names, 0)

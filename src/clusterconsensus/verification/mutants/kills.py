@@ -25,13 +25,13 @@ from clusterconsensus.verification.cores.cluster import Cluster, Packet
 from clusterconsensus.verification.cores.fuzz import Schedule
 from clusterconsensus.verification.cores.member import Member
 from clusterconsensus.verification.cores.story import StoryError, tell
-from clusterconsensus.verification.journals.lives import DisprovedError, Life, live
-from clusterconsensus.verification.journals.power import whole_writes
-from clusterconsensus.verification.mutants.drills import DRILLS, quiet
-from clusterconsensus.verification.mutants.outer_drills import OUTER_DRILLS
-from clusterconsensus.verification.mutants.runtime_drills import RUNTIME_DRILLS
-from clusterconsensus.verification.mutants.scenes import SCENES
+from clusterconsensus.verification.journals.crash_states import whole_writes
+from clusterconsensus.verification.journals.scenarios import DisprovedError, Life, live
+from clusterconsensus.verification.mutants.cluster_checks import SCENES
+from clusterconsensus.verification.mutants.runtime_checks import RUNTIME_DRILLS
 from clusterconsensus.verification.mutants.table import EXPECT, Mutant
+from clusterconsensus.verification.mutants.transport_checks import OUTER_DRILLS
+from clusterconsensus.verification.mutants.unit_checks import DRILLS, quiet
 
 ORDER = "K3"
 

@@ -46,7 +46,7 @@ class Mutant:
         core_seeds: Seeds of random schedules of bare cores of which one fails.
         lives: Lives of a journal of which one is disproved at some power failure: 0 to 2 are told
             by hand, the others drawn.
-        drill: The name of a drill (``drills``) that fails with it.
+        drill: The name of a drill (``unit_checks``) that fails with it.
         cluster_seeds: Seeds of the simulator of whole clusters of which one fails.
         workload: What the clients of these clusters do, if not what is drawn.
         faults: The kinds of trouble they are in, if not what is drawn.

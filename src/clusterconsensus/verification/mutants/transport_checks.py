@@ -47,8 +47,8 @@ from clusterconsensus.transport.frames import (
 )
 from clusterconsensus.transport.tcp.incoming import IncomingConnection, TcpServer
 from clusterconsensus.verification.journals.model import DIRECTORY, SEGMENT_BYTES
-from clusterconsensus.verification.mutants.drills import expect
-from clusterconsensus.verification.mutants.stand_in import StandIn
+from clusterconsensus.verification.mutants.fake_host import StandIn
+from clusterconsensus.verification.mutants.unit_checks import expect
 
 A, B, C = Incarnation("a@d1"), Incarnation("b@d2"), Incarnation("c@d3")
 SESSION = 2

@@ -2,7 +2,7 @@
 
 Bare cores have no journal, no applier and no envelope, and nobody there belongs to another cluster.
 Each drill puts one real part through the few steps in which its bug would show, and raises
-``DrillError`` with the rule that does not hold. ``runtime_drills`` has those of the runtime.
+``DrillError`` with the rule that does not hold. ``runtime_checks`` has those of the runtime.
 """
 
 from __future__ import annotations

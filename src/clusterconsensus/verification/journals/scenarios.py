@@ -29,6 +29,7 @@ from clusterconsensus.storage.identity import Directory, open_directory
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.storage.records import HEADER_BYTES
 from clusterconsensus.storage.segments import segment_path
+from clusterconsensus.verification.journals.crash_states import Outcomes, crash_states, whole_writes
 from clusterconsensus.verification.journals.model import (
     DIRECTORY,
     DISK_ID,
@@ -40,7 +41,6 @@ from clusterconsensus.verification.journals.model import (
     configuration,
     entries,
 )
-from clusterconsensus.verification.journals.power import Outcomes, crash_states, whole_writes
 
 CLUSTER_ID = "c" * 32
 OTHER_DISK_ID = "another"
@@ -63,7 +63,7 @@ class Life:
     """One member on one disk.
 
     Arguments:
-        outcomes: Which contents of a file a power failure may leave (``power``).
+        outcomes: Which contents of a file a power failure may leave (``crash_states``).
         on_state: Called for each disk that was opened and found right.
 
     Raises:

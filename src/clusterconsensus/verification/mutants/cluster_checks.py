@@ -24,7 +24,7 @@ from clusterconsensus.simulation.machine import Machine
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.simulation.world.network import kind_of
 from clusterconsensus.storage.records import HEADER_BYTES
-from clusterconsensus.verification.mutants.drills import DrillError, expect
+from clusterconsensus.verification.mutants.unit_checks import DrillError, expect
 
 LIMIT_SECONDS = 60.0
 FORMING_SEEDS = (0, 1, 2, 3, 14, 15)

@@ -12,7 +12,7 @@ from contextlib import suppress
 import msgspec
 
 from clusterconsensus.simulation.checkers.member_view import BrokenError
-from clusterconsensus.verification.explorer.moments import LIMITS
+from clusterconsensus.verification.explorer.member_state import LIMITS
 from clusterconsensus.verification.explorer.space import Act, Move, Space, change_text
 
 

@@ -52,8 +52,8 @@ from clusterconsensus.verification.journals.model import (
     entries,
     read_all,
 )
-from clusterconsensus.verification.mutants.drills import DrillError, expect
-from clusterconsensus.verification.mutants.stand_in import StandIn
+from clusterconsensus.verification.mutants.fake_host import StandIn
+from clusterconsensus.verification.mutants.unit_checks import DrillError, expect
 
 A, B = Incarnation("a@d1"), Incarnation("b@d2")
 SESSION = 2
