@@ -14,7 +14,7 @@ import pytest
 
 from clusterconsensus.cli import main
 from clusterconsensus.cli.commands import snapshot as backup
-from clusterconsensus.storage.disaster_recovery import Survey
+from clusterconsensus.storage.disaster_recovery import RecoveryReport
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.identity import read_identity
 from tests.participant.helpers import FAST, Cluster, Ports, cluster, run, until
@@ -202,7 +202,7 @@ def test_recovering_tells_the_damage(tmp_path: Path, capsys: pytest.CaptureFixtu
 
 
 def test_rows_that_are_rarely_needed() -> None:
-    survey = Survey(
+    survey = RecoveryReport(
         directory="/d",
         cluster="shop",
         cluster_id="c",

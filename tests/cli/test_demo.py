@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from clusterconsensus.cli.demo.report import Report
-from clusterconsensus.cli.demo.writer import Fate, read_journal
+from clusterconsensus.cli.demo.writer import TransferOutcome, read_journal
 from tests.patience import PATIENCE
 from tests.searches import how_many
 
@@ -66,7 +66,7 @@ def test_a_run_loses_nothing_and_keeps_what_it_is_told_to(temporary: Path) -> No
         "member-c",
     }
     records = [record for path in directory.glob("*.journal") for record in read_journal(path)]
-    acknowledged = [key for fate, key in records if fate is Fate.ACKNOWLEDGED]
+    acknowledged = [key for fate, key in records if fate is TransferOutcome.ACKNOWLEDGED]
     assert len(acknowledged) == report.acknowledged
 
 

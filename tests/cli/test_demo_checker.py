@@ -12,16 +12,16 @@ from clusterconsensus.cli.demo.bank import ACCOUNTS, Bank, Book, book_of, transf
 from clusterconsensus.cli.demo.checker import JournalError, Verdict, check, fates_of
 from clusterconsensus.cli.demo.plan import FaultKind, plan_faults
 from clusterconsensus.cli.demo.report import Failover, Report, report_of
-from clusterconsensus.cli.demo.writer import Fate, Journal, read_journal
+from clusterconsensus.cli.demo.writer import Journal, TransferOutcome, read_journal
 
 SEED = 7
 ACKNOWLEDGED = [f"w0.0.{number}" for number in range(1, 40)]
 UNKNOWN = ["w0.1.1", "w0.1.2"]
 REFUSED = ["w0.2.1"]
 FATES = {
-    **dict.fromkeys(ACKNOWLEDGED, Fate.ACKNOWLEDGED),
-    **dict.fromkeys(UNKNOWN, Fate.UNKNOWN),
-    **dict.fromkeys(REFUSED, Fate.REFUSED),
+    **dict.fromkeys(ACKNOWLEDGED, TransferOutcome.ACKNOWLEDGED),
+    **dict.fromkeys(UNKNOWN, TransferOutcome.UNKNOWN),
+    **dict.fromkeys(REFUSED, TransferOutcome.REFUSED),
 }
 
 
@@ -123,18 +123,18 @@ def test_without_a_book_there_is_no_verdict() -> None:
 def test_a_journal_says_what_was_written_into_it(tmp_path: Path) -> None:
     path = tmp_path / "w0.journal"
     journal = Journal(path)
-    journal.record(Fate.ACKNOWLEDGED, "w0.0.1")
-    journal.record(Fate.UNKNOWN, "w0.0.2")
+    journal.record(TransferOutcome.ACKNOWLEDGED, "w0.0.1")
+    journal.record(TransferOutcome.UNKNOWN, "w0.0.2")
     assert list(read_journal(path)) == [
-        (Fate.ACKNOWLEDGED, "w0.0.1"),
-        (Fate.UNKNOWN, "w0.0.2"),
+        (TransferOutcome.ACKNOWLEDGED, "w0.0.1"),
+        (TransferOutcome.UNKNOWN, "w0.0.2"),
     ]
     journal.close()
 
 
 def test_two_records_of_one_transfer_are_an_error() -> None:
     with pytest.raises(JournalError, match=r"w0\.0\.1 is recorded twice"):
-        fates_of([(Fate.UNKNOWN, "w0.0.1"), (Fate.ACKNOWLEDGED, "w0.0.1")])
+        fates_of([(TransferOutcome.UNKNOWN, "w0.0.1"), (TransferOutcome.ACKNOWLEDGED, "w0.0.1")])
 
 
 def test_the_bank_counts_each_application_and_moves_the_money_each_time() -> None:

@@ -15,10 +15,10 @@ from rich.console import Console, RenderableType
 
 from clusterconsensus.admin import Admin
 from clusterconsensus.cli import main
-from clusterconsensus.cli.cluster_view import Watched
+from clusterconsensus.cli.cluster_view import ClusterView
 from clusterconsensus.cli.commands import status as looking
 from clusterconsensus.cli.main import build_parser
-from clusterconsensus.cli.reaching import Reach
+from clusterconsensus.cli.reaching import AdminClient
 from clusterconsensus.client import Client
 from clusterconsensus.monitoring import health
 from clusterconsensus.storage import system
@@ -254,7 +254,7 @@ def test_top_shows_what_happens(
 ) -> None:
     seen: list[str] = []
 
-    def note(watched: Watched, console: Console) -> RenderableType:
+    def note(watched: ClusterView, console: Console) -> RenderableType:
         seen[:] = [notice["event"] for notice in watched.notices]
         return picture(watched, console)
 
@@ -263,7 +263,7 @@ def test_top_shows_what_happens(
 
     async def run_all() -> None:
         async with administered(tmp_path, "ab", monkeypatch) as (held, _):
-            async with Reach(build_parser().parse_args(["top"])) as reach:
+            async with AdminClient(build_parser().parse_args(["top"])) as reach:
                 showing = asyncio.create_task(looking.top(reach))
                 await held["a"].transfer_master("b")
                 await until(lambda: "BecameMaster" in seen and "LostMaster" in seen)

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from clusterconsensus.cli.cluster_view import Watched
+from clusterconsensus.cli.cluster_view import ClusterView
 from clusterconsensus.cli.commands import status as looking
 
 
@@ -11,7 +11,7 @@ def test_a_terminal_is_sent_text(monkeypatch, capsys):
     red = "\x1b[31mRED\x07\nFORGED"
 
     async def look(*_, **__):
-        found = Watched()
+        found = ClusterView()
         status = {"members": [], "role": "follower"}
         for name, address in (("a", "[fd00::7]:7001"), ("b", red)):
             seat = {"id": name, "address": address, "standing": "voter"}

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from clusterconsensus.cli import cluster_view
-from clusterconsensus.cli.cluster_view import Watched
+from clusterconsensus.cli.cluster_view import ClusterView
 
 
 def state(member: str, master: str, *members: str) -> dict[str, Any]:
@@ -23,7 +23,7 @@ def state(member: str, master: str, *members: str) -> dict[str, Any]:
 
 
 def test_it_is_complete_when_every_member_has_spoken_or_cannot() -> None:
-    seen = Watched()
+    seen = ClusterView()
     found = [seen.is_complete]
     seen.take("state", state("a", "a", "a", "b"))
     found.append(seen.is_complete)
@@ -34,7 +34,7 @@ def test_it_is_complete_when_every_member_has_spoken_or_cannot() -> None:
 
 
 def test_a_master_that_has_just_been_lost_is_not_heard() -> None:
-    seen = Watched()
+    seen = ClusterView()
     data = state("b", "a", "a", "b")
     told = {
         "stopped": "",
@@ -50,7 +50,7 @@ def test_a_master_that_has_just_been_lost_is_not_heard() -> None:
 def test_who_was_removed_goes(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 100.0
     monkeypatch.setattr(cluster_view, "monotonic", lambda: now)
-    seen = Watched()
+    seen = ClusterView()
     seen.take("state", state("a", "a", "a", "b"))
     seen.take("state", state("b", "a", "a", "b"))
     now += 30.0
@@ -61,7 +61,7 @@ def test_who_was_removed_goes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_who_said_nothing_in_the_end_does_not_answer() -> None:
-    seen = Watched()
+    seen = ClusterView()
     assert seen.known is None
     seen.take("state", state("b", "b", "a", "b"))
     seen.end()
@@ -69,7 +69,7 @@ def test_who_said_nothing_in_the_end_does_not_answer() -> None:
 
 
 def test_a_master_that_hangs_is_none_when_another_member_is_asked() -> None:
-    seen = Watched()
+    seen = ClusterView()
     seen.take("state", state("a", "a", "a", "b"))
     seen.lose()
     assert seen.known is None

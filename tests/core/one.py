@@ -16,7 +16,7 @@ from clusterconsensus.consensus.messages import (
     Refusal,
 )
 from clusterconsensus.consensus.replica import Replica
-from clusterconsensus.consensus.replica_state import Local
+from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import (
     Ballot,
     Configuration,
@@ -74,7 +74,7 @@ class One:
         for entry in (configuration_entry(1, FIRST, *voters), *entries):
             log.append(entry)
         log.durable_seq = log.last_seq
-        self.local = Local(name, settings or Settings(), log, promised, 1, 0, "c1")
+        self.local = ReplicaState(name, settings or Settings(), log, promised, 1, 0, "c1")
         self.local.recovering = recovering
         self.local.lease_seconds = self.local.settings.lease_seconds  # it has run like this before
         self.replica = Replica(self.local)

@@ -19,7 +19,7 @@ from clusterconsensus.consensus.messages import (
     Reject,
 )
 from clusterconsensus.consensus.replica import Replica
-from clusterconsensus.consensus.replica_state import FEATURE_LEVEL, Local
+from clusterconsensus.consensus.replica_state import FEATURE_LEVEL, ReplicaState
 from clusterconsensus.consensus.types import NOWHERE, ZERO, Ballot, Entry, EntryKind, Position
 from clusterconsensus.settings import Settings
 from clusterconsensus.verification.explorer.freezing import freeze
@@ -382,7 +382,7 @@ def test_who_was_removed_is_told() -> None:
 
 def test_a_question_for_no_ballot_is_never_granted() -> None:
     """M8, E2: not even by who has promised nothing yet; and it leaves nothing behind."""
-    replica = Replica(Local(B, Settings(), Log()))
+    replica = Replica(ReplicaState(B, Settings(), Log()))
     replica.start(0.0, 0.5)
     before = freeze(replica)
     found = replica.step(events.Received(D, Probe(ZERO, 9, 9, Position(FIRST, 9))), 0.0, 0.5)

@@ -10,7 +10,7 @@ from clusterconsensus.consensus.replica_state import (
     MAX_INSTANCE_JUMP,
     OLDEST_LEVEL,
     RECENT_SYNCS,
-    Local,
+    ReplicaState,
 )
 from clusterconsensus.consensus.types import (
     NOBODY,
@@ -29,14 +29,16 @@ from tests.core.one import FIRST, A, B, C, D, configuration_entry, noop, of_kind
 SECOND = Ballot(2, B)
 
 
-def made(name: str = "a", entries: int = 3) -> Local:
+def made(name: str = "a", entries: int = 3) -> ReplicaState:
     """A member whose log holds a configuration and NOOPs, all of them durable."""
     log = Log()
     log.append(configuration_entry(1, FIRST, A, B, learner=C))
     for seq in range(2, entries + 1):
         log.append(noop(seq, FIRST))
     log.durable_seq = log.last_seq
-    return Local(next(n for n in (A, B, C, D) if n[0] == name), Settings(), log, FIRST, 1, 0, "c1")
+    return ReplicaState(
+        next(n for n in (A, B, C, D) if n[0] == name), Settings(), log, FIRST, 1, 0, "c1"
+    )
 
 
 @pytest.mark.parametrize("ballot", [ZERO, FIRST])
@@ -215,7 +217,7 @@ def test_who_was_removed_is_removed_for_good(
     successor = log.configuration.without_seat(A, 1)
     log.append(Entry.make(2, FIRST, EntryKind.CONFIG, 1.0, encode_configuration(successor)))
     log.durable_seq = 2
-    local = Local(A, Settings(), log, FIRST, commit, 0, "c1")
+    local = ReplicaState(A, Settings(), log, FIRST, commit, 0, "c1")
     local.told_removed = told
     assert (local.removed, local.passive_role()) == (removed, role)
     assert local.standing is None
@@ -225,7 +227,7 @@ def test_a_member_that_is_removed_says_so_when_that_is_committed() -> None:
     log = Log()
     log.append(configuration_entry(1, FIRST, A, B, C))
     log.durable_seq = 1
-    local = Local(A, Settings(), log, FIRST, 1, 0, "c1")
+    local = ReplicaState(A, Settings(), log, FIRST, 1, 0, "c1")
     roles = [local.role]
     successor = log.configuration.without_seat(A, 1)
     log.append(Entry.make(2, FIRST, EntryKind.CONFIG, 1.0, encode_configuration(successor)))
@@ -243,5 +245,5 @@ def test_a_new_member_is_not_recovering_and_has_no_snapshot() -> None:
     local = made()
     assert (local.recovering, local.snapshot, local.cluster_level) == (False, None, OLDEST_LEVEL)
     snapshot = SnapshotId(Position(FIRST, 1), 10, 1)
-    local = Local(A, Settings(), local.log, FIRST, 1, 0, "c1", snapshot, True)
+    local = ReplicaState(A, Settings(), local.log, FIRST, 1, 0, "c1", snapshot, True)
     assert (local.recovering, local.snapshot) == (True, snapshot)

@@ -9,10 +9,10 @@ from clusterconsensus.consensus.membership_changes import (
     MAX_PRIORITY,
     Adopt,
     Ask,
-    Facts,
     HandOver,
     MembershipChange,
     Plan,
+    PlanInput,
     Refuse,
     Settled,
     Wait,
@@ -43,7 +43,7 @@ def ask(
     """The plan of master a."""
     change = MembershipChange(action, Member(member_id, address), priority, force)
     living, lost = frozenset(alive), frozenset(recovering)
-    return plan(change, Facts(A, 7, configuration, living, disk_id, silent, lost))
+    return plan(change, PlanInput(A, 7, configuration, living, disk_id, silent, lost))
 
 
 def adopted(step: Plan) -> Configuration:

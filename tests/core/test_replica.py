@@ -8,7 +8,7 @@ from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.events import Event
 from clusterconsensus.consensus.log import Log
 from clusterconsensus.consensus.replica import Replica
-from clusterconsensus.consensus.replica_state import Local
+from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.sessions import encode_requests
 from clusterconsensus.consensus.types import Ballot, Position, Role
 from clusterconsensus.settings import Settings
@@ -26,7 +26,7 @@ def test_a_message_for_another_layer_is_ignored() -> None:
 
 
 def test_founding_a_cluster() -> None:
-    replica = Replica(Local(A, Settings(), Log()))
+    replica = Replica(ReplicaState(A, Settings(), Log()))
     assert replica.local.role.value == "unjoined"
     replica.start(0.0, 0.5)
     found = replica.step(events.Bootstrap(5.0, "a:1", b"state"), 0.0, 0.5)
@@ -43,7 +43,7 @@ def test_founding_a_cluster() -> None:
 
 
 def test_founding_leads_to_mastership_in_one_go() -> None:
-    replica = Replica(Local(A, Settings(), Log()))
+    replica = Replica(ReplicaState(A, Settings(), Log()))
     found = replica.step(events.Bootstrap(5.0, "a:1", None), 0.0, 0.5)
     for _ in range(6):
         found += replica.step(events.Tick(), 0.0, 0.5)

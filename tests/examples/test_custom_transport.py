@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus.testing import TransportSuite
-from clusterconsensus.testing.proxies import DamagingWay
+from clusterconsensus.testing.proxies import CorruptingProxy
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 sys.path.append(str(EXAMPLES))
@@ -21,7 +21,7 @@ sys.path.append(str(EXAMPLES))
 from custom_transport import UnixTransport  # noqa: E402
 
 
-class UnixWay(DamagingWay):
+class UnixWay(CorruptingProxy):
     async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         return await asyncio.open_unix_connection(self.target)
 
@@ -40,7 +40,7 @@ class TestUnixTransport(TransportSuite):
         return UnixTransport(self.directory, address)
 
     @asynccontextmanager
-    async def damaging_way(self, target: str) -> AsyncIterator[DamagingWay]:
+    async def damaging_way(self, target: str) -> AsyncIterator[CorruptingProxy]:
         way = UnixWay(str(self.directory / target))
         way.address = "way"
         server = await asyncio.start_unix_server(way.accept, self.directory / way.address)

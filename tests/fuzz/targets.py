@@ -318,7 +318,7 @@ async def snapshot() -> AsyncIterator[Target]:
         try:
             file = SnapshotFile(files, "x.snap")
             for kind, content in file.items():
-                if kind == snapshot_format.Kind.ENTRY:
+                if kind == snapshot_format.SnapshotRecordKind.ENTRY:
                     file.entry(content)
         except (DamagedError, WrongDirectoryError):
             pass
@@ -563,7 +563,7 @@ async def etcd() -> AsyncIterator[Target]:
         for method in methods(cast(Any, Leaderless()))
         if any(name in method.grpc for name in services)
     ]
-    served = grpc.Calls(answered, lambda *_: None, lambda: True)
+    served = grpc.GrpcDispatcher(answered, lambda *_: None, lambda: True)
     logged = Logged()
 
     async def feed(data: bytes) -> None:

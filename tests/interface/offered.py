@@ -39,7 +39,7 @@ MODULES = (
     "clusterconsensus.transport.base",
     "clusterconsensus.transport.grpc",
     "clusterconsensus.transport.http",
-    "clusterconsensus.transport.asgi.listener",
+    "clusterconsensus.transport.http.listener",
 )
 """Those that the documentation imports from."""
 

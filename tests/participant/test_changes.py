@@ -27,7 +27,7 @@ from clusterconsensus import (
     SettingsError,
     calls,
 )
-from clusterconsensus.participant.client_handler import ParticipantDesk
+from clusterconsensus.participant.client_handler import ParticipantClientHandler
 from clusterconsensus.settings import KIB, MIB
 from tests.participant.helpers import (
     FAST,
@@ -264,7 +264,9 @@ def test_the_largest_change_passes_and_a_larger_one_is_refused(tmp_path: Path) -
             # A program may submit as many at once as it likes; a client may not.
             many = [""] * (held.settings.max_pending_changes + 1)
             assert len(await held["a"].submit_all(many)) == len(many)
-            error = await error_of(ParticipantDesk(held["b"]).answer(calls.Submit(changes=many)))
+            error = await error_of(
+                ParticipantClientHandler(held["b"]).answer(calls.Submit(changes=many))
+            )
             assert isinstance(error, InvalidChangeError)
             assert f"the batch has {len(many)} changes" in str(error)
             await held.settled()

@@ -20,7 +20,7 @@ from clusterconsensus import (
     SettingsError,
     calls,
 )
-from clusterconsensus.participant.client_handler import ParticipantDesk
+from clusterconsensus.participant.client_handler import ParticipantClientHandler
 from clusterconsensus.settings import KIB
 from clusterconsensus.storage.disaster_recovery import restore
 from clusterconsensus.storage.files import RealFiles
@@ -107,7 +107,7 @@ def test_a_session_is_its_clients(tmp_path: Path) -> None:
 
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
-            desks = [ParticipantDesk(held[name]) for name in "ab"]
+            desks = [ParticipantClientHandler(held[name]) for name in "ab"]
             opened: Any = await desks[0].answer(calls.OpenSession(client="till"), "web")
             assert 2**52 <= opened < 2**53, "no sequence, and exact in JavaScript"
             submit = calls.Submit(changes=[["x", 1]], session=opened, number=1)
@@ -203,7 +203,7 @@ def test_what_is_wrong_is_named(tmp_path: Path) -> None:
                 await alone.open_session("no/name")
             with pytest.raises(InvalidChangeError, match="session 0"):
                 await alone.submit_in_session(0, 1, ["x"])
-            desk = ParticipantDesk(alone)
+            desk = ParticipantClientHandler(alone)
             for session, number in ((2**64, 1), (1, 2**64), (1, 2**63), (10**5000, 1), (1, -1)):
                 call = calls.Submit(changes=["x"], session=session, number=number)
                 with pytest.raises(InvalidChangeError, match="must be above 0 and below"):

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 
 from clusterconsensus import ConsensusError, Context, Participant, QueryError, calls
-from clusterconsensus.participant.client_handler import ParticipantDesk, plain
-from clusterconsensus.transport.base import Desk
+from clusterconsensus.participant.client_handler import ParticipantClientHandler, plain
+from clusterconsensus.transport.base import ClientHandler
 from tests.participant.helpers import Book, cluster, error_of, run
 
 
@@ -27,8 +27,8 @@ class Asked(Book):
         return {1, 2} if change == "a set" else super().apply(change, context)
 
 
-def desk(participant: Participant[Any]) -> Desk:
-    return ParticipantDesk(participant)
+def desk(participant: Participant[Any]) -> ClientHandler:
+    return ParticipantClientHandler(participant)
 
 
 def test_submits_are_answered_change_by_change(tmp_path: Path) -> None:

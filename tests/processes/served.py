@@ -19,7 +19,7 @@ from typing import Any
 from unittest.mock import patch
 
 from clusterconsensus.cli import main
-from clusterconsensus.cli.cluster_view import Watched
+from clusterconsensus.cli.cluster_view import ClusterView
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 
@@ -162,9 +162,9 @@ class Served:
             told.append(stream.buffer.getvalue().decode())
         return subprocess.CompletedProcess(arguments, status, *told)
 
-    def watch(self, name: str) -> Iterator[Watched]:
+    def watch(self, name: str) -> Iterator[ClusterView]:
         """What the page at a member's listener shows, after each thing that it is told."""
-        watched = Watched()
+        watched = ClusterView()
         url = f"http://{self.clients[name]}/watch"
         with urllib.request.urlopen(url, timeout=PATIENCE) as stream:
             event = ""
@@ -176,7 +176,7 @@ class Served:
                     watched.take(event, json.loads(content))
                     yield watched
 
-    def until(self, name: str, condition: Callable[[Watched], object]) -> Watched:
+    def until(self, name: str, condition: Callable[[ClusterView], object]) -> ClusterView:
         """Look at a member's page until it shows something."""
         deadline = time.monotonic() + PATIENCE
         for watched in self.watch(name):

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from clusterconsensus.cli.cluster_view import Watched
+from clusterconsensus.cli.cluster_view import ClusterView
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.monitoring.alerts import Alerts
 from tests.participant.helpers import Ports
@@ -33,11 +33,11 @@ TOLD_OF_REMOVAL_SECONDS = 10.0
 """For how long a master still sends to a disk that was replaced (M8)."""
 
 
-def is_well(watched: Watched) -> bool:
+def is_well(watched: ClusterView) -> bool:
     return watched.is_complete and watched.master is not None and not watched.findings
 
 
-def says(text: str) -> Callable[[Watched], bool]:
+def says(text: str) -> Callable[[ClusterView], bool]:
     """Whether something of that kind is found."""
     return lambda watched: any(text in finding["text"] for finding in watched.findings)
 

@@ -1,4 +1,5 @@
-"""What the runtime tests share: states, log entries, and a bench on which ``Submits`` stands."""
+"""What the runtime tests share: states, log entries, and a bench on which ``SubmitQueue``
+stands."""
 
 from __future__ import annotations
 
@@ -22,11 +23,11 @@ from clusterconsensus.consensus.sessions import (
 from clusterconsensus.consensus.types import NOBODY, Ballot, Entry, EntryKind, Incarnation
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.runtime.applier import Applier
-from clusterconsensus.runtime.requests.flow_control import Window
-from clusterconsensus.runtime.requests.submits import Submits
+from clusterconsensus.runtime.requests.flow_control import SendWindow
+from clusterconsensus.runtime.requests.submits import SubmitQueue
 from clusterconsensus.settings import Settings
 from clusterconsensus.state import Codec, Context, Readable, State
-from clusterconsensus.verification.mutants.fake_host import StandIn
+from clusterconsensus.verification.mutants.fake_host import FakeHost
 
 T = TypeVar("T")
 
@@ -169,12 +170,12 @@ class Member:
 
 
 class Bench:
-    """``Submits`` with a master that the test plays. Made in a running loop."""
+    """``SubmitQueue`` with a master that the test plays. Made in a running loop."""
 
     def __init__(self, **settings: Any) -> None:
         self.settings = Settings(**settings).validate()
-        self.host = StandIn(self.settings)
-        self.submits = Submits(self.host, Window(self.host))
+        self.host = FakeHost(self.settings)
+        self.submits = SubmitQueue(self.host, SendWindow(self.host))
         self.submits.nonce = 1
 
     @property

@@ -13,9 +13,9 @@ from clusterconsensus.consensus.types import NOBODY
 from clusterconsensus.errors import NotAppliedError, OutcomeUnknownError, SessionExpiredError
 from clusterconsensus.runtime.monitors.histograms import Histogram
 from clusterconsensus.runtime.requests.client_requests import ClientRequests
-from clusterconsensus.runtime.requests.flow_control import Window
+from clusterconsensus.runtime.requests.flow_control import SendWindow
 from clusterconsensus.settings import KIB, Settings
-from clusterconsensus.verification.mutants.fake_host import StandIn
+from clusterconsensus.verification.mutants.fake_host import FakeHost
 from tests.runtime.helpers import failure, run
 
 SMALL = Settings(max_change_bytes=4 * KIB, max_pending_bytes=4 * KIB).validate()
@@ -25,10 +25,10 @@ class Carrier:
     """``ClientRequests`` whose master the test plays. Made in a running loop."""
 
     def __init__(self, first_attempt: int = 1, settings: Settings = SMALL) -> None:
-        self.host = StandIn(settings)
+        self.host = FakeHost(settings)
         self.host.first_number = first_attempt
         self.latency = Histogram()
-        self.requests = ClientRequests(self.host, Window(self.host), self.latency)
+        self.requests = ClientRequests(self.host, SendWindow(self.host), self.latency)
         self.host.follow(NOBODY)
         self.requests.on_leader()
 

@@ -32,8 +32,8 @@ from clusterconsensus.consensus.types import (
 from clusterconsensus.runtime.envelope import (
     MAX_KNOWN_ADDRESSES,
     MAX_KNOWN_HEADERS,
-    Arrival,
     EnvelopeValidator,
+    ValidatedMessage,
     encode_message,
 )
 from clusterconsensus.transport.envelope import VERSION, EnvelopeError, Header, opened, sealed
@@ -76,7 +76,7 @@ def raw(header: object, message: Message = PROBE) -> bytes:
 def test_a_message_gets_through_with_its_source() -> None:
     message = Submit(4, group(2, 1, request("x"), request("y", "z")))
     arrival = gate().admit(sent(message))
-    assert arrival == Arrival(NAME_B, B, "c1", message)
+    assert arrival == ValidatedMessage(NAME_B, B, "c1", message)
 
 
 def test_entries_come_through_intact() -> None:
@@ -149,7 +149,7 @@ def test_whoever_wants_to_join_knows_only_an_address() -> None:
     own = gate()
     for to_id in ("", "a"):
         arrival = own.admit(sent(JOIN, cluster_id="", to_id=to_id, to_disk=""))
-        assert arrival == Arrival(NAME_B, B, "", JOIN)
+        assert arrival == ValidatedMessage(NAME_B, B, "", JOIN)
     assert own.address_of(NAME_B) == B
     assert gate("").admit(sent(JOIN, cluster_id="", to_id="", to_disk="")) is not None
     assert own.admit(sent(JOIN, to_id="", to_disk="")) is not None, "a learner of this cluster"

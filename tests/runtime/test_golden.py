@@ -9,7 +9,7 @@ from pathlib import Path
 
 from clusterconsensus.consensus.messages import Identify, Message, ReadAsk
 from clusterconsensus.consensus.types import Member, incarnation
-from clusterconsensus.runtime.envelope import Arrival, EnvelopeValidator, encode_message
+from clusterconsensus.runtime.envelope import EnvelopeValidator, ValidatedMessage, encode_message
 
 A = Member("a", "10.0.0.1:4000")
 B = Member("b", "10.0.0.2:4000")
@@ -44,7 +44,9 @@ def test_a_header_is_read_as_ever() -> None:
     gate = EnvelopeValidator(B, DISK_B, "c1")
     for name, data in golden().items():
         cluster_id, _, _, message = EXAMPLES[name]
-        assert gate.admit(data) == Arrival(incarnation("a", DISK_A), A, cluster_id, message)
+        assert gate.admit(data) == ValidatedMessage(
+            incarnation("a", DISK_A), A, cluster_id, message
+        )
     assert not gate.dropped
 
 

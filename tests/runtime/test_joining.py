@@ -21,7 +21,7 @@ from clusterconsensus.runtime.requests.membership_requests import (
     JoinRequests,
     MembershipRequests,
 )
-from clusterconsensus.verification.mutants.fake_host import StandIn
+from clusterconsensus.verification.mutants.fake_host import FakeHost
 from tests.runtime.helpers import NEVER, failure, run
 
 ME = Member("d", "10.0.0.4:1")
@@ -41,7 +41,7 @@ class Newcomer:
         configuration = SimpleNamespace(seat=lambda name: self.seat)
         log = SimpleNamespace(committed_configuration=lambda commit: (1, configuration))
         local = SimpleNamespace(log=log, commit=1, name=D)
-        self.host = StandIn(member=ME, replica=SimpleNamespace(local=local))
+        self.host = FakeHost(member=ME, replica=SimpleNamespace(local=local))
         self.joins = JoinRequests(self.host)
         self.sent = self.host.contacted
 
@@ -144,7 +144,7 @@ class Sponsor:
 
     def __init__(self) -> None:
         self.asked: list[tuple[MembershipChange, asyncio.Future[None]]] = []
-        self.host = StandIn()
+        self.host = FakeHost()
         self.sent = self.host.asked
         self.sponsor = JoinSponsor(self.host, cast(MembershipRequests, self))
 

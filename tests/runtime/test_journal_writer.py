@@ -19,7 +19,7 @@ from clusterconsensus.storage import disk_thread
 from clusterconsensus.storage.files import RealFile, RealFiles
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.verification.journals.model import ballot, entries, read_all
-from clusterconsensus.verification.mutants.fake_host import StandIn
+from clusterconsensus.verification.mutants.fake_host import FakeHost
 from tests.participant.helpers import until
 from tests.runtime.helpers import run
 
@@ -43,7 +43,7 @@ class Bench:
         )
         self.worker = ThreadWorker("journal")
         self.durable: list[int] = []
-        self.host = StandIn(journal=self.journal, writer=self.worker)
+        self.host = FakeHost(journal=self.journal, writer=self.worker)
         self.writer = JournalWriter(self.host, self.durable.append)
 
     def add(self, number: int, size_bytes: int = 100) -> None:

@@ -29,7 +29,7 @@ from clusterconsensus.runtime.requests.membership_requests import MembershipRequ
 from clusterconsensus.runtime.requests.pending import RETRY_SOON_SECONDS
 from clusterconsensus.runtime.requests.reads import ReadRequests
 from clusterconsensus.settings import Settings
-from clusterconsensus.verification.mutants.fake_host import StandIn
+from clusterconsensus.verification.mutants.fake_host import FakeHost
 from tests.runtime.helpers import NEVER, failure, run
 
 B = Incarnation("b@1")
@@ -39,7 +39,7 @@ ANYBODY = MembershipChange(Action.TRANSFER, Member("", ""))
 CLOSED = ParticipantClosedError("closed")
 
 
-class Ticking(StandIn):
+class Ticking(FakeHost):
     """Its clock has moved at every look, as a real one has."""
 
     def clock(self) -> float:
@@ -271,7 +271,7 @@ class Asker:
     """``MembershipRequests`` with a master that the test plays."""
 
     def __init__(self, leader: Incarnation | None = NOBODY) -> None:
-        self.host = StandIn()
+        self.host = FakeHost()
         self.questions = MembershipRequests(self.host)
         self.lead(leader)
 

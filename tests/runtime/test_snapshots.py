@@ -27,7 +27,7 @@ from clusterconsensus.settings import Settings
 from clusterconsensus.storage.files import RealFiles, WritableFile
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 from clusterconsensus.storage.snapshot_store import SnapshotStore
-from clusterconsensus.verification.mutants.fake_host import StandIn
+from clusterconsensus.verification.mutants.fake_host import FakeHost
 from tests.runtime.hand import HandWorker, head_of, store_in
 from tests.runtime.helpers import (
     CODEC,
@@ -63,7 +63,7 @@ class Stand:
         self.troubles: list[tuple[str, str]] = []
         self.troubled = asyncio.Event()
         self.pauses: list[float] = []
-        host = StandIn(
+        host = FakeHost(
             Settings(**settings).validate(),
             store=self.store,
             applier=self.applier,

@@ -20,11 +20,11 @@ from clusterconsensus.errors import (
     SessionExpiredError,
 )
 from clusterconsensus.runtime.outcomes import STALE
-from clusterconsensus.runtime.requests.flow_control import Window
-from clusterconsensus.runtime.requests.submits import MAX_REQUESTS_PER_GROUP, Submits
+from clusterconsensus.runtime.requests.flow_control import SendWindow
+from clusterconsensus.runtime.requests.submits import MAX_REQUESTS_PER_GROUP, SubmitQueue
 from clusterconsensus.settings import KIB
 from clusterconsensus.simulation.checkers.quiescence import left_over
-from clusterconsensus.verification.mutants.fake_host import StandIn
+from clusterconsensus.verification.mutants.fake_host import FakeHost
 from tests.runtime.helpers import Bench, changes, failure, quiet, request, run, session, unknown
 from tests.runtime.helpers import Member as Machine
 from tests.searches import how_many
@@ -587,8 +587,8 @@ def test_a_shorter_time_out_asks_for_a_turn_although_others_wait() -> None:
     """Without a master nothing leaves the queue; the timer must hear of an earlier deadline."""
 
     async def main() -> None:
-        host = StandIn()
-        submits = Submits(host, Window(host))
+        host = FakeHost()
+        submits = SubmitQueue(host, SendWindow(host))
         first = submits.submit(b"x", 1, 10.0)
         assert host.wakes == 1
         second = submits.submit(b"x", 1, 20.0)

@@ -17,7 +17,7 @@ from clusterconsensus.runtime.snapshots.transfers import SnapshotTransfers
 from clusterconsensus.storage.files import RealFiles, WritableFile
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 from clusterconsensus.storage.snapshot_store import SnapshotStore
-from clusterconsensus.verification.mutants.fake_host import StandIn
+from clusterconsensus.verification.mutants.fake_host import FakeHost
 from tests.runtime.hand import HandWorker, head_of, store_in
 from tests.runtime.helpers import Member, Recorder, changes, group, request, run, session
 
@@ -37,7 +37,7 @@ class Stand:
         self.worker, self.reader = HandWorker(), HandWorker()
         self.installed = 0
         self.troubles: list[str] = []
-        self.host = StandIn(
+        self.host = FakeHost(
             store=self.store, applier=self.applier, archiver=self.worker, reader=self.reader
         )
         self.failures = self.host.failures

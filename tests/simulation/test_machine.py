@@ -11,11 +11,11 @@ from clusterconsensus.consensus.messages import Action
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.participant import Participant
 from clusterconsensus.settings import KIB, Settings
-from clusterconsensus.simulation.checkers.durable_view import Platter
+from clusterconsensus.simulation.checkers.durable_view import DurableView
 from clusterconsensus.simulation.checkers.invariants import BrokenError
 from clusterconsensus.simulation.checkers.models import CounterState
 from clusterconsensus.simulation.checkers.snapshots import read_whole
-from clusterconsensus.simulation.checkers.state_invariants import ClusterGhost
+from clusterconsensus.simulation.checkers.state_invariants import ClusterChecker
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.faults.bit_rot import damage, damage_last_write
 from clusterconsensus.simulation.machine import GoneError, Machine
@@ -308,9 +308,9 @@ def test_who_was_away_too_long_gets_a_snapshot() -> None:
 
 
 def test_a_snapshot_with_another_label_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = ClusterGhost.count_up_to
+    real = ClusterChecker.count_up_to
     cluster = make(settings=SMALL)
-    monkeypatch.setattr(ClusterGhost, "count_up_to", lambda self, seq: real(self, seq - 1))
+    monkeypatch.setattr(ClusterChecker, "count_up_to", lambda self, seq: real(self, seq - 1))
     with pytest.raises(BrokenError, match=r"I-14: a snapshot of . holds"):
         cluster.run(leave_behind(cluster))
 
@@ -481,7 +481,7 @@ def test_the_platter_is_what_the_journal_made_durable() -> None:
         assert all(
             life.durable_ballot(seq) == log.ballot_at(seq) for seq in range(1, log.last_seq + 1)
         )
-        again = Platter("/data", life.name.partition("@")[2])
+        again = DurableView("/data", life.name.partition("@")[2])
         again.read(life.machine.disk)
         assert again.entries == life.platter.entries
         assert again.promised == life.platter.promised

@@ -22,7 +22,7 @@ from clusterconsensus.simulation.runner.runner import (
     run_seeds,
 )
 from clusterconsensus.simulation.runner.seeds import Result, Violation
-from clusterconsensus.simulation.runner.worker_pool import DIED, Crew
+from clusterconsensus.simulation.runner.worker_pool import DIED, WorkerPool
 from clusterconsensus.simulation.state_checks import LoadError
 
 QUICK = Options(members=3, seconds=1.0, faults=("cut", "loss", "kill"))
@@ -141,7 +141,7 @@ def test_a_seed_that_never_ends_is_a_crash(states: str, monkeypatch: pytest.Monk
 
 
 def test_leaving_the_crew_ends_every_process() -> None:
-    with Crew(QUICK, 2) as together:
+    with WorkerPool(QUICK, 2) as together:
         together.run(itertools.count(), lambda result: result.seed < 1)
         processes = [worker.process for worker in together._workers]
         assert len(processes) == 2

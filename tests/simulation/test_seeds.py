@@ -10,7 +10,7 @@ import pytest
 
 from clusterconsensus.consensus.recovery import Recovery
 from clusterconsensus.consensus.replica import Replica
-from clusterconsensus.consensus.replica_state import Local
+from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.errors import NotAppliedError
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.simulation.checkers.history import History
@@ -198,11 +198,11 @@ def test_deliberate_bugs_of_the_core_show_in_whole_clusters(mutant: str, first: 
 def test_members_that_elect_another_while_a_lease_lasts_are_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def soon(self: Local) -> float:
+    def soon(self: ReplicaState) -> float:
         return self.settings.election_timeout_seconds * (0.3 + 0.1 * self.chance)
 
-    monkeypatch.setattr(Local, "hears_master", lambda self: self.leads)
-    monkeypatch.setattr(Local, "election_delay", soon)
+    monkeypatch.setattr(ReplicaState, "hears_master", lambda self: self.leads)
+    monkeypatch.setattr(ReplicaState, "election_delay", soon)
     assert "I-18" in rules_broken(known(5, of=6), "lease-clock", "isolate-master")
 
 

@@ -25,8 +25,8 @@ from clusterconsensus.simulation.state_checks import (
     load_workload,
 )
 from clusterconsensus.simulation.state_checks.forbidden_calls import (
+    CallDetector,
     ForbiddenCallError,
-    Watch,
     watched,
 )
 from clusterconsensus.state import Readable, whole
@@ -256,7 +256,7 @@ def test_a_watched_state_is_the_state() -> None:
 
 
 def test_listening_ends() -> None:
-    watch = Watch()
+    watch = CallDetector()
     with pytest.raises(ZeroDivisionError):
         watch.run(lambda: 1 // 0)
     time.time()
@@ -274,7 +274,7 @@ def test_memory_is_no_file(tmp_path: Path) -> None:
         text.write("3")
         print(end="")
 
-    watch = Watch()
+    watch = CallDetector()
     watch.run(in_memory)
     assert watch.calls == []
     with open(tmp_path / "file", "w") as file:

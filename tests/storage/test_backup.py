@@ -38,7 +38,13 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.simulation.world.disk import Disk, PowerFailure
 from clusterconsensus.storage.backup import inspect_backup, save
-from clusterconsensus.storage.disaster_recovery import Rebuilt, Survey, recover, restore, survey
+from clusterconsensus.storage.disaster_recovery import (
+    Rebuilt,
+    RecoveryReport,
+    recover,
+    restore,
+    survey,
+)
 from clusterconsensus.storage.identity import (
     GIVEN_UP,
     IDENTITY,
@@ -570,7 +576,7 @@ def test_a_whole_directory_is_recovered_with_what_may_not_have_been_chosen() -> 
     files = made(snapshots=(5,))
     before = content(files, PATH)
     found = survey(files, PATH)
-    assert found == Survey(
+    assert found == RecoveryReport(
         directory=PATH,
         cluster="shop",
         cluster_id="c1",

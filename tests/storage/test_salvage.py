@@ -9,7 +9,7 @@ import pytest
 from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.consensus.types import NOWHERE, Position
 from clusterconsensus.errors import DamagedError, DiskFullError
-from clusterconsensus.simulation.checkers.durable_view import Platter
+from clusterconsensus.simulation.checkers.durable_view import DurableView
 from clusterconsensus.simulation.world.content import Image
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage.inspect import WHOLE, inspect
@@ -276,13 +276,13 @@ def test_a_journal_of_which_only_what_was_set_aside_is_left_is_damaged() -> None
 def test_the_judge_reads_the_same_from_the_platter() -> None:
     image, _, _ = made()
     files = Disk(image)
-    platter = Platter(PATH, DISK)
+    platter = DurableView(PATH, DISK)
     platter.read(files)
     assert (platter.promised, platter.first_seq, platter.last_seq) == (ballot(5), 1, 12)
     assert platter.entry(12).payload == entries(12, 1)[0].payload
     files.flip(segment_path(PATH, 1), HEADER_BYTES + 300, 1)
     journal = salvage(files)
-    for found in (platter, Platter(PATH, DISK)):
+    for found in (platter, DurableView(PATH, DISK)):
         found.read(files)
         assert (found.promised, found.base, found.recovering) == (ballot(5), BASE, True)
         assert (found.first_seq, found.last_seq) == (4, 3)
@@ -298,7 +298,7 @@ def test_the_judge_reads_the_same_from_the_platter() -> None:
     assert (platter.recovering, platter.base, platter.last_seq) == (False, base, 70)
     compacted = journal.compact(60)
     assert compacted == 50
-    again = Platter(PATH, DISK)
+    again = DurableView(PATH, DISK)
     again.read(files)
     platter.read(files)
     for found in (platter, again):

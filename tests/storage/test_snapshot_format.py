@@ -16,9 +16,9 @@ from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.snapshot_format import (
     MORE,
     PIECE_BYTES,
-    Kind,
     SnapshotFile,
     SnapshotHead,
+    SnapshotRecordKind,
     encode,
     examine,
 )
@@ -41,9 +41,9 @@ def test_the_golden_file_is_written_and_read_byte_for_byte() -> None:
     assert (back.checksum, back.time, back.level, back.cluster_id) == (0xFEED, 1000.5, 2, "c1")
     file = SnapshotFile(RealFiles(), str(GOLDEN))
     items = list(file.items())
-    assert [content for kind, content in items if kind == Kind.SESSION] == SESSIONS
-    assert b"".join(content for kind, content in items if kind == Kind.STATE) == STATE
-    kept = [file.entry(content) for kind, content in items if kind == Kind.ENTRY]
+    assert [content for kind, content in items if kind == SnapshotRecordKind.SESSION] == SESSIONS
+    assert b"".join(content for kind, content in items if kind == SnapshotRecordKind.STATE) == STATE
+    kept = [file.entry(content) for kind, content in items if kind == SnapshotRecordKind.ENTRY]
     assert kept == list(entries(8, 2, 2))
 
 
@@ -123,8 +123,12 @@ def test_large_sessions_and_entries_are_split_and_joined() -> None:
         write_raw(files, path, b"".join(parts))
         file = SnapshotFile(files, path)
         items = list(file.items())
-        assert [content for kind, content in items if kind == Kind.SESSION] == sessions
-        assert [file.entry(each) for kind, each in items if kind == Kind.ENTRY] == list(large)
+        assert [
+            content for kind, content in items if kind == SnapshotRecordKind.SESSION
+        ] == sessions
+        assert [
+            file.entry(each) for kind, each in items if kind == SnapshotRecordKind.ENTRY
+        ] == list(large)
 
 
 def test_a_format_of_the_future_is_refused_and_left_alone(
@@ -188,12 +192,15 @@ def test_pieces_in_another_order_are_damage_though_their_checksums_fit() -> None
     start, _ = pieces_of(file_bytes(7))
     crc = int.from_bytes(start[16:20], "little")
     wrong: list[list[tuple[int, bytes]]] = [
-        [(Kind.STATE, b"state"), (Kind.SESSION, b"session")],
-        [(Kind.ENTRY, b"entry"), (Kind.STATE, b"state")],
-        [(Kind.SESSION | MORE, b"half a session"), (Kind.STATE, b"state")],
-        [(Kind.SESSION | MORE, b"half a session"), (Kind.END, b"")],
-        [(Kind.STATE | MORE, b"state"), (Kind.STATE, b"state")],
-        [(Kind.END | MORE, b""), (Kind.END, b"")],
+        [(SnapshotRecordKind.STATE, b"state"), (SnapshotRecordKind.SESSION, b"session")],
+        [(SnapshotRecordKind.ENTRY, b"entry"), (SnapshotRecordKind.STATE, b"state")],
+        [
+            (SnapshotRecordKind.SESSION | MORE, b"half a session"),
+            (SnapshotRecordKind.STATE, b"state"),
+        ],
+        [(SnapshotRecordKind.SESSION | MORE, b"half a session"), (SnapshotRecordKind.END, b"")],
+        [(SnapshotRecordKind.STATE | MORE, b"state"), (SnapshotRecordKind.STATE, b"state")],
+        [(SnapshotRecordKind.END | MORE, b""), (SnapshotRecordKind.END, b"")],
     ]
     for pieces in wrong:
         chain, data = crc, start

@@ -10,7 +10,7 @@ import textwrap
 from contextlib import suppress
 
 from clusterconsensus import ConsensusError
-from clusterconsensus.store import Store, Verbs
+from clusterconsensus.store import BaseStore, Store
 
 
 async def work(*_, **__):
@@ -21,7 +21,13 @@ async def work(*_, **__):
 NAMES = ("upload", "download", "read_report", "run_jobs", "send", "work")
 
 
-for recipe in (Verbs.lock, Verbs.semaphore, Verbs.read_lock, Verbs.election, Verbs.queue):
+for recipe in (
+    BaseStore.lock,
+    BaseStore.semaphore,
+    BaseStore.read_lock,
+    BaseStore.election,
+    BaseStore.queue,
+):
     recipe.__kwdefaults__["ttl"] = 1.0  # nobody waits long for what a killed process had
 
 

@@ -3,18 +3,22 @@
 import asyncio
 
 from clusterconsensus.state import Context
-from clusterconsensus.store.api import Verbs
-from clusterconsensus.store.housekeeping import Housekeeping, Window
+from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.housekeeping import HistoryRetention, Housekeeping
 from clusterconsensus.store.state import StoreState
 from clusterconsensus.store.validation import check, check_question, end_of
 
 
-class MemoryStore(Verbs):
+class MemoryStore(BaseStore):
     def __init__(self) -> None:
         super().__init__()
         self.state = StoreState()
         self.housekeeping = Housekeeping(
-            self.state, self.change, lambda: True, self.now, Window(revisions=100, seconds=60.0)
+            self.state,
+            self.change,
+            lambda: True,
+            self.now,
+            HistoryRetention(revisions=100, seconds=60.0),
         )
         self.submits = 0
 

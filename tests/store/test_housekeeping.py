@@ -7,7 +7,7 @@ import pytest
 
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.state import whole
-from clusterconsensus.store.housekeeping import Housekeeping, Window
+from clusterconsensus.store.housekeeping import HistoryRetention, Housekeeping
 from clusterconsensus.store.operations import GrantLease, Put, RenewLease
 from tests.store.test_state import Store
 
@@ -22,7 +22,11 @@ class Master:
         self.delay = 0.0
         loop = asyncio.get_running_loop()
         self.housekeeping = Housekeeping(
-            self.store.state, self._propose, lambda: self.leads, loop.time, window or Window()
+            self.store.state,
+            self._propose,
+            lambda: self.leads,
+            loop.time,
+            window or HistoryRetention(),
         )
         self.running = loop.create_task(self.housekeeping.run())
 
@@ -98,8 +102,8 @@ def test_a_new_master_gives_every_lease_its_whole_time(run):
 
 def test_history_is_compacted_by_number_time_and_size():
     async def main():
-        revisions, seconds = Window(revisions=100), Window(seconds=60.0)
-        masters = [Master(revisions), Master(seconds), Master(Window(bytes=100_000))]
+        revisions, seconds = HistoryRetention(revisions=100), HistoryRetention(seconds=60.0)
+        masters = [Master(revisions), Master(seconds), Master(HistoryRetention(bytes=100_000))]
         for _ in range(200):
             for master in masters:
                 master.store(Put(b"k", b"v" * 1000))

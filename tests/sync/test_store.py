@@ -12,7 +12,7 @@ import pytest
 
 from clusterconsensus import Machine, ParticipantClosedError, sync
 from clusterconsensus.admin import Admin
-from clusterconsensus.store import LeaseLostError, StoreClient, Verbs, client
+from clusterconsensus.store import BaseStore, LeaseLostError, StoreClient, client
 from clusterconsensus.store.operations import RevokeLease
 from clusterconsensus.store.recipes import barrier, counter, election, group, map, queue
 from clusterconsensus.sync import recipes
@@ -26,7 +26,7 @@ ASYNCHRONOUS_ONLY = {"ask", "ask_all", "change", "watch_range", "now", "spawn", 
 
 
 def test_it_has_all_verbs_and_recipes():
-    here, there = public(BlockingVerbs), public(Verbs)
+    here, there = public(BlockingVerbs), public(BaseStore)
     assert {"aclose" if name == "close" else name for name in here} == {*there} - ASYNCHRONOUS_ONLY
     for name in {*here} - {"close", "start"}:
         assert parameters(here[name]) == parameters(there[name]), name

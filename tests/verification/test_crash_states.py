@@ -27,7 +27,7 @@ from clusterconsensus.verification.journals.crash_states import (
     every_cut,
     whole_writes,
 )
-from clusterconsensus.verification.journals.scenarios import DisprovedError, Life, live
+from clusterconsensus.verification.journals.scenarios import DisprovedError, JournalScenario, live
 from tests.searches import IS_FULL, how_many
 from tests.storage.model import (
     DISK,
@@ -64,9 +64,9 @@ def test_every_crash_state_shows_everything_acknowledged(monkeypatch: pytest.Mon
     assert progress == sorted(progress)
 
 
-def live_quickly(number: int) -> Life:
+def live_quickly(number: int) -> JournalScenario:
     """Life ``number``, with writes that are kept, lost or cut in the middle."""
-    life = Life(whole_writes)
+    life = JournalScenario(whole_writes)
     live(life, number)
     return life
 

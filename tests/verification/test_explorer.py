@@ -27,7 +27,7 @@ from clusterconsensus.consensus.messages import Accept, RecoverTell
 from clusterconsensus.consensus.quorum import is_majority
 from clusterconsensus.consensus.recovery import Recovery
 from clusterconsensus.consensus.replica import Replica
-from clusterconsensus.consensus.replica_state import Local
+from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import Incarnation
 from clusterconsensus.verification.cores.story import Story, StoryError, tell
 from clusterconsensus.verification.explorer import Bounds, Progress, explore, search
@@ -401,16 +401,16 @@ def the_noop_is_not_waited_for(patch: pytest.MonkeyPatch) -> None:
 
 
 def promises_are_not_written(patch: pytest.MonkeyPatch) -> None:
-    original = Local.persist
+    original = ReplicaState.persist
 
-    def persist(self: Local, **what: Any) -> int:
+    def persist(self: ReplicaState, **what: Any) -> int:
         number = original(self, **what)
         batch = self.effects[-1]
         assert isinstance(batch, Persist)
         self.effects[-1] = msgspec.structs.replace(batch, promised=None)
         return number
 
-    patch.setattr(Local, "persist", persist)
+    patch.setattr(ReplicaState, "persist", persist)
 
 
 def a_promise_is_said_before_the_sync(patch: pytest.MonkeyPatch) -> None:

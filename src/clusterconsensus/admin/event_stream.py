@@ -32,7 +32,7 @@ Put = Callable[[bytes], Awaitable[None]]
 """Sends one event to whoever looks."""
 
 
-class Watch(StreamingResponse):
+class EventStreamResponse(StreamingResponse):
     """Tells until the client goes or the listener closes.
 
     Arguments:
@@ -49,7 +49,7 @@ class Watch(StreamingResponse):
         history: History,
         relay: Callable[[Put], Coroutine[Any, Any, None]],
         closing: asyncio.Future[None],
-        running: set[Watch],
+        running: set[EventStreamResponse],
     ) -> None:
         super().__init__((), headers={"Cache-Control": "no-store"})
         self._history = history

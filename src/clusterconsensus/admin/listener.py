@@ -36,7 +36,7 @@ from starlette.types import ASGIApp
 
 from clusterconsensus import calls
 from clusterconsensus.admin import probes
-from clusterconsensus.admin.event_stream import Put, Watch
+from clusterconsensus.admin.event_stream import EventStreamResponse, Put
 from clusterconsensus.admin.history import History
 from clusterconsensus.consensus.types import Member, Seat
 from clusterconsensus.errors import (
@@ -48,7 +48,7 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.monitoring.health import findings
 from clusterconsensus.participant import Participant
-from clusterconsensus.participant.client_handler import ParticipantDesk, plain
+from clusterconsensus.participant.client_handler import ParticipantClientHandler, plain
 from clusterconsensus.transport.address import format_address, parse_address
 from clusterconsensus.transport.asgi.client_api import client_routes, failed
 from clusterconsensus.transport.asgi.connection import names_of
@@ -139,8 +139,8 @@ class Admin:
         self._tls = tls
         self._client_context = None if tls is None else tls.client_context()
         self._others = dict(others or {})
-        self._desks = {held.cluster: ParticipantDesk(held) for held in members}
-        self._watches: set[Watch] = set()
+        self._desks = {held.cluster: ParticipantClientHandler(held) for held in members}
+        self._watches: set[EventStreamResponse] = set()
         self._closing: asyncio.Future[None] | None = None
         self._stack = AsyncExitStack()
         self._listeners: list[Listener] = []
@@ -301,7 +301,7 @@ class Admin:
             others = partial(self._streams_of, history.participant)
             await relaying.relay_all(history, others, self._tls, self._client_context, put)
 
-        return Watch(history, relay, self._closing, self._watches)
+        return EventStreamResponse(history, relay, self._closing, self._watches)
 
     def _streams_of(self, participant: Participant[Any]) -> dict[str, str]:
         """Where the other members of a cluster tell of themselves."""

@@ -26,7 +26,7 @@ COLUMNS = {
 """What is told of each member, and how wide a terminal must be for it."""
 
 
-class Seen:
+class MemberView:
     """One member: what it last said of itself, or why it says nothing."""
 
     def __init__(self, member_id: str) -> None:
@@ -40,12 +40,12 @@ class Seen:
         """The latest numbers of a second."""
 
 
-class Watched:
+class ClusterView:
     """Takes the events of a stream (see ``admin.watching``) and knows what they come to."""
 
     def __init__(self) -> None:
         self.cluster = ""
-        self.members: dict[str, Seen] = {}
+        self.members: dict[str, MemberView] = {}
         self.notices: deque[dict[str, Any]] = deque(maxlen=KEPT_NOTICES)
         self.rates: deque[float] = deque(maxlen=KEPT_SECONDS)
         """Changes per second, as the master said."""
@@ -53,7 +53,7 @@ class Watched:
     def take(self, event: str, data: dict[str, Any]) -> None:
         """Take one event."""
         self.cluster = data["cluster"]
-        seen = self.members.setdefault(data["member"], Seen(data["member"]))
+        seen = self.members.setdefault(data["member"], MemberView(data["member"]))
         seen.heard_at = monotonic()
         if event == "history":
             seen.fields = data["fields"]
@@ -80,7 +80,7 @@ class Watched:
         """Nothing more will be taken: whoever belongs to the cluster and has not said how it is
         does not answer."""
         for name in self._seats() | self.members.keys():
-            seen = self.members.setdefault(name, Seen(name))
+            seen = self.members.setdefault(name, MemberView(name))
             if seen.status is None:
                 seen.silent = seen.silent or "no answer"
 
@@ -96,7 +96,7 @@ class Watched:
         known = [self.master] if self.master is not None else self._told()
         return {seat["id"] for status in known for seat in status["members"]}
 
-    def _add(self, seen: Seen, row: list[Any]) -> None:
+    def _add(self, seen: MemberView, row: list[Any]) -> None:
         seen.row = dict(zip(seen.fields, row, strict=False))
         if seen.row["master"] == seen.id:
             self.rates.append(seen.row["changes_per_second"])
@@ -141,7 +141,7 @@ class Watched:
             return f"nobody has led for {since}"
         return f"{known['master']['id']} has led for {since}, with ballot " + ballot(known)
 
-    def cells(self, seen: Seen) -> dict[str, tuple[str, bool]]:
+    def cells(self, seen: MemberView) -> dict[str, tuple[str, bool]]:
         """What a table says of a member, by column, and whether that is bad."""
         master, status = self.master, seen.status
         silent = master["followers_seconds"].get(seen.id) if master else None

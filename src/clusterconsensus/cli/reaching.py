@@ -20,7 +20,7 @@ from clusterconsensus import calls
 from clusterconsensus.calls import Failure
 from clusterconsensus.cli.parsers.connection import addresses
 from clusterconsensus.client import Client
-from clusterconsensus.client.failover import UnreachedError
+from clusterconsensus.client.failover import ConnectError
 from clusterconsensus.client.http import session_to_members
 from clusterconsensus.client.sse import FollowError, follow, reason_of
 from clusterconsensus.errors import DeniedError, NotAppliedError, SettingsError
@@ -42,11 +42,11 @@ Told = tuple[str, dict[str, Any]]
 """An event of a stream: its name and its content."""
 
 
-class UnheardError(Exception):
+class NoResponseError(Exception):
     """A listener does not answer as it should; the message says why."""
 
 
-class Reach:
+class AdminClient:
     """The listeners of a command line. Use it as an asynchronous context manager.
 
     Arguments:
@@ -73,7 +73,7 @@ class Reach:
         self._cluster: str | None = options.cluster
         self._timeout: float = options.timeout
 
-    async def __aenter__(self) -> Reach:
+    async def __aenter__(self) -> AdminClient:
         self._session = session_to_members(self._tls, self._context)
         return self
 
@@ -109,9 +109,9 @@ class Reach:
                         return [status["cluster"] for status in msgspec.json.decode(content)]
                     if said.status == 403:
                         raise DeniedError(msgspec.json.decode(content)["detail"])
-                    raise UnheardError(f"answered {said.status}")
-            except (aiohttp.ClientError, UnreachedError, OSError, msgspec.MsgspecError) as error:
-                raise UnheardError(reason_of(error)) from error
+                    raise NoResponseError(f"answered {said.status}")
+            except (aiohttp.ClientError, ConnectError, OSError, msgspec.MsgspecError) as error:
+                raise NoResponseError(reason_of(error)) from error
 
         return await self._first(ask)
 
@@ -121,7 +121,7 @@ class Reach:
 
         Raises:
             NotAppliedError: nobody answers in time.
-            ConsensusError: what ``ask`` raises, except an ``UnheardError``.
+            ConsensusError: what ``ask`` raises, except an ``NoResponseError``.
         """
         reasons = dict.fromkeys(self.addresses, f"no answer in {duration(self._timeout)}")
         left = list(reasons)
@@ -141,7 +141,7 @@ class Reach:
                         address = asked.pop(task)
                         try:
                             answer = task.result()
-                        except UnheardError as error:
+                        except NoResponseError as error:
                             reasons[address] = str(error)
                         else:
                             silent = set(asked.values())
@@ -202,7 +202,7 @@ class Reach:
                         begun = True
                         yield piece
                     return
-            except (aiohttp.ClientError, UnreachedError, OSError, msgspec.MsgspecError) as error:
+            except (aiohttp.ClientError, ConnectError, OSError, msgspec.MsgspecError) as error:
                 reasons.append(f"{address}: {reason_of(error)}")
                 if begun:
                     break
@@ -223,7 +223,7 @@ class Reach:
                 await streams.enter_async_context(aclosing(events))
                 async for event in events:
                     return address, events, event
-                raise UnheardError("the connection was closed")
+                raise NoResponseError("the connection was closed")
 
             address, events, event = await self._first(begin)
             try:
@@ -235,7 +235,7 @@ class Reach:
                 return
             except TimeoutError:
                 raise NotAppliedError(f"{address} has fallen silent") from None
-            except UnheardError as error:
+            except NoResponseError as error:
                 raise NotAppliedError(f"{address}: {error}") from error
 
     async def _events(self, address: str, cluster: str) -> AsyncGenerator[Told]:
@@ -250,4 +250,4 @@ class Reach:
         except FollowError as error:
             if error.refusal is not None and not error.refusal.retryable:
                 raise error.refusal from None
-            raise UnheardError(str(error)) from error
+            raise NoResponseError(str(error)) from error

@@ -38,11 +38,11 @@ ELSEWHERE = (ParticipantClosedError, RemovedError, DivergedError)
 """One member cannot do it, another can."""
 
 
-class LostError(Exception):
+class ResponseLostError(Exception):
     """A request was sent, and no answer came that says what became of it."""
 
 
-class UnreachedError(Exception):
+class ConnectError(Exception):
     """A request was not sent."""
 
 
@@ -124,9 +124,9 @@ class Failover:
                 is_final = False
                 try:
                     return await post(address, verb, body, seconds)
-                except (UnreachedError, LostError) as failure:
+                except (ConnectError, ResponseLostError) as failure:
                     last = failure
-                    was_lost = was_lost or (changes and isinstance(failure, LostError))
+                    was_lost = was_lost or (changes and isinstance(failure, ResponseLostError))
                 except ConsensusError as failure:
                     last = _of_this_call(failure, was_lost)
                     is_final = stays or not (last.retryable or isinstance(last, ELSEWHERE))

@@ -12,8 +12,8 @@ import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.calls import Failure
-from clusterconsensus.client.failover import Failover, UnreachedError
-from clusterconsensus.client.failover import LostError as _LostError
+from clusterconsensus.client.failover import ConnectError, Failover
+from clusterconsensus.client.failover import ResponseLostError as _LostError
 from clusterconsensus.errors import ConsensusError, InvalidChangeError
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.http import needs_extra
@@ -50,7 +50,7 @@ class _MemberConnector(aiohttp.TCPConnector):
         names = names_in(transport.get_extra_info("peercert") if transport else None)
         if self._tls.name_shown(names, "") is None:
             connection.close()
-            raise UnreachedError("its certificate speaks for no member")
+            raise ConnectError("its certificate speaks for no member")
         return connection
 
 
@@ -106,7 +106,7 @@ class HttpClient(Failover):
         self, address: str, verb: str, body: bytes, seconds: float, acked_below: int = 0
     ) -> bytes:
         if self._http is None:
-            raise UnreachedError("the client was closed")
+            raise ConnectError("the client was closed")
         scheme = "http" if self._tls is None else "https"
         try:
             async with self._http.post(
@@ -122,7 +122,7 @@ class HttpClient(Failover):
             ) as response:
                 content = await response.read()
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-            raise UnreachedError(f"{error}{self._expired()}") from error
+            raise ConnectError(f"{error}{self._expired()}") from error
         except (aiohttp.ClientError, OSError) as error:
             reason = str(error) or type(error).__name__
             raise _LostError(f"{reason}{self._expired()}") from error

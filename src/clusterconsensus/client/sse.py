@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Mapping
 import msgspec
 
 from clusterconsensus import calls
-from clusterconsensus.client.failover import UnreachedError
+from clusterconsensus.client.failover import ConnectError
 from clusterconsensus.client.http import CONNECT_SECONDS
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.transport import tls
@@ -66,7 +66,7 @@ async def follow(
                 if not event.endswith(b"\n\n"):
                     return
                 yield event
-    except (aiohttp.ClientError, HttpProcessingError, UnreachedError, OSError) as error:
+    except (aiohttp.ClientError, HttpProcessingError, ConnectError, OSError) as error:
         kind = ExpiredError if tls.has_expired(_cause_of(error)) else FollowError
         raise kind(reason_of(error)) from error
 

@@ -2,7 +2,8 @@
 
 What one member encodes every other must decode, whatever Python it runs on and however deep its
 stack is at that moment. So there is a limit of the library's own on nesting, far below that of any
-interpreter (``nesting``). And members compare the bytes of their results (R9), so equal results have
+interpreter (``nesting``). And members compare the bytes of their results (R9), so equal results
+have
 equal bytes in every process (``canonical``).
 """
 

@@ -12,7 +12,7 @@ from collections import deque
 
 from clusterconsensus.consensus.messages import Accepted, Quarantine
 from clusterconsensus.consensus.quorum import majority_size
-from clusterconsensus.consensus.replica_state import Local
+from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import Ballot, Incarnation
 
 CHECKSUMS_KEPT = 8_192
@@ -28,7 +28,7 @@ CAUSES = (
 class DivergenceDetector:
     """The checksums of one mastership."""
 
-    def __init__(self, local: Local) -> None:
+    def __init__(self, local: ReplicaState) -> None:
         self._local = local
         self._own: dict[int, int] = {}
         self._order: deque[int] = deque()

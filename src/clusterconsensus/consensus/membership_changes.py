@@ -70,7 +70,7 @@ class MembershipChange(msgspec.Struct, frozen=True, gc=False):
                 return f"{self.action.name.lower()} {name}"
 
 
-class Facts(msgspec.Struct, frozen=True, gc=False):
+class PlanInput(msgspec.Struct, frozen=True, gc=False):
     """What a plan depends on.
 
     Arguments:
@@ -126,7 +126,7 @@ class HandOver(msgspec.Struct, frozen=True):
 Plan = Settled | Refuse | Wait | Ask | Adopt | HandOver
 
 
-def plan(change: MembershipChange, facts: Facts) -> Plan:
+def plan(change: MembershipChange, facts: PlanInput) -> Plan:
     """The next step towards a change (all but ``TRANSFER``)."""
     seat = facts.configuration.seat_of_id(change.member.id)
     if change.action in WITH_ADDRESS:
@@ -151,7 +151,7 @@ def plan(change: MembershipChange, facts: Facts) -> Plan:
     raise ValueError(f"{change}: a handover is no change of the configuration")
 
 
-def _unusable_address(change: MembershipChange, facts: Facts) -> Refuse | None:
+def _unusable_address(change: MembershipChange, facts: PlanInput) -> Refuse | None:
     """One address leads to one member (I5)."""
     member = change.member
     objection = objection_to_address(member.address)
@@ -167,7 +167,7 @@ def _unknown(change: MembershipChange) -> Refuse:
     return Refuse(f"no member {change.member.id!r} is known in this cluster")
 
 
-def _add(change: MembershipChange, facts: Facts, seat: Seat | None) -> Plan:
+def _add(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan:
     learner = change.action is Action.ADD_LEARNER
     if seat is None:
         return _come_in(change, facts, promoting=not learner)
@@ -183,7 +183,7 @@ def _add(change: MembershipChange, facts: Facts, seat: Seat | None) -> Plan:
     return Settled()
 
 
-def _same_disk_and_address(change: MembershipChange, facts: Facts, seat: Seat) -> Refuse | None:
+def _same_disk_and_address(change: MembershipChange, facts: PlanInput, seat: Seat) -> Refuse | None:
     if facts.disk_id and seat.disk_id != facts.disk_id:
         return Refuse(
             f"member {seat.id!r} is known with another disk: its directory is new or foreign; to "
@@ -196,7 +196,7 @@ def _same_disk_and_address(change: MembershipChange, facts: Facts, seat: Seat) -
     return None
 
 
-def _was_removed(change: MembershipChange, facts: Facts) -> Refuse | None:
+def _was_removed(change: MembershipChange, facts: PlanInput) -> Refuse | None:
     if incarnation(change.member.id, facts.disk_id) not in facts.configuration.removed:
         return None
     return Refuse(
@@ -205,7 +205,7 @@ def _was_removed(change: MembershipChange, facts: Facts) -> Refuse | None:
     )
 
 
-def _come_in(change: MembershipChange, facts: Facts, *, promoting: bool) -> Plan:
+def _come_in(change: MembershipChange, facts: PlanInput, *, promoting: bool) -> Plan:
     """A member comes as a learner, whatever it shall be (M4)."""
     if not facts.disk_id:
         return Ask()
@@ -229,7 +229,7 @@ def _bad_priority(change: MembershipChange) -> Refuse | None:
     )
 
 
-def _promote(change: MembershipChange, facts: Facts, seat: Seat | None) -> Plan:
+def _promote(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan:
     if seat is None:
         return _unknown(change)
     if seat.is_voter:
@@ -239,7 +239,7 @@ def _promote(change: MembershipChange, facts: Facts, seat: Seat | None) -> Plan:
     return Adopt(facts.configuration.with_seat(replace(seat, promoting=True), facts.seq))
 
 
-def _demote(change: MembershipChange, facts: Facts, seat: Seat | None) -> Plan:
+def _demote(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan:
     if seat is None:
         return _unknown(change)
     if not seat.is_voter and not seat.promoting:
@@ -248,7 +248,7 @@ def _demote(change: MembershipChange, facts: Facts, seat: Seat | None) -> Plan:
     return _leave(change, facts, seat, facts.configuration.with_seat(learner, facts.seq))
 
 
-def _remove(change: MembershipChange, facts: Facts, seat: Seat | None) -> Plan:
+def _remove(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan:
     if seat is None:
         removed = facts.configuration.removed
         gone = any(member_id_of(name) == change.member.id for name in removed)
@@ -257,7 +257,7 @@ def _remove(change: MembershipChange, facts: Facts, seat: Seat | None) -> Plan:
     return _leave(change, facts, seat, successor)
 
 
-def _replace(change: MembershipChange, facts: Facts, seat: Seat | None) -> Plan:
+def _replace(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan:
     if seat is None:
         return _unknown(change)
     if not facts.disk_id:
@@ -286,7 +286,9 @@ def _replace(change: MembershipChange, facts: Facts, seat: Seat | None) -> Plan:
     return _leave(change, facts, seat, without.with_seat(newcomer, facts.seq))
 
 
-def _leave(change: MembershipChange, facts: Facts, seat: Seat, successor: Configuration) -> Plan:
+def _leave(
+    change: MembershipChange, facts: PlanInput, seat: Seat, successor: Configuration
+) -> Plan:
     """A seat, or its vote, goes: is what is left able to live?"""
     if seat.is_voter:
         refusal = _cannot_live(successor, seat, facts, force=change.force)
@@ -298,7 +300,7 @@ def _leave(change: MembershipChange, facts: Facts, seat: Seat, successor: Config
 
 
 def _cannot_live(
-    successor: Configuration, leaving: Seat, facts: Facts, *, force: bool
+    successor: Configuration, leaving: Seat, facts: PlanInput, *, force: bool
 ) -> Refuse | None:
     voters = successor.voters
     if not voters:
@@ -325,7 +327,7 @@ def nobody_to_lead(configuration: Configuration) -> bool:
     return not any(seat.is_voter and seat.priority > 0 for seat in configuration.seats)
 
 
-def _move(change: MembershipChange, facts: Facts, seat: Seat | None) -> Plan:
+def _move(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan:
     if seat is None:
         return _unknown(change)
     address = change.member.address
@@ -365,7 +367,7 @@ def moved(
     return Configuration(seats, seq, None, configuration.removed)
 
 
-def _prefer(change: MembershipChange, facts: Facts, seat: Seat | None) -> Plan:
+def _prefer(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan:
     if seat is None:
         return _unknown(change)
     refusal = _bad_priority(change)

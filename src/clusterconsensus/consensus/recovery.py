@@ -30,14 +30,14 @@ import math
 from clusterconsensus.consensus.acceptor import Acceptor
 from clusterconsensus.consensus.effects import FoundRegressed, Recovered
 from clusterconsensus.consensus.messages import RecoverAsk, RecoverTell, Regressed
-from clusterconsensus.consensus.replica_state import Local
+from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import NOBODY, ZERO, Incarnation
 
 
 class Recovery:
     """Getting the vote back, and helping others to."""
 
-    def __init__(self, local: Local, acceptor: Acceptor) -> None:
+    def __init__(self, local: ReplicaState, acceptor: Acceptor) -> None:
         self._local = local
         self._acceptor = acceptor
         self._nonce = 0

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 
 from clusterconsensus.consensus.master import Master
-from clusterconsensus.consensus.replica_state import Local
+from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import Incarnation
 
 KEEP_TELLING_SECONDS = 10.0
@@ -30,7 +30,7 @@ class Departure:
 class RemovalNotices:
     """The removed members that this master still sends to."""
 
-    def __init__(self, local: Local, master: Master) -> None:
+    def __init__(self, local: ReplicaState, master: Master) -> None:
         self._local = local
         self._master = master
         self._leaving: dict[Incarnation, Departure] = {}

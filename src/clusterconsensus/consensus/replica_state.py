@@ -56,7 +56,7 @@ MAX_INSTANCE_JUMP = 2**32
 """A ballot further above everything seen is refused: it could exhaust the instances."""
 
 
-class Ticket(msgspec.Struct):
+class PendingWrite(msgspec.Struct):
     """One ``Persist`` on its way to the disk."""
 
     number: int
@@ -65,7 +65,7 @@ class Ticket(msgspec.Struct):
     promised: Ballot
 
 
-class Local:
+class ReplicaState:
     """The facts about this member.
 
     Arguments:
@@ -142,7 +142,7 @@ class Local:
         self.wall_seconds = 0.0
         self.time = ReplicatedTime()
         self.effects: list[Effect] = []
-        self.tickets: deque[Ticket] = deque()
+        self.tickets: deque[PendingWrite] = deque()
         self.recent_syncs: deque[float] = deque(maxlen=RECENT_SYNCS)
         """How long the latest syncs took, in seconds."""
         self._next_ticket = 1
@@ -214,7 +214,7 @@ class Local:
         if base is not None:
             for ticket in self.tickets:
                 ticket.last_seq = 0  # what they bring is given up with the rest of the old log
-        self.tickets.append(Ticket(number, self.now, self.log.last_seq, self.promised))
+        self.tickets.append(PendingWrite(number, self.now, self.log.last_seq, self.promised))
         self.effects.append(
             Persist(number, promised, truncate_from, entries, self.commit, base, recovering)
         )

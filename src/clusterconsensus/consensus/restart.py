@@ -13,7 +13,7 @@ import msgspec
 from clusterconsensus.consensus.log import Log
 from clusterconsensus.consensus.lost_log import LostLog
 from clusterconsensus.consensus.replica import Replica
-from clusterconsensus.consensus.replica_state import Local
+from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import (
     NOWHERE,
     ZERO,
@@ -33,7 +33,7 @@ def known_commit(commit_hint: int, last_seq: int, snapshot: SnapshotId | None) -
     return known if snapshot is None else max(known, snapshot.seq)
 
 
-class Durable(msgspec.Struct, frozen=True, kw_only=True):
+class DurableState(msgspec.Struct, frozen=True, kw_only=True):
     """What a disk holds of a core.
 
     Attributes:
@@ -65,7 +65,7 @@ def restart(
     name: Incarnation,
     cluster_id: str,
     settings: Settings,
-    durable: Durable,
+    durable: DurableState,
     commit: int,
     rest: Iterable[Entry],
     *,
@@ -99,7 +99,7 @@ def restart(
         log.append(entry)
     log.durable_seq = log.last_seq
     return Replica(
-        Local(
+        ReplicaState(
             name,
             settings,
             log,

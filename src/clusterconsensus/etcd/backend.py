@@ -36,7 +36,7 @@ def number_of(name: str) -> int:
     return int.from_bytes(blake2b(name.encode(), digest_size=8).digest(), "big") or 1
 
 
-class Node:
+class Backend:
     """One member of a store, as etcd's clients see it."""
 
     def __init__(self, store: StoreOnParticipant) -> None:

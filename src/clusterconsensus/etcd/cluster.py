@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from clusterconsensus.etcd.backend import Node
+from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.errors import Code, EtcdError, invalid
 from clusterconsensus.etcd.schema import messages
 
@@ -17,10 +17,10 @@ def _address(urls: Any) -> str:
     return str(urls[0]).partition("://")[2].rstrip("/") or str(urls[0])
 
 
-class Membership:
+class ClusterService:
     """MemberList, MemberRemove, MemberUpdate, MemberPromote; MemberAdd names another way."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Backend) -> None:
         self._node = node
 
     async def list(self, request: Any) -> Any:

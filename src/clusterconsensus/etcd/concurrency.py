@@ -7,7 +7,7 @@ from typing import Any
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.etcd import translate
-from clusterconsensus.etcd.backend import Node
+from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.errors import Code, EtcdError, translated
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.keys import prefix_range
@@ -31,7 +31,7 @@ class _Line:
     """Keys below one name, each on a lease: the oldest has its turn. etcd's own layout, so that
     those who take turns by themselves and those who have it done here stand in one line."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Backend) -> None:
         self._node = node
 
     def _first(self, name: bytes) -> Range:

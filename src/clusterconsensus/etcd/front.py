@@ -16,7 +16,7 @@ from starlette.requests import Request
 
 from clusterconsensus import calls
 from clusterconsensus.etcd import gateway, grpc
-from clusterconsensus.etcd.backend import Node
+from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.http2 import PREFACE, Connection
 from clusterconsensus.etcd.methods import Method, methods
 from clusterconsensus.store.embedded import StoreOnParticipant
@@ -57,13 +57,13 @@ class EtcdFront:
         check_protection(address, tls, plain_text=plain_text)
         if tls is not None:
             tls = tls.for_members(lambda: [store.participant.member.id])
-        node = Node(store)
+        node = Backend(store)
         answered = methods(node)
         self._tls = tls
         self._listener = _Listener(
             gateway.application(node, answered, self._demand_of_request), address, tls=tls
         )
-        self._calls = grpc.Calls(
+        self._calls = grpc.GrpcDispatcher(
             answered, self._demand_of_peer, lambda: store.participant.has_master
         )
 
@@ -117,10 +117,10 @@ class _Listener(Listener):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._greeted: set[_Greeting] = set()
+        self._greeted: set[_ProtocolDetector] = set()
 
     def _connection(self) -> asyncio.Protocol:  # type: ignore[override]
-        return _Greeting(
+        return _ProtocolDetector(
             super()._connection,
             self.make_grpc,
             self._greeted,
@@ -137,14 +137,14 @@ class _Listener(Listener):
         await asyncio.sleep(0)  # a connection closes its socket in the turn after its end
 
 
-class _Greeting(asyncio.Protocol):
+class _ProtocolDetector(asyncio.Protocol):
     """Waits for the first bytes of a connection, and then gives it to whom they mean."""
 
     def __init__(
         self,
         make_http: Callable[[], asyncio.Protocol],
         make_grpc: Callable[[], Connection],
-        standing: set[_Greeting],
+        standing: set[_ProtocolDetector],
         most: int,
         seconds: float,
     ) -> None:

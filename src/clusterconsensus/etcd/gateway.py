@@ -18,7 +18,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from clusterconsensus.errors import DeniedError
-from clusterconsensus.etcd.backend import Node
+from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.errors import HTTP_STATUS, Code, EtcdError, invalid
 from clusterconsensus.etcd.maintenance import VERSION
 from clusterconsensus.etcd.methods import Method
@@ -30,7 +30,7 @@ _decode = JSONDecoder().raw_decode
 _encode = msgspec.json.Encoder().encode
 
 
-def application(node: Node, methods: list[Method], demand: Demand) -> Starlette:
+def application(node: Backend, methods: list[Method], demand: Demand) -> Starlette:
     """All calls, and the two questions that clients and load balancers ask first."""
     routes = [
         Route("/version", _version),
@@ -48,7 +48,7 @@ async def _version(request: Request) -> Response:
     return _json({"etcdserver": VERSION, "etcdcluster": VERSION})
 
 
-def _health(node: Node) -> Callable[[Request], Awaitable[Response]]:
+def _health(node: Backend) -> Callable[[Request], Awaitable[Response]]:
     async def health(request: Request) -> Response:
         leads = node.store.participant.has_master
         return _json({"health": "true" if leads else "false"}, 200 if leads else 503)

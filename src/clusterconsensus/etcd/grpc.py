@@ -36,7 +36,7 @@ _PRINTABLE = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 _log = logging.getLogger("clusterconsensus.etcd")
 
 
-class Calls:
+class GrpcDispatcher:
     """Answers the calls of all connections.
 
     Arguments:
@@ -78,7 +78,7 @@ class Calls:
 class _Call:
     """One call. Its task begins with the first message, or at once if there may be many."""
 
-    def __init__(self, calls: Calls, connection: Connection, stream: Stream) -> None:
+    def __init__(self, calls: GrpcDispatcher, connection: Connection, stream: Stream) -> None:
         self._calls = calls
         self._connection = connection
         self._stream = stream

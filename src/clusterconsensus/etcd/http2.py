@@ -41,7 +41,7 @@ LAST_WINDOW = 2**31 - 1
 _HEAD = Struct(">HBBBI")
 
 
-class Kind(IntEnum):
+class FrameType(IntEnum):
     """Frames."""
 
     DATA = 0
@@ -160,7 +160,7 @@ class Stream:
         self._given += size
         if self._given >= WINDOW_BYTES // 2 and not self.is_whole:
             self._connection.write(
-                frame(Kind.WINDOW_UPDATE, 0, self.id, self._given.to_bytes(4, "big"))
+                frame(FrameType.WINDOW_UPDATE, 0, self.id, self._given.to_bytes(4, "big"))
             )
             self._open += self._given
             self._given = 0
@@ -180,7 +180,7 @@ class Stream:
                 continue
             self.left -= size
             connection.left -= size
-            connection.write(frame(Kind.DATA, 0, self.id, data[place : place + size]))
+            connection.write(frame(FrameType.DATA, 0, self.id, data[place : place + size]))
             place += size
 
     def go_on(self) -> None:
@@ -236,7 +236,7 @@ class Connection(asyncio.Protocol):
         settings = b"".join(
             number.to_bytes(2, "big") + value.to_bytes(4, "big") for number, value in told.items()
         )
-        self.write(frame(Kind.SETTINGS, 0, 0, settings))
+        self.write(frame(FrameType.SETTINGS, 0, 0, settings))
         # Each stream has a limit; all together need none.
         self._give(LAST_WINDOW - FIRST_WINDOW)
 
@@ -258,7 +258,7 @@ class Connection(asyncio.Protocol):
 
     def _say_goodbye(self, code: Code, reason: str) -> None:
         told = self._last.to_bytes(4, "big") + code.to_bytes(4, "big") + reason.encode()
-        self.write(frame(Kind.GOAWAY, 0, 0, told))
+        self.write(frame(FrameType.GOAWAY, 0, 0, told))
 
     # -- writing
 
@@ -275,11 +275,11 @@ class Connection(asyncio.Protocol):
         """Send a block of headers, which fits into a frame."""
         if self._shrinking:
             headers, self._shrinking = self._shrinking + headers, b""
-        self.write(frame(Kind.HEADERS, flags, id, headers))
+        self.write(frame(FrameType.HEADERS, flags, id, headers))
 
     def reset(self, id: int, code: Code) -> None:
         """End a stream at once."""
-        self.write(frame(Kind.RST_STREAM, 0, id, code.to_bytes(4, "big")))
+        self.write(frame(FrameType.RST_STREAM, 0, id, code.to_bytes(4, "big")))
 
     def _flush(self) -> None:
         parts, self._parts, self._waiting = self._parts, [], 0
@@ -301,7 +301,7 @@ class Connection(asyncio.Protocol):
 
     def _give(self, size: int) -> None:
         """Let the client send so much more, in all its requests together."""
-        self.write(frame(Kind.WINDOW_UPDATE, 0, 0, size.to_bytes(4, "big")))
+        self.write(frame(FrameType.WINDOW_UPDATE, 0, 0, size.to_bytes(4, "big")))
 
     # -- reading
 
@@ -334,16 +334,16 @@ class Connection(asyncio.Protocol):
         self._rest = data[place:]
 
     def _take(self, kind: int, flags: int, id: int, payload: bytes) -> None:
-        if self._begun is not None and kind != Kind.CONTINUATION:
+        if self._begun is not None and kind != FrameType.CONTINUATION:
             raise Http2Error(Code.PROTOCOL_ERROR, "headers are cut off")
-        if kind == Kind.DATA:
+        if kind == FrameType.DATA:
             self._take_data(flags, id, payload)
-        elif kind == Kind.HEADERS:
+        elif kind == FrameType.HEADERS:
             payload = _unpadded(flags, payload)
             if flags & PRIORITY:
                 payload = payload[5:]
             self._take_headers(flags, id, payload)
-        elif kind == Kind.CONTINUATION:
+        elif kind == FrameType.CONTINUATION:
             if self._begun is None or self._begun[0] != id:
                 raise Http2Error(Code.PROTOCOL_ERROR, "these headers have not begun")
             _, first_flags, begun = self._begun
@@ -352,14 +352,14 @@ class Connection(asyncio.Protocol):
             if len(payload) != _SIZES[kind]:
                 raise Http2Error(Code.FRAME_SIZE_ERROR, f"a frame of kind {kind} has a wrong size")
             self._take_signal(kind, flags, id, payload)
-        elif kind == Kind.SETTINGS:
+        elif kind == FrameType.SETTINGS:
             if len(payload) % 6:
                 raise Http2Error(Code.FRAME_SIZE_ERROR, "a setting is cut off")
             if not flags & ACK:
                 for number, value in iter_unpack(">HI", payload):
                     self._set(number, value)
-                self.write(frame(Kind.SETTINGS, ACK, 0))
-        elif kind == Kind.PUSH_PROMISE:
+                self.write(frame(FrameType.SETTINGS, ACK, 0))
+        elif kind == FrameType.PUSH_PROMISE:
             raise Http2Error(Code.PROTOCOL_ERROR, "clients push nothing")
 
     def _take_headers(self, flags: int, id: int, encoded: bytes) -> None:
@@ -428,12 +428,12 @@ class Connection(asyncio.Protocol):
             stream.request.eof_received()
 
     def _take_signal(self, kind: int, flags: int, id: int, payload: bytes) -> None:
-        if kind == Kind.PING:
+        if kind == FrameType.PING:
             if not flags & ACK:
-                self.write(frame(Kind.PING, ACK, 0, payload))
+                self.write(frame(FrameType.PING, ACK, 0, payload))
             return
         stream = self.streams.get(id)
-        if kind == Kind.RST_STREAM:
+        if kind == FrameType.RST_STREAM:
             if stream is not None:
                 del self.streams[id]
                 stream.request.cancelled()
@@ -460,7 +460,7 @@ class Connection(asyncio.Protocol):
             self._shrinking = b"\x20"  # the next headers have to say that no table is used
 
 
-_SIZES: dict[int, int] = {Kind.RST_STREAM: 4, Kind.PING: 8, Kind.WINDOW_UPDATE: 4}
+_SIZES: dict[int, int] = {FrameType.RST_STREAM: 4, FrameType.PING: 8, FrameType.WINDOW_UPDATE: 4}
 
 
 def _window(size: int) -> int:

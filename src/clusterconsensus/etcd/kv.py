@@ -6,7 +6,7 @@ from typing import Any
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.etcd import translate
-from clusterconsensus.etcd.backend import Node
+from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.errors import translated
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.operations import Compact, OperationResult, TransactionResult
@@ -16,7 +16,7 @@ from clusterconsensus.store.validation import changes_something, check
 class KV:
     """Range, Put, DeleteRange, Txn, Compact."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Backend) -> None:
         self._node = node
 
     def _response(self, result: OperationResult) -> Any:

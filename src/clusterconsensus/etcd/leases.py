@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any
 
-from clusterconsensus.etcd.backend import Node
+from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.operations import GrantLease, LeaseResult, RenewLease, RevokeLease
@@ -23,7 +23,7 @@ SHORTEST_SECONDS = 2
 class Leases:
     """LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive, LeaseLeases."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Backend) -> None:
         self._node = node
 
     async def grant(self, request: Any) -> Any:

@@ -7,7 +7,7 @@ from zlib import crc32
 
 import msgspec
 
-from clusterconsensus.etcd.backend import Node, number_of
+from clusterconsensus.etcd.backend import Backend, number_of
 from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.operations import KeyValue
@@ -21,7 +21,7 @@ BATCH = 1000
 class Maintenance:
     """Status, Alarm, Defragment, HashKV, MoveLeader."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Backend) -> None:
         self._node = node
 
     async def status(self, request: Any) -> Any:

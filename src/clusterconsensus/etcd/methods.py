@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.calls import Permission
-from clusterconsensus.etcd.backend import Node
-from clusterconsensus.etcd.cluster import Membership
+from clusterconsensus.etcd.backend import Backend
+from clusterconsensus.etcd.cluster import ClusterService
 from clusterconsensus.etcd.concurrency import Elections, Locks
 from clusterconsensus.etcd.kv import KV
 from clusterconsensus.etcd.leases import Leases
@@ -43,9 +43,9 @@ class Method(msgspec.Struct, frozen=True):
 READ, SUBMIT, ADMIN = Permission.READ, Permission.SUBMIT, Permission.ADMIN
 
 
-def methods(node: Node) -> list[Method]:
+def methods(node: Backend) -> list[Method]:
     """All calls that a member answers."""
-    kv, leases, members = KV(node), Leases(node), Membership(node)
+    kv, leases, members = KV(node), Leases(node), ClusterService(node)
     maintenance, locks, elections = Maintenance(node), Locks(node), Elections(node)
     unary: list[tuple[str, str, str, str, Callable[[Any], Any], Permission]] = [
         ("KV", "Range", "Range", "/kv/range", kv.range, READ),

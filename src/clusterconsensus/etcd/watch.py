@@ -8,10 +8,10 @@ from typing import Any
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.etcd import translate
-from clusterconsensus.etcd.backend import Node
+from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.errors import translated
 from clusterconsensus.etcd.schema import messages
-from clusterconsensus.store.api import Watching
+from clusterconsensus.store.api import WatchStream
 from clusterconsensus.store.errors import CompactedError
 from clusterconsensus.store.operations import Range
 
@@ -25,7 +25,7 @@ PROGRESS_SECONDS = 600.0
 class Watches:
     """Watch."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Backend) -> None:
         self._node = node
 
     async def watch(self, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
@@ -46,7 +46,7 @@ class Watches:
 
 
 class _Stream:
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Backend) -> None:
         self.responses: asyncio.Queue[Any] = asyncio.Queue(MAX_WAITING_RESPONSES)
         self._node = node
         self._watches: dict[int, asyncio.Task[None]] = {}
@@ -88,7 +88,7 @@ class _Stream:
         question = Range(asked.key or b"\0", asked.range_end, revision=asked.start_revision)
         refusal = ""
         if id in self._watches:
-            refusal = "mvcc: duplicate watch ID provided on the WatchStream"
+            refusal = "mvcc: duplicate watch ID provided on the WatchCall"
         elif question.range_end not in (b"", b"\0") and question.range_end <= question.key:
             refusal = "mvcc: watcher range is empty"
         if refusal:
@@ -104,7 +104,7 @@ class _Stream:
             task.cancel()
             await self._respond(watch_id=id, canceled=True)
 
-    async def _tell(self, id: int, watch: Watching, asked: Any) -> None:
+    async def _tell(self, id: int, watch: WatchStream, asked: Any) -> None:
         unwanted = {bool(kind) for kind in asked.filters}  # NOPUT: 0, NODELETE: 1
         try:
             async for revision, events in watch:

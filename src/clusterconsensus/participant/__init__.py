@@ -1,4 +1,5 @@
-"""The public face of a member: ``Participant``. ``client_handler`` answers clients that are no members."""
+"""The public face of a member: ``Participant``. ``client_handler`` answers clients that are no
+members."""
 
 from clusterconsensus.participant.participant import Participant
 

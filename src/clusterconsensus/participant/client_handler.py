@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from clusterconsensus.participant.participant import Participant
 
 
-class ParticipantDesk:
-    """Implements ``transport.base.Desk`` for one participant."""
+class ParticipantClientHandler:
+    """Implements ``transport.base.ClientHandler`` for one participant."""
 
     def __init__(self, participant: Participant[Any]) -> None:
         self._participant = participant
@@ -71,7 +71,7 @@ class ParticipantDesk:
         }
 
     async def answer(self, call: calls.Call, caller: str = "") -> object:
-        """Do what a call asks for; see ``transport.base.Desk``."""
+        """Do what a call asks for; see ``transport.base.ClientHandler``."""
         seconds = call.timeout_seconds
         if seconds is not None and not 0 < seconds < float("inf"):
             raise SettingsError(f"timeout_seconds is a number above 0, not {seconds}")

@@ -37,7 +37,7 @@ from clusterconsensus.errors import (
     SessionExpiredError,
     SettingsError,
 )
-from clusterconsensus.participant.client_handler import ParticipantDesk
+from clusterconsensus.participant.client_handler import ParticipantClientHandler
 from clusterconsensus.participant.validation import (
     NAME,
     check_address,
@@ -221,7 +221,7 @@ class Participant(Generic[StateT]):
             opened.parts.applier.collect(self._publisher.wants_commits)
             await self._transport.attach(self._cluster, self._member, driver)
             if isinstance(self._transport, ServingTransport):
-                self._transport.serve(self._cluster, ParticipantDesk(self))
+                self._transport.serve(self._cluster, ParticipantClientHandler(self))
         except BaseException:
             await opened.aclose()
             raise

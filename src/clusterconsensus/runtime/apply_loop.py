@@ -28,7 +28,7 @@ from clusterconsensus.runtime.monitors.histograms import EntrySizes, Histogram
 from clusterconsensus.runtime.monitors.loop_monitor import LoopMonitor
 from clusterconsensus.runtime.requests.client_requests import ClientRequests
 from clusterconsensus.runtime.requests.reads import ReadRequests
-from clusterconsensus.runtime.requests.submits import Submits
+from clusterconsensus.runtime.requests.submits import SubmitQueue
 from clusterconsensus.runtime.snapshots.manager import SnapshotManager
 from clusterconsensus.runtime.snapshots.snapshotter import checked_pieces
 
@@ -58,7 +58,7 @@ class ApplyLoop:
     def __init__(
         self,
         host: Host,
-        submits: Submits,
+        submits: SubmitQueue,
         clients: ClientRequests,
         reads: ReadRequests,
         snapshots: SnapshotManager,

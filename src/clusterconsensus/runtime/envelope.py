@@ -41,7 +41,7 @@ _decode_message = envelope.decode_message
 encode_message = envelope.encode
 
 
-class Arrival(msgspec.Struct, frozen=True, gc=False):
+class ValidatedMessage(msgspec.Struct, frozen=True, gc=False):
     """A message that got through. ``cluster_id`` is the sender's."""
 
     source: Incarnation
@@ -127,7 +127,7 @@ class EnvelopeValidator:
             self._packed[to_id, to_disk] = packed
         return packed
 
-    def admit(self, data: bytes, sender: str | None = None) -> Arrival | None:
+    def admit(self, data: bytes, sender: str | None = None) -> ValidatedMessage | None:
         """Decode and check one message; None if it is to be dropped.
 
         Arguments:
@@ -149,10 +149,10 @@ class EnvelopeValidator:
                 self._drop("impostor", f"{sender!r} speaks as {claimed!r}")
                 return None
         if trusted is not None:
-            return Arrival(trusted[0], trusted[1], self._cluster_id, message)
+            return ValidatedMessage(trusted[0], trusted[1], self._cluster_id, message)
         return None if header is None else self._check(packed, header, message)
 
-    def _check(self, packed: bytes, header: Header, message: Message) -> Arrival | None:
+    def _check(self, packed: bytes, header: Header, message: Message) -> ValidatedMessage | None:
         """Judge a header that was not seen before, or that does not speak for every message."""
         sender = f"{header.source_id!r} at {header.source_address}"
         if header.version != VERSION:
@@ -201,7 +201,7 @@ class EnvelopeValidator:
             if len(self._trusted) >= MAX_KNOWN_HEADERS:
                 self._trusted.clear()
             self._trusted[packed] = (source, address)
-        return Arrival(source, address, header.cluster_id, message)
+        return ValidatedMessage(source, address, header.cluster_id, message)
 
     def _same_cluster(self, header: Header, message: Message) -> bool:
         """Members of one cluster speak; others may only ask and tell who they are. A member that

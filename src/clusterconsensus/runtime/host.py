@@ -24,7 +24,7 @@ from clusterconsensus.transport.base import Transport
 
 
 @dataclass(frozen=True)
-class Parts:
+class MemberComponents:
     """What ``startup`` makes from a directory, and a driver ties together."""
 
     cluster: str
@@ -62,7 +62,7 @@ class Parts:
 class Host(Protocol):
     """The running member, as its parts see it: the ``Driver``."""
 
-    parts: Parts
+    parts: MemberComponents
     settings: Settings
     messenger: Messenger
     leader: Incarnation | None

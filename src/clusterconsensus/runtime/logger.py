@@ -7,7 +7,7 @@ import logging
 from collections.abc import MutableMapping
 from typing import Any
 
-from clusterconsensus.consensus.replica_state import Local
+from clusterconsensus.consensus.replica_state import ReplicaState
 
 
 class MemberLog(logging.LoggerAdapter[logging.Logger]):
@@ -22,7 +22,7 @@ class MemberLog(logging.LoggerAdapter[logging.Logger]):
         local: Knows the ballot.
     """
 
-    def __init__(self, name: str, cluster: str, member_id: str, local: Local) -> None:
+    def __init__(self, name: str, cluster: str, member_id: str, local: ReplicaState) -> None:
         super().__init__(logging.getLogger(name))
         self._cluster = cluster
         self._member_id = member_id
@@ -43,7 +43,7 @@ GROWTH = 3.0
 LONGEST_SECONDS = 3600.0
 
 
-class Reminder:
+class LogBackoff:
     """Says when to tell of something again: first after a while, then at growing intervals, and
     every hour in the end.
 

@@ -13,7 +13,7 @@ import io
 from dataclasses import dataclass
 
 from clusterconsensus.consensus import events
-from clusterconsensus.consensus.restart import Durable, known_commit, restart
+from clusterconsensus.consensus.restart import DurableState, known_commit, restart
 from clusterconsensus.consensus.types import (
     Configuration,
     Entry,
@@ -28,11 +28,11 @@ from clusterconsensus.errors import (
     InvalidChangeError,
     StoragePoisonedError,
 )
-from clusterconsensus.runtime.applier import Applier, Deaf, Installed
+from clusterconsensus.runtime.applier import Applier, Installed, NullListener
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.envelope import EnvelopeValidator
 from clusterconsensus.runtime.environment import Environment
-from clusterconsensus.runtime.host import Parts
+from clusterconsensus.runtime.host import MemberComponents
 from clusterconsensus.runtime.logger import MemberLog
 from clusterconsensus.runtime.membership.bootstrap import replacement_of
 from clusterconsensus.runtime.snapshots.restore import restore
@@ -66,7 +66,7 @@ class Workers:
 class OpenedMember:
     """An opened directory and everything made from it."""
 
-    parts: Parts
+    parts: MemberComponents
     directory: Directory
     founding: bool = False
 
@@ -246,7 +246,7 @@ async def _open(
     journal, recovered, snapshot = restored.journal, restored.found, restored.snapshot
     commit = known_commit(recovered.commit_hint, recovered.last_seq, snapshot)
     clock = asyncio.get_running_loop().time
-    applier = Applier(state, codec, Deaf(), clock, settings.apply_slice_seconds)
+    applier = Applier(state, codec, NullListener(), clock, settings.apply_slice_seconds)
     configuration = (0, Configuration())
     if snapshot is not None:
         applier.begin_install()
@@ -281,7 +281,7 @@ async def _open(
         # The version before did not write it, and had the same E on all members.
         bound = settings.election_timeout_seconds if recovered.last_seq else 0.0
     await call(workers.writer, lambda: held.note_lease(max(bound, settings.lease_seconds)))
-    durable = Durable(
+    durable = DurableState(
         promised=recovered.promised,
         base=recovered.base,
         runs=recovered.runs,
@@ -310,7 +310,7 @@ async def _open(
     envelopes = EnvelopeValidator(member, identity.disk_id, identity.cluster_id)
     for seat in restored.remembered:
         envelopes.know(seat.incarnation, seat.member)
-    parts = Parts(
+    parts = MemberComponents(
         cluster=identity.cluster,
         member=member,
         settings=settings,

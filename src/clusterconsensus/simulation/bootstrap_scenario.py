@@ -36,7 +36,7 @@ async def _count(participant: Participant[Any]) -> int:
     return int(await participant.read(lambda state: state.state.total, timeout=5.0))
 
 
-class Course:
+class BootstrapScenario:
     """One cluster, from its first start to its first lost disk."""
 
     def __init__(self, seed: int) -> None:
@@ -182,4 +182,4 @@ class Course:
 
 def bootstrap(seed: int) -> None:
     """Live through one course; raises ``BrokenError`` if a rule does not hold."""
-    Course(seed).run()
+    BootstrapScenario(seed).run()

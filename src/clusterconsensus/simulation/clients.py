@@ -29,9 +29,9 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.participant import Participant
 from clusterconsensus.simulation.checkers.history import History, Operation
-from clusterconsensus.simulation.checkers.state_invariants import Witness
+from clusterconsensus.simulation.checkers.state_invariants import InstrumentedState
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.external_clients import Outsider, operation_asked
+from clusterconsensus.simulation.external_clients import ExternalClient, operation_asked
 from clusterconsensus.simulation.machine import GoneError, Machine
 from clusterconsensus.simulation.workloads import Workload
 
@@ -45,7 +45,7 @@ OUTSIDE_BURST = 5
 
 
 @dataclass
-class Habits:
+class ClientProfile:
     """How a client behaves.
 
     Attributes:
@@ -74,7 +74,7 @@ class Clients:
     """
 
     def __init__(
-        self, cluster: Cluster, workload: Workload, habits: Habits, chance: Random
+        self, cluster: Cluster, workload: Workload, habits: ClientProfile, chance: Random
     ) -> None:
         self.cluster = cluster
         self.workload = workload
@@ -93,7 +93,7 @@ class Clients:
 
         self.outlive = False
         """Whether clients that are no members stay when the others end."""
-        self.left: list[Outsider] = []
+        self.left: list[ExternalClient] = []
         """Those that stayed."""
 
     def start(self, count: int, outside: int = 0) -> None:
@@ -145,7 +145,7 @@ class Clients:
     async def _live_outside(self, name: str, chance: Random) -> None:
         """A program that is no member: it has one client, until it is started anew."""
         habits, life = self.habits, 1
-        client = Outsider(self.cluster, name, chance)
+        client = ExternalClient(self.cluster, name, chance)
         await asyncio.sleep(chance.random() * habits.pause_seconds)
         while not self._stopped:
             count = 1 if chance.random() < 0.7 else min(habits.burst, OUTSIDE_BURST)
@@ -156,7 +156,7 @@ class Clients:
                 life += 1
                 if chance.random() < 0.5:
                     await client.aclose()
-                client = Outsider(self.cluster, name, chance)
+                client = ExternalClient(self.cluster, name, chance)
             await asyncio.sleep(chance.random() * 2 * habits.pause_seconds)
         if self.outlive:
             self.left.append(client)
@@ -164,7 +164,7 @@ class Clients:
             await client.aclose()
 
     async def call_outside(
-        self, name: str, client: Outsider, chance: Random, place: int = 0
+        self, name: str, client: ExternalClient, chance: Random, place: int = 0
     ) -> Operation:
         """Let a client that is no member make one call, and write down what comes of it."""
         call = self.workload.next(chance)
@@ -183,7 +183,7 @@ class Clients:
         return operation
 
     async def _submit_outside(
-        self, operation: Operation, client: Outsider, patience: float, asks_again: bool
+        self, operation: Operation, client: ExternalClient, patience: float, asks_again: bool
     ) -> Any:
         operation_asked.set(operation.number)
         try:
@@ -245,7 +245,7 @@ class Clients:
         seen: list[int] = []
 
         async def read(participant: Participant[Any]) -> Any:
-            def query(witness: Witness) -> Any:
+            def query(witness: InstrumentedState) -> Any:
                 seen.append(witness.applied)
                 self._judge_age(machine, participant, witness)
                 return workload.query(witness.state, call)
@@ -269,7 +269,9 @@ class Clients:
             )
         return operation
 
-    def _judge_age(self, machine: Machine, participant: Participant[Any], witness: Witness) -> None:
+    def _judge_age(
+        self, machine: Machine, participant: Participant[Any], witness: InstrumentedState
+    ) -> None:
         """A member is not older than it says: it has everything that was acknowledged before."""
         age, clock = participant.status().staleness_seconds, machine.clock
         if age is None:
@@ -362,7 +364,7 @@ class Clients:
         async def read(participant: Participant[Any]) -> Any:
             began = cluster.world.now
 
-            def query(witness: Witness) -> Any:
+            def query(witness: InstrumentedState) -> Any:
                 operation.place = witness.applied - 0.5
                 self._judge_age(machine, participant, witness)
                 return workload.query(witness.state, operation.call)

@@ -23,9 +23,9 @@ from clusterconsensus.participant import Participant
 from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.checkers.invariants import BrokenError, rule_of
 from clusterconsensus.simulation.checkers.replay import Replay
-from clusterconsensus.simulation.checkers.state_invariants import ClusterGhost
-from clusterconsensus.simulation.effect_observer import Watch
-from clusterconsensus.simulation.incarnation import Life
+from clusterconsensus.simulation.checkers.state_invariants import ClusterChecker
+from clusterconsensus.simulation.effect_observer import EffectObserver
+from clusterconsensus.simulation.incarnation import MemberIncarnation
 from clusterconsensus.simulation.machine import Machine
 from clusterconsensus.simulation.report.recording import MarkKind, Recorder, SpanKind
 from clusterconsensus.simulation.report.trace import Trace
@@ -77,9 +77,9 @@ class Cluster:
         self.network = network or Network(world, world.chance("network"), self.trace)
         self.members: dict[str, str] | None = None
         """The list of members that each process is given, if it is given one."""
-        self.lives: dict[Incarnation, Life] = {}
+        self.lives: dict[Incarnation, MemberIncarnation] = {}
         self.machines: dict[str, Machine] = {}
-        self.ghost = ClusterGhost(self.lives, self.violated)
+        self.ghost = ClusterChecker(self.lives, self.violated)
         self.ghost.replay = Replay(make_state, self.codec)
         self.sometimes: Counter[str] = self.ghost.sometimes
         """How often each rare path was taken; see ``sometimes``."""
@@ -101,7 +101,7 @@ class Cluster:
         injector."""
         self.on_machine: Callable[[Machine], None] | None = None
         """Is told of each new machine; for the programs that run on all."""
-        self.watch = Watch(self)
+        self.watch = EffectObserver(self)
 
     # -- the course of it
 

@@ -14,14 +14,14 @@ from clusterconsensus.consensus.effects import Effect
 from clusterconsensus.consensus.types import ZERO, Ballot, EntryKind, Incarnation, Role
 from clusterconsensus.simulation.checkers.invariants import rule_of
 from clusterconsensus.simulation.checkers.snapshots import read_whole
-from clusterconsensus.simulation.incarnation import DIRECTORY, Life
+from clusterconsensus.simulation.incarnation import DIRECTORY, MemberIncarnation
 from clusterconsensus.simulation.report.recording import Recorder, SpanKind
 
 if TYPE_CHECKING:
     from clusterconsensus.simulation.cluster import Cluster
 
 
-class Watch:
+class EffectObserver:
     """Watches the members of one cluster.
 
     Arguments:
@@ -37,7 +37,7 @@ class Watch:
         self._pieces: dict[tuple[Incarnation, str], tuple[Ballot, float]] = {}
         self._transfers: dict[Ballot, None] = {}
 
-    def on_effects(self, life: Life, found: Sequence[Effect]) -> None:
+    def on_effects(self, life: MemberIncarnation, found: Sequence[Effect]) -> None:
         """A member's turn had these effects; they are about to be performed."""
         cluster, ghost = self.cluster, self.cluster.ghost
         if cluster.recorder is not None:
@@ -71,7 +71,7 @@ class Watch:
                 rule, text = rule_of(effect.reason)
                 ghost.fail("I-13" if effect.diverged else rule, f"{life} halts: {text}")
 
-    def _mark(self, recorder: Recorder, life: Life, found: Sequence[Effect]) -> None:
+    def _mark(self, recorder: Recorder, life: MemberIncarnation, found: Sequence[Effect]) -> None:
         """Write down for people what a turn did to the log."""
         now, machine_id = self.cluster.world.now, life.machine.id
         for effect in found:
@@ -89,7 +89,7 @@ class Watch:
                     text = f"the log is cut off from {effect.truncate_from} on"
                     recorder.mark(now, machine_id, "cut_log", text)
 
-    def _on_message(self, life: Life, effect: effects.Send) -> None:
+    def _on_message(self, life: MemberIncarnation, effect: effects.Send) -> None:
         sometimes, message = self.cluster.sometimes, effect.message
         if isinstance(message, messages.Accept):
             if message.entries and self.cluster.on_accepts is not None:
@@ -119,7 +119,9 @@ class Watch:
             self.cluster.sometimes["transfer resumed after a cut"] += 1
         self._pieces[key] = (message.ballot, self.cluster.world.now)
 
-    def on_snapshot(self, life: Life, event: events.SnapshotTaken | events.SnapshotStored) -> None:
+    def on_snapshot(
+        self, life: MemberIncarnation, event: events.SnapshotTaken | events.SnapshotStored
+    ) -> None:
         """A snapshot is durable at a member."""
         taken = isinstance(event, events.SnapshotTaken)
         if event.snapshot.seq <= self._snapshots.get(life.name, 0):
@@ -140,14 +142,14 @@ class Watch:
             self.cluster.ghost.fail("S5", f"the {name} of {life} is one of {found.head.position}")
         self.cluster.ghost.on_snapshot(machine.id, found)
 
-    def _check_identity(self, life: Life) -> None:
+    def _check_identity(self, life: MemberIncarnation) -> None:
         """Before its first acknowledgement a member's disk says whose it is (D9)."""
         life.belongs = True
         identity = bytes(life.machine.disk.content(f"{DIRECTORY}/identity").durable)
         if life.local.cluster_id.encode() not in identity:
             self.cluster.ghost.fail("D9", f"{life} acknowledges, and its identity is not durable")
 
-    def _on_persist(self, life: Life, batch: effects.Persist) -> None:
+    def _on_persist(self, life: MemberIncarnation, batch: effects.Persist) -> None:
         if batch.truncate_from is not None:
             self.cluster.sometimes["log cut off"] += 1
         if not batch.entries:
@@ -162,7 +164,7 @@ class Watch:
         elif changes_members and local.leads and self.cluster.on_configuration is not None:
             self.cluster.on_configuration(life.machine)
 
-    def _on_role(self, life: Life, effect: effects.RoleChanged) -> None:
+    def _on_role(self, life: MemberIncarnation, effect: effects.RoleChanged) -> None:
         self.cluster.sometimes[f"role {effect.role}"] += 1
         now = self.cluster.world.now
         self.cluster.trace.note(now, f"{life} {effect.role} {effect.ballot} {effect.reason}")

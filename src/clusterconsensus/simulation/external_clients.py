@@ -17,10 +17,10 @@ import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.client import Client
-from clusterconsensus.client.failover import Failover, LostError, UnreachedError
+from clusterconsensus.client.failover import ConnectError, Failover, ResponseLostError
 from clusterconsensus.errors import ApplyError, ConsensusError, OutcomeUnknownError
 from clusterconsensus.participant import Participant
-from clusterconsensus.participant.client_handler import ParticipantDesk
+from clusterconsensus.participant.client_handler import ParticipantClientHandler
 from clusterconsensus.simulation.checkers.history import Operation
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.machine import GoneError, Machine
@@ -68,10 +68,10 @@ class Line(Failover):
         ends = cluster.world.now + seconds
         await asyncio.sleep(network.delay_seconds + chance.random() * network.jitter_seconds)
         if machine.participant is None:
-            raise UnreachedError(f"{address} is down")
+            raise ConnectError(f"{address} is down")
         if chance.random() < network.loss:
             await asyncio.sleep(ends - cluster.world.now)
-            raise LostError("the request was lost")
+            raise ResponseLostError("the request was lost")
         call = msgspec.json.decode(body, type=VERBS[verb])
         call = msgspec.structs.replace(call, timeout_seconds=seconds * MEMBER_PART)
         if isinstance(call, calls.Submit):
@@ -80,14 +80,14 @@ class Line(Failover):
             async with asyncio.timeout(ends - cluster.world.now):
                 found = await machine.ask(self._asking(machine, call))
         except TimeoutError:
-            raise LostError(f"{address} has not answered in time") from None
+            raise ResponseLostError(f"{address} has not answered in time") from None
         except GoneError as error:
-            raise (LostError if error.asked else UnreachedError)(str(error)) from None
+            raise (ResponseLostError if error.asked else ConnectError)(str(error)) from None
         except ConsensusError as error:
             told = msgspec.json.encode(calls.failure(error))
             raise calls.error(_failure.decode(told)) from None
         if chance.random() < network.loss:
-            raise LostError("the connection broke before the answer")
+            raise ResponseLostError("the connection broke before the answer")
         return found
 
     def _asking(
@@ -98,7 +98,7 @@ class Line(Failover):
         async def ask(participant: Participant[Any]) -> bytes:
             if witness is not None and isinstance(call, calls.Submit):
                 witness.call(operation)
-            answer = ParticipantDesk(participant).answer(call)
+            answer = ParticipantClientHandler(participant).answer(call)
             if isinstance(call, calls.Submit) and self.simulated.on_relay is not None:
                 self.simulated.on_relay(machine)
             return msgspec.json.encode(await answer)
@@ -106,7 +106,7 @@ class Line(Failover):
         return ask
 
 
-class Outsider(Client):
+class ExternalClient(Client):
     """A program that uses a simulated cluster and is no member of it.
 
     Arguments:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from clusterconsensus.consensus.replica import Replica
-from clusterconsensus.consensus.replica_state import Local
+from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import (
     Ballot,
     Configuration,
@@ -17,7 +17,7 @@ from clusterconsensus.consensus.types import (
     Incarnation,
     Position,
 )
-from clusterconsensus.simulation.checkers.durable_view import Platter
+from clusterconsensus.simulation.checkers.durable_view import DurableView
 from clusterconsensus.simulation.checkers.invariants import decode_configuration
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class Damage:
         self.paths: dict[str, None] = {}
 
 
-class Life:
+class MemberIncarnation:
     """One incarnation of a member, as the ghost sees it: its core while it runs, its disk
     always."""
 
@@ -44,7 +44,7 @@ class Life:
         self.machine = machine
         self.name = name
         self.replica: Replica | None = None
-        self.platter = Platter(DIRECTORY, name.partition("@")[2])
+        self.platter = DurableView(DIRECTORY, name.partition("@")[2])
         self.belongs = False
         """Whether it has acknowledged anything, and so must belong to a cluster durably (D9)."""
 
@@ -61,7 +61,7 @@ class Life:
         return self.replica
 
     @property
-    def local(self) -> Local:
+    def local(self) -> ReplicaState:
         return self.running.local
 
     @property

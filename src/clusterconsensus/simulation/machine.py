@@ -30,8 +30,8 @@ from clusterconsensus.errors import ConsensusError, DamagedError, StorageError, 
 from clusterconsensus.participant import Participant
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.simulation.checkers.snapshots import SnapshotsOnDisk
-from clusterconsensus.simulation.checkers.state_invariants import Listener, Witness
-from clusterconsensus.simulation.incarnation import DIRECTORY, Damage, Life
+from clusterconsensus.simulation.checkers.state_invariants import InstrumentedState, Listener
+from clusterconsensus.simulation.incarnation import DIRECTORY, Damage, MemberIncarnation
 from clusterconsensus.simulation.world.clock import BootClock
 from clusterconsensus.simulation.world.disk import Disk, PowerFailure
 from clusterconsensus.simulation.world.loop import SimulatedLoop
@@ -80,10 +80,10 @@ class Machine:
         """With which its next process starts."""
         self.is_lost = False
         """Whether the whole machine is gone, and starts nothing any more."""
-        self.life: Life | None = None
+        self.life: MemberIncarnation | None = None
         self.participant: Participant[Any] | None = None
         """While the process runs and takes part."""
-        self.witness: Witness | None = None
+        self.witness: InstrumentedState | None = None
         self.listener = Listener(cluster.ghost, machine_id)
         """The event handler of the process that runs, or ran last."""
         self.loop: SimulatedLoop | None = None
@@ -144,7 +144,7 @@ class Machine:
             pause=lambda seconds: None,  # the simulated worker's calls take no time of anybody's
         )
         state, codec = cluster.make_state(), cluster.codec
-        witness = Witness(cluster.ghost, self.id, state, codec, loop.spend)
+        witness = InstrumentedState(cluster.ghost, self.id, state, codec, loop.spend)
         witness.apply_seconds = self.apply_seconds
         self.witness = witness
         self.listener = Listener(cluster.ghost, self.id)
@@ -274,7 +274,7 @@ class Machine:
         name = replica.local.name
         life = cluster.lives.get(name)
         if life is None:
-            life = cluster.lives[name] = Life(self, name)
+            life = cluster.lives[name] = MemberIncarnation(self, name)
         self.life = life
         life.replica = replica
         self.snapshots.forget()

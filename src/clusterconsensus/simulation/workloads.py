@@ -118,7 +118,8 @@ def _queue(chance: Random, count: int) -> Any:
 
 
 def built_in(name: str) -> Workload:
-    """A workload of this package: ``map``, ``counter``, ``bank``, ``queue`` or ``codec_workload``."""
+    """A workload of this package: ``map``, ``counter``, ``bank``, ``queue`` or
+    ``codec_workload``."""
     if name == "map":
         return _Built(name, MapModel(), MapState, _map)
     if name == "counter":

@@ -94,7 +94,7 @@ class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
     """Whether no member starts any more with the directory that this was made of."""
 
 
-class Survey(msgspec.Struct, frozen=True, kw_only=True):
+class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     """What can be recovered from a directory, and what cannot.
 
     Arguments:
@@ -169,7 +169,7 @@ def restore(
     return rebuild(files, history, directory, new, segment_bytes)
 
 
-def survey(files: Files, directory: str) -> Survey:
+def survey(files: Files, directory: str) -> RecoveryReport:
     """What ``recover`` could get from a directory. Changes nothing.
 
     Raises:
@@ -184,7 +184,7 @@ def survey(files: Files, directory: str) -> Survey:
     identity = history.identity
     last = history.last
     damage = [history.damaged_identity, history.damage, *history.damaged_snapshots]
-    return Survey(
+    return RecoveryReport(
         directory=directory,
         cluster=history.head.cluster,
         cluster_id=history.head.cluster_id,

@@ -1,7 +1,8 @@
 """Group commit: from many ``Persist`` units to the bytes of one write, and to its segment.
 
 Everything here is computed before anything is written, so that a unit which does not continue the
-log, or a disk without space, is a refusal that leaves no trace. The end of the log is a ``Tip``;
+log, or a disk without space, is a refusal that leaves no trace. The end of the log is a
+``JournalTail``;
 encoding turns one tip and some units into the bytes of each write and the tip behind it.
 """
 
@@ -45,7 +46,7 @@ RESET = -1
 """In place of an entry's offset."""
 
 
-class Tip(msgspec.Struct, frozen=True):
+class JournalTail(msgspec.Struct, frozen=True):
     """Where the journal ends: the segment and the offset behind the last batch, that batch's number
     and chain, and what all batches amount to. ``log`` is shared: to change it, copy it."""
 
@@ -91,7 +92,7 @@ class Write(msgspec.Struct):
     segment: int
     offset: int
     pieces: list[bytes]
-    after: Tip
+    after: JournalTail
     before: Position | None
     changes: list[tuple[int, int]]
 
@@ -113,7 +114,7 @@ class Write(msgspec.Struct):
 
 
 def plan(
-    tip: Tip,
+    tip: JournalTail,
     batches: Sequence[Persist],
     room_bytes: int,
     segment_bytes: int,
@@ -193,7 +194,7 @@ def _check_beginning(batch: Persist, commit: int) -> None:
         )
 
 
-def encode(tip: Tip, groups: Sequence[PlannedWrite], disk_id: str) -> list[Write]:
+def encode(tip: JournalTail, groups: Sequence[PlannedWrite], disk_id: str) -> list[Write]:
     """The bytes of each group.
 
     Raises:
@@ -209,7 +210,7 @@ def encode(tip: Tip, groups: Sequence[PlannedWrite], disk_id: str) -> list[Write
     return writes
 
 
-def encode_write(tip: Tip, batches: Sequence[Persist], disk_id: str) -> Write:
+def encode_write(tip: JournalTail, batches: Sequence[Persist], disk_id: str) -> Write:
     """The bytes of units that go to the tip's segment. Raises as ``encode``."""
     promised, log, commit, recovering = tip.promised, tip.log.copy(), tip.commit, tip.recovering
     encoder = _encoder(tip, disk_id)
@@ -247,7 +248,7 @@ def encode_write(tip: Tip, batches: Sequence[Persist], disk_id: str) -> Write:
     return _finish(tip, encoder, promised, log, commit, recovering, changes)
 
 
-def encode_closing(tip: Tip, commit: int, disk_id: str) -> Write:
+def encode_closing(tip: JournalTail, commit: int, disk_id: str) -> Write:
     """The bytes of the batch that notes an orderly end."""
     commit = max(tip.commit, min(commit, tip.last_seq))
     encoder = _encoder(tip, disk_id)
@@ -265,7 +266,7 @@ def encode_anchor(number: int, promised: Ballot, base: Position, disk_id: str) -
     return b"".join(encoder.pieces)
 
 
-def _encoder(tip: Tip, disk_id: str) -> Encoder:
+def _encoder(tip: JournalTail, disk_id: str) -> Encoder:
     seed = file_seed(disk_id, tip.segment)
     encoder = Encoder(seed, tip.used_bytes, tip.batch, tip.chain, tip.last_seq)
     if tip.is_blank:
@@ -274,7 +275,7 @@ def _encoder(tip: Tip, disk_id: str) -> Encoder:
 
 
 def _finish(
-    tip: Tip,
+    tip: JournalTail,
     encoder: Encoder,
     promised: Ballot,
     log: Extent,
@@ -282,7 +283,7 @@ def _finish(
     recovering: bool,
     changes: list[tuple[int, int]],
 ) -> Write:
-    after = Tip(
+    after = JournalTail(
         tip.segment,
         encoder.offset,
         encoder.number,

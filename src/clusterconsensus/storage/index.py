@@ -30,7 +30,7 @@ from operator import itemgetter
 from clusterconsensus.consensus.types import NOWHERE, ZERO, Ballot, Entry, Position
 from clusterconsensus.errors import DamagedError
 from clusterconsensus.storage.files import Files
-from clusterconsensus.storage.records import Kind, file_seed
+from clusterconsensus.storage.records import RecordKind, file_seed
 from clusterconsensus.storage.segments import AHEAD_BYTES, RecordReader, segment_path
 
 SPACING_BYTES = 64 * 1024
@@ -144,7 +144,7 @@ class EntryReader:
                 )
                 while point <= limit and seq <= last:
                     record = reader.record(offset)
-                    if record is None or (record.kind == Kind.ENTRY and record.seq != point):
+                    if record is None or (record.kind == RecordKind.ENTRY and record.seq != point):
                         if self._is_gone(seq):
                             return entries
                         raise DamagedError(
@@ -152,7 +152,7 @@ class EntryReader:
                             f"sequences {point} to {limit} cannot be read"
                         )
                     offset = record.end
-                    if record.kind != Kind.ENTRY:
+                    if record.kind != RecordKind.ENTRY:
                         continue
                     point += 1
                     if record.seq < seq:

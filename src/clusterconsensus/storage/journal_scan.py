@@ -42,8 +42,8 @@ from clusterconsensus.storage.records import (
     CLOSED,
     HEADER_BYTES,
     MAGIC,
-    Kind,
     Record,
+    RecordKind,
     Start,
     Trailer,
     file_seed,
@@ -61,7 +61,7 @@ from clusterconsensus.storage.segments import (
 )
 
 
-class Torn(msgspec.Struct, frozen=True):
+class TornWrite(msgspec.Struct, frozen=True):
     """An unacknowledged write that a crash tore: from ``offset`` to ``end`` in a segment."""
 
     path: str
@@ -72,7 +72,7 @@ class Torn(msgspec.Struct, frozen=True):
         return f"{self.path}: bytes {self.offset} to {self.end} are a write that a crash tore"
 
 
-class Recovered(msgspec.Struct, frozen=True):
+class ScanResult(msgspec.Struct, frozen=True):
     """What a journal holds.
 
     The log holds ``base.seq + 1`` to ``last_seq``; a snapshot must cover what is before.
@@ -88,7 +88,7 @@ class Recovered(msgspec.Struct, frozen=True):
     clean: bool
     runs: list[tuple[int, Ballot]]
     configurations: list[Entry]
-    torn: Torn | None
+    torn: TornWrite | None
     base: Position
     recovering: bool
 
@@ -164,11 +164,11 @@ class Scan:
         self.tail = 0
         """Which of ``segments`` holds the last batch, or its remains."""
         self.configurations: list[Entry] = []
-        self.torn: Torn | None = None
+        self.torn: TornWrite | None = None
 
-    def recovered(self) -> Recovered:
+    def recovered(self) -> ScanResult:
         """What was found, once ``run`` has returned."""
-        return Recovered(
+        return ScanResult(
             self.promised,
             self.log.last_seq,
             self.commit_hint,
@@ -270,7 +270,7 @@ class Scan:
             self._damaged(segment, at, witness)
         if self._paranoid:
             self._damaged(segment, at, "and paranoid takes what looks like a torn write for damage")
-        self.torn = Torn(segment.path, at, used)
+        self.torn = TornWrite(segment.path, at, used)
 
     def _expect_zeros_behind(self, segment: Segment, following: Segment) -> None:
         if self._last_byte(segment, segment.used_bytes) > segment.used_bytes:
@@ -313,13 +313,13 @@ class Scan:
             problem = ""
             if record.group != group or group > segment.used_bytes:
                 problem = "its write began elsewhere"
-            elif (record.kind == Kind.START) != (offset == HEADER_BYTES):
+            elif (record.kind == RecordKind.START) != (offset == HEADER_BYTES):
                 problem = "a segment starts here, or does not"
-            elif record.kind == Kind.START:
+            elif record.kind == RecordKind.START:
                 batch.start = record.start()
                 problem = self._begin(segment, batch)
                 chain = self.chain
-            elif record.kind == Kind.TRAILER:
+            elif record.kind == RecordKind.TRAILER:
                 trailer = record.trailer()
                 promised = record.ballot(batch.promised)
                 if (trailer.number, trailer.chain, trailer.records, record.seq, promised) != (
@@ -374,22 +374,22 @@ class Scan:
         self, record: Record, offset: int, batch: Batch, like: Ballot
     ) -> tuple[Ballot, str]:
         """Note what one record of a batch does."""
-        if record.kind == Kind.PROMISE:
+        if record.kind == RecordKind.PROMISE:
             ballot = record.ballot(batch.promised)
             if ballot < batch.promised:
                 return like, f"it promises {ballot} after {batch.promised}"
             batch.promised = ballot
-        elif record.kind == Kind.TRUNCATE:
+        elif record.kind == RecordKind.TRUNCATE:
             if record.seq <= self.commit_hint:
                 return like, f"it cuts off sequence {self.commit_hint}, which is chosen"
             batch.last_seq = min(batch.last_seq, record.seq - 1)
             batch.changes.append((record.kind, record.seq, offset, ZERO))
-        elif record.kind == Kind.BASE:
+        elif record.kind == RecordKind.BASE:
             if record.seq < self.commit_hint:
                 return like, f"it gives up sequence {self.commit_hint}, which is chosen"
             batch.last_seq = record.seq
             batch.changes.append((record.kind, record.seq, offset, record.ballot(ZERO)))
-        elif record.kind == Kind.RECOVERY:
+        elif record.kind == RecordKind.RECOVERY:
             batch.recovering = bool(record.detail)
         else:
             if record.seq != batch.last_seq + 1:
@@ -414,11 +414,11 @@ class Scan:
             if self._floating:
                 self._rebase(last)
         for kind, seq, offset, ballot in batch.changes:
-            if kind == Kind.ENTRY:
+            if kind == RecordKind.ENTRY:
                 index.add(seq, segment.number, offset)
                 log.add(seq, ballot)
                 segment.entries += 1
-            elif kind == Kind.BASE:
+            elif kind == RecordKind.BASE:
                 self.compaction_points.reset(segment.number)
                 self._rebase(Position(ballot, seq))
             else:

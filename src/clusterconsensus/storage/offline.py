@@ -39,9 +39,9 @@ from clusterconsensus.storage.journal_scan import Scan
 from clusterconsensus.storage.segments import segment_numbers
 from clusterconsensus.storage.snapshot_format import (
     READ_BYTES,
-    Kind,
     SnapshotFile,
     SnapshotHead,
+    SnapshotRecordKind,
     Totals,
     examine,
     load_file,
@@ -301,7 +301,7 @@ def file_history(files: Files, path: str) -> tuple[ClusterHistory, SnapshotId, T
         def read() -> Iterator[Entry]:
             file = SnapshotFile(files, path)
             for kind, content in file.items():
-                if kind == Kind.ENTRY:
+                if kind == SnapshotRecordKind.ENTRY:
                     yield file.entry(content)
 
         history = ClusterHistory(files, path, head, path if head.position.seq else "", read)

@@ -82,7 +82,7 @@ assert _BODY.size == RECORD_BYTES - 8
 Data: TypeAlias = bytes | memoryview
 
 
-class Kind(IntEnum):
+class RecordKind(IntEnum):
     """What a record is."""
 
     START = 1
@@ -100,7 +100,7 @@ class Kind(IntEnum):
     """The member begins to recover from damage, or has recovered (W4)."""
 
 
-_KINDS = frozenset(int(kind) for kind in Kind)
+_KINDS = frozenset(int(kind) for kind in RecordKind)
 
 
 class Trailer(msgspec.Struct, frozen=True, gc=False):
@@ -258,7 +258,7 @@ class Encoder:
 
     def _add(
         self,
-        kind: Kind,
+        kind: RecordKind,
         seq: int,
         ballot: Ballot | None = None,
         payload: bytes = b"",
@@ -283,28 +283,28 @@ class Encoder:
         """Open a segment."""
         payload = _START.pack(self.number, self.chain)
         payload += _START_BALLOT.pack(last.ballot.instance) + last.ballot.owner.encode()
-        self._add(Kind.START, last.seq, promised, payload, detail)
+        self._add(RecordKind.START, last.seq, promised, payload, detail)
 
     def promise(self, ballot: Ballot) -> None:
         """Raise the promise."""
-        self._add(Kind.PROMISE, 0, ballot)
+        self._add(RecordKind.PROMISE, 0, ballot)
 
     def truncate(self, seq: int) -> None:
         """Cut the log off from ``seq`` on."""
-        self._add(Kind.TRUNCATE, seq)
+        self._add(RecordKind.TRUNCATE, seq)
 
     def base(self, position: Position) -> None:
         """Reset the log: it is empty, and begins behind a position."""
-        self._add(Kind.BASE, position.seq, position.ballot)
+        self._add(RecordKind.BASE, position.seq, position.ballot)
 
     def recovery(self, recovering: bool) -> None:
         """Note that recovering begins, or has ended."""
-        self._add(Kind.RECOVERY, 0, None, b"", int(recovering))
+        self._add(RecordKind.RECOVERY, 0, None, b"", int(recovering))
 
     def entry(self, entry: Entry) -> None:
         """Append an entry."""
         self._add(
-            Kind.ENTRY,
+            RecordKind.ENTRY,
             entry.seq,
             entry.ballot,
             entry.payload,
@@ -317,7 +317,7 @@ class Encoder:
         """Close the batch."""
         self.number += 1
         payload = _TRAILER.pack(self.number, self.chain, self._records, self._synced_seq, commit)
-        self._add(Kind.TRAILER, last_seq, promised, payload, detail)
+        self._add(RecordKind.TRAILER, last_seq, promised, payload, detail)
         self._records = 0
 
 

@@ -39,8 +39,8 @@ from clusterconsensus.storage.identity import COME_BACK
 from clusterconsensus.storage.records import (
     HEADER_BYTES,
     MAGIC,
-    Kind,
     Record,
+    RecordKind,
     decode_header,
     file_seed,
     parse,
@@ -55,7 +55,7 @@ from clusterconsensus.storage.segments import (
 )
 
 _PIECE_BYTES = 4096
-_WITH_BALLOT = (Kind.START, Kind.PROMISE, Kind.ENTRY, Kind.TRAILER)
+_WITH_BALLOT = (RecordKind.START, RecordKind.PROMISE, RecordKind.ENTRY, RecordKind.TRAILER)
 
 
 def replace_damaged(
@@ -190,10 +190,10 @@ class _PromiseReading:
             self.promised = max(self.promised, record.ballot(self.promised))
         if record.group > self._batch_end:
             self._witness_at = at
-        if record.kind in (Kind.START, Kind.TRAILER):
+        if record.kind in (RecordKind.START, RecordKind.TRAILER):
             self.restates = True
             self.doubt = ""
-        if record.kind == Kind.TRAILER:
+        if record.kind == RecordKind.TRAILER:
             self._batch_end = record.end
             self._witness_at = 0
 
@@ -202,7 +202,7 @@ TAIL_BYTES = 1024 * 1024
 """About how much of the log's end is kept; it must fit into one message."""
 
 
-class Remains(msgspec.Struct, frozen=True):
+class SalvageResult(msgspec.Struct, frozen=True):
     """What is left of some segments.
 
     Arguments:
@@ -215,7 +215,7 @@ class Remains(msgspec.Struct, frozen=True):
     log: LostLog | None = None
 
 
-def read_remains(files: Files, directory: str, disk_id: str) -> Remains:
+def read_remains(files: Files, directory: str, disk_id: str) -> SalvageResult:
     """Read the segments that are set aside in a directory.
 
     Raises:
@@ -225,13 +225,13 @@ def read_remains(files: Files, directory: str, disk_id: str) -> Remains:
     return _read(files, disk_id, ((each, set_aside_path(directory, each)) for each in numbers))
 
 
-def read_in_place(files: Files, directory: str, disk_id: str) -> Remains:
+def read_in_place(files: Files, directory: str, disk_id: str) -> SalvageResult:
     """The same of a damaged journal that has not been set aside yet."""
     numbers = segment_numbers(files.list_directory(directory))
     return _read(files, disk_id, ((each, segment_path(directory, each)) for each in numbers))
 
 
-def _read(files: Files, disk_id: str, segments: Iterable[tuple[int, str]]) -> Remains:
+def _read(files: Files, disk_id: str, segments: Iterable[tuple[int, str]]) -> SalvageResult:
     reading = _LogReading()
     for number, path in segments:
         data = read_damaged(files, path)
@@ -240,7 +240,7 @@ def _read(files: Files, disk_id: str, segments: Iterable[tuple[int, str]]) -> Re
                 reading.take(record)
             else:
                 reading.miss(is_beginning=offset == HEADER_BYTES)
-    return Remains(reading.configuration, reading.log())
+    return SalvageResult(reading.configuration, reading.log())
 
 
 class _LogReading:
@@ -270,7 +270,7 @@ class _LogReading:
     def take(self, record: Record) -> None:
         """A record is whole; a batch counts when it is closed."""
         self._records.append(record)
-        if record.kind != Kind.TRAILER:
+        if record.kind != RecordKind.TRAILER:
             return
         trailer = record.trailer()
         whole = trailer.number == self._number + 1 and trailer.records == len(self._records) - 1
@@ -304,23 +304,23 @@ class _LogReading:
         self._tail_bytes = 0
 
     def _apply(self, record: Record) -> None:
-        if record.kind == Kind.START:
+        if record.kind == RecordKind.START:
             start = record.start()
             end = Position(start.ballot, start.last_seq)
             if start.anchor:
                 self._note()
             if start.anchor or end != self._end:
                 self._forget(end)
-        elif record.kind == Kind.BASE:
+        elif record.kind == RecordKind.BASE:
             self._forget(Position(record.ballot(ZERO), record.seq))
-        elif record.kind == Kind.TRUNCATE:
+        elif record.kind == RecordKind.TRUNCATE:
             while self._tail and self._tail[-1].seq >= record.seq:
                 self._tail_bytes -= len(self._tail.pop().payload)
             if self._tail:
                 self._end = Position(self._tail[-1].ballot, self._tail[-1].seq)
             else:
                 self._forget(None)
-        elif record.kind == Kind.ENTRY:
+        elif record.kind == RecordKind.ENTRY:
             self._append(record)
 
     def _append(self, record: Record) -> None:

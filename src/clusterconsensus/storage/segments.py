@@ -40,8 +40,8 @@ from clusterconsensus.storage.records import (
     FORMAT_VERSION,
     HEADER_BYTES,
     Data,
-    Kind,
     Record,
+    RecordKind,
     Start,
     decode_header,
     encode_header,
@@ -290,7 +290,7 @@ def read_start(files: Files, path: str, number: int, disk_id: str | None) -> Sta
         record = reader.record(HEADER_BYTES)
     except OSError:
         return None  # whoever reads on will tell
-    return record.start() if record is not None and record.kind == Kind.START else None
+    return record.start() if record is not None and record.kind == RecordKind.START else None
 
 
 def scrub(files: Files, directory: str, disk_id: str, number: int, max_bytes: int) -> Iterator[int]:
@@ -312,10 +312,10 @@ def scrub(files: Files, directory: str, disk_id: str, number: int, max_bytes: in
         batch = chain = records = 0
         offset = whole = reported = HEADER_BYTES
         while (record := reader.record(offset)) is not None:
-            if record.kind == Kind.START:
+            if record.kind == RecordKind.START:
                 start = record.start()
                 batch, chain, last_seq = start.number, start.chain, start.last_seq
-            if record.kind == Kind.TRAILER:
+            if record.kind == RecordKind.TRAILER:
                 trailer = record.trailer()
                 if (trailer.number, trailer.chain, trailer.records) != (batch + 1, chain, records):
                     break

@@ -62,7 +62,7 @@ _END = struct.Struct("<QQQQ")
 Data: TypeAlias = bytes | bytearray | memoryview
 
 
-class Kind(IntEnum):
+class SnapshotRecordKind(IntEnum):
     """What a piece holds. They stand in this order."""
 
     SESSION = 1
@@ -71,7 +71,7 @@ class Kind(IntEnum):
     END = 4
 
 
-_KINDS = frozenset(int(kind) for kind in Kind)
+_KINDS = frozenset(int(kind) for kind in SnapshotRecordKind)
 
 
 class SnapshotHead(msgspec.Struct, frozen=True, kw_only=True):
@@ -146,7 +146,7 @@ def encode(
         totals.size_bytes += len(part)
         yield part
     totals.size_bytes += _PIECE.size + _END.size
-    yield writer.piece(Kind.END, _END.pack(*msgspec.structs.astuple(totals)))
+    yield writer.piece(SnapshotRecordKind.END, _END.pack(*msgspec.structs.astuple(totals)))
 
 
 class _Pieces:
@@ -169,15 +169,15 @@ class _Pieces:
     ) -> Iterator[bytes]:
         for session in sessions:
             totals.sessions += 1
-            yield from self._item(Kind.SESSION, session)
+            yield from self._item(SnapshotRecordKind.SESSION, session)
         for content in _resized((state,) if isinstance(state, Data) else state):
             totals.state_bytes += len(content)
-            yield self.piece(Kind.STATE, content)
+            yield self.piece(SnapshotRecordKind.STATE, content)
         for entry in entries:
             totals.entries += 1
-            yield from self._item(Kind.ENTRY, _encode_entry(entry))
+            yield from self._item(SnapshotRecordKind.ENTRY, _encode_entry(entry))
 
-    def _item(self, kind: Kind, item: Data) -> Iterator[bytes]:
+    def _item(self, kind: SnapshotRecordKind, item: Data) -> Iterator[bytes]:
         view = memoryview(item).cast("B")
         last = max(0, len(view) - 1) // PIECE_BYTES * PIECE_BYTES
         for start in range(0, last, PIECE_BYTES):
@@ -237,9 +237,9 @@ class SnapshotFile:
         self.totals = Totals()
         self.head = self._read_head()
 
-    def items(self) -> Iterator[tuple[Kind, bytes]]:
+    def items(self) -> Iterator[tuple[SnapshotRecordKind, bytes]]:
         """Every session and entry as a whole, and the state in pieces, in their order."""
-        before = Kind.SESSION
+        before = SnapshotRecordKind.SESSION
         parts: list[bytes] = []
         while True:
             offset = self.size_bytes
@@ -255,21 +255,21 @@ class SnapshotFile:
             self._chain = chain
             if bare < before or (parts and bare != before):
                 raise self._damaged(offset, "a piece stands where it does not belong")
-            before = Kind(bare)
-            if kind & MORE and before in (Kind.SESSION, Kind.ENTRY):
+            before = SnapshotRecordKind(bare)
+            if kind & MORE and before in (SnapshotRecordKind.SESSION, SnapshotRecordKind.ENTRY):
                 parts.append(content)
                 continue
             if kind & MORE:
                 raise self._damaged(offset, "a piece stands where it does not belong")
-            if before == Kind.END:
+            if before == SnapshotRecordKind.END:
                 self._end(offset, content)
                 return
             if parts:
                 content = b"".join((*parts, content))
                 parts.clear()
-            if before == Kind.SESSION:
+            if before == SnapshotRecordKind.SESSION:
                 self.totals.sessions += 1
-            elif before == Kind.STATE:
+            elif before == SnapshotRecordKind.STATE:
                 self.totals.state_bytes += len(content)
             else:
                 self.totals.entries += 1
@@ -382,7 +382,9 @@ def examine(
 class StateReader:
     """A snapshot's state, read as it is asked for. Given to ``State.install``."""
 
-    def __init__(self, path: str, first: bytes | None, items: Iterator[tuple[Kind, bytes]]) -> None:
+    def __init__(
+        self, path: str, first: bytes | None, items: Iterator[tuple[SnapshotRecordKind, bytes]]
+    ) -> None:
         self._path = path
         self._waiting = memoryview(first or b"")
         self._items = items
@@ -408,10 +410,10 @@ class StateReader:
 
     def _next(self) -> bool:
         try:
-            kind, content = next(self._items, (Kind.END, b""))
+            kind, content = next(self._items, (SnapshotRecordKind.END, b""))
         except OSError as error:
             raise SnapshotError(f"{self._path}: was removed while it was read: {error}") from error
-        self._ended = kind != Kind.STATE
+        self._ended = kind != SnapshotRecordKind.STATE
         self._waiting = memoryview(b"" if self._ended else content)
         return not self._ended
 
@@ -422,8 +424,8 @@ def load_file(files: Files, path: str) -> tuple[SnapshotHead, list[bytes], State
     items = file.items()
     sessions: list[bytes] = []
     for kind, content in items:
-        if kind != Kind.SESSION:
-            first = content if kind == Kind.STATE else None
+        if kind != SnapshotRecordKind.SESSION:
+            first = content if kind == SnapshotRecordKind.STATE else None
             return file.head, sessions, StateReader(path, first, items)
         sessions.append(content)
     return file.head, sessions, StateReader(path, None, items)

@@ -1,7 +1,7 @@
 """A store of keys, and what people build with one: locks, elections, queues, counters, groups.
 
 ``Store`` is a member of a cluster that keeps a store; ``StoreClient`` (with the extra ``http`` or
-``cli``) uses one from outside. Both have the same verbs and recipes, which are in ``Verbs``.
+``cli``) uses one from outside. Both have the same verbs and recipes, which are in ``BaseStore``.
 
 Reading order: ``operations`` (what can be asked), ``keyspace`` and ``state`` (the state machine),
 ``housekeeping`` (what the master does by itself), ``api``, ``lease``, ``recipes``.
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from clusterconsensus.store.api import Verbs
+from clusterconsensus.store.api import BaseStore
 from clusterconsensus.store.codec import StoreCodec
 from clusterconsensus.store.embedded import Store, StoreOnParticipant
 from clusterconsensus.store.errors import (
@@ -25,7 +25,7 @@ from clusterconsensus.store.errors import (
     LeaseNotFoundError,
     StoreError,
 )
-from clusterconsensus.store.housekeeping import Window
+from clusterconsensus.store.housekeeping import HistoryRetention
 from clusterconsensus.store.lease import Lease
 from clusterconsensus.store.operations import (
     Compare,
@@ -45,7 +45,12 @@ from clusterconsensus.store.state import StoreState
 if TYPE_CHECKING:
     from clusterconsensus.store.client import StoreClient
 
+# Released names.
+Verbs = BaseStore
+Window = HistoryRetention
+
 __all__ = [
+    "BaseStore",
     "CompactedError",
     "Compare",
     "CompareResult",
@@ -54,6 +59,7 @@ __all__ = [
     "DuplicateKeyError",
     "Event",
     "FutureRevisionError",
+    "HistoryRetention",
     "InvalidOperationError",
     "KeyNotFoundError",
     "KeyValue",

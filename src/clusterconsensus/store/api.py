@@ -1,6 +1,6 @@
 """The verbs of a store: get, range, put, delete, transaction, lease, watch.
 
-``Verbs`` has them all, in terms of three things that differ between a member and a client from
+``BaseStore`` has them all, in terms of three things that differ between a member and a client from
 outside: how a change is sent, how a question is asked, and how a range is watched. Every recipe is
 built from these verbs alone, so it works wherever they do.
 """
@@ -47,17 +47,17 @@ ValueT = TypeVar("ValueT")
 Consistency = Literal["linearizable", "local"]
 
 
-class Watching(Protocol):
+class WatchStream(Protocol):
     """Revisions, each with what changed in it. Forgetting it ends it, as ``aclose`` does."""
 
-    def __aiter__(self) -> Watching: ...
+    def __aiter__(self) -> WatchStream: ...
 
     async def __anext__(self) -> tuple[int, tuple[Event, ...]]: ...
 
     async def aclose(self) -> None: ...
 
 
-class Verbs(ABC):
+class BaseStore(ABC):
     """The methods of every store.
 
     Every change ends in one of three ways: a result; an error whose ``outcome`` is *not applied*;
@@ -138,7 +138,7 @@ class Verbs(ABC):
         """Answer questions, all as at one instant."""
 
     @abstractmethod
-    def watch_range(self, question: Range) -> Watching:
+    def watch_range(self, question: Range) -> WatchStream:
         """Each revision from ``question.revision`` on (0: the next one) with its events."""
 
     @abstractmethod
@@ -291,7 +291,7 @@ class Verbs(ABC):
         """A lease that is kept alive for as long as its ``async with`` lasts."""
         return Lease(self, ttl)
 
-    def watch(self, key: Text = b"", *, prefix: bool = False, revision: int = 0) -> Watching:
+    def watch(self, key: Text = b"", *, prefix: bool = False, revision: int = 0) -> WatchStream:
         """Each revision that changes a key, with its events.
 
         With ``prefix``: any key that begins so. From a revision on; by default from the next one.

@@ -13,7 +13,7 @@ import msgspec
 from clusterconsensus.client import Client
 from clusterconsensus.errors import ApplyError, ConsensusError, OutcomeUnknownError
 from clusterconsensus.runtime.environment import boot_seconds
-from clusterconsensus.store.api import Consistency, Verbs, Watching
+from clusterconsensus.store.api import BaseStore, Consistency, WatchStream
 from clusterconsensus.store.codec import follow_result, result_of
 from clusterconsensus.store.errors import refusal
 from clusterconsensus.store.operations import (
@@ -32,7 +32,7 @@ FOLLOW_SECONDS = 5.0
 to answer, before the next one is asked."""
 
 
-class StoreClient(Verbs):
+class StoreClient(BaseStore):
     """The verbs and recipes of a ``Store``, over HTTP to any of its members.
 
     ::
@@ -82,7 +82,7 @@ class StoreClient(Verbs):
         return result
 
     async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> Result:
-        """See ``Verbs``."""
+        """See ``BaseStore``."""
         [found] = await self._client.retry(error, timeout=timeout)
         if isinstance(found, ApplyError):
             raise refusal(found)
@@ -103,7 +103,7 @@ class StoreClient(Verbs):
         )
         return [result_of(*each) for each in zip(questions, found, strict=True)]
 
-    def watch_range(self, question: Range) -> Watching:
+    def watch_range(self, question: Range) -> WatchStream:
         check_question(question)
         return _Polling(self, question)
 

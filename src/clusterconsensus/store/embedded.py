@@ -17,16 +17,16 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.participant import Participant
 from clusterconsensus.runtime.environment import boot_seconds
-from clusterconsensus.store.api import Consistency, Verbs, Watching
+from clusterconsensus.store.api import BaseStore, Consistency, WatchStream
 from clusterconsensus.store.codec import StoreCodec
 from clusterconsensus.store.errors import refusal
-from clusterconsensus.store.housekeeping import Housekeeping, Window
+from clusterconsensus.store.housekeeping import HistoryRetention, Housekeeping
 from clusterconsensus.store.operations import Announce, Change, Range, RangeResult, Result
 from clusterconsensus.store.state import StoreState
 from clusterconsensus.store.validation import check, check_question, end_of
 
 
-class StoreOnParticipant(Verbs):
+class StoreOnParticipant(BaseStore):
     """The methods of a store on a participant of your own.
 
     Its state is a ``StoreState`` and its codec a ``StoreCodec``. Start this after the participant,
@@ -45,7 +45,7 @@ class StoreOnParticipant(Verbs):
         self,
         participant: Participant[Any],
         state: StoreState,
-        window: Window | None = None,
+        window: HistoryRetention | None = None,
         clock: Callable[[], float] = boot_seconds,
     ) -> None:
         super().__init__()
@@ -53,7 +53,7 @@ class StoreOnParticipant(Verbs):
         self.state = state
         self._clock = clock
         self._housekeeping = Housekeeping(
-            state, self.change, lambda: participant.is_master, clock, window or Window()
+            state, self.change, lambda: participant.is_master, clock, window or HistoryRetention()
         )
         self._running: list[asyncio.Task[None]] = []
         self._affinity: LoopAffinity | None = None
@@ -118,7 +118,7 @@ class StoreOnParticipant(Verbs):
         return await self._answered(self.participant.submit(change, timeout=timeout))
 
     async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> Result:
-        """See ``Verbs``."""
+        """See ``BaseStore``."""
         return await self._answered(self.participant.retry(error, timeout=timeout))
 
     async def _answered(self, answer: Awaitable[Result]) -> Result:
@@ -144,7 +144,7 @@ class StoreOnParticipant(Verbs):
             timeout=timeout,
         )
 
-    def watch_range(self, question: Range) -> Watching:
+    def watch_range(self, question: Range) -> WatchStream:
         self._check_loop()
         check_question(question)
         since = question.revision or self.known_revision + 1
@@ -175,7 +175,7 @@ class Store(StoreOnParticipant):
         members: Mapping[str, str],
         directory: str | PathLike[str],
         cluster: str = "store",
-        window: Window | None = None,
+        window: HistoryRetention | None = None,
         **options: Any,
     ) -> None:
         state = StoreState()
@@ -205,7 +205,7 @@ class Store(StoreOnParticipant):
             self._has_formed = True
 
     async def change(self, change: Change, *, timeout: float | None = None) -> Result:
-        """See ``Verbs``; the first calls wait until the cluster has formed."""
+        """See ``BaseStore``; the first calls wait until the cluster has formed."""
         if not self._has_formed:
             await self._until_formed(timeout)
         return await super().change(change, timeout=timeout)
@@ -217,7 +217,7 @@ class Store(StoreOnParticipant):
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
     ) -> list[RangeResult]:
-        """See ``Verbs``; the first calls wait until the cluster has formed."""
+        """See ``BaseStore``; the first calls wait until the cluster has formed."""
         if not self._has_formed:
             await self._until_formed(timeout)
         return await super().ask_all(questions, consistency=consistency, timeout=timeout)

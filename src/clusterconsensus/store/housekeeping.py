@@ -32,7 +32,7 @@ AT_ONCE = 64
 """Leases that are ended side by side."""
 
 
-class Window(msgspec.Struct, frozen=True, kw_only=True):
+class HistoryRetention(msgspec.Struct, frozen=True, kw_only=True):
     """How much history a store keeps.
 
     Arguments:
@@ -63,7 +63,7 @@ class Housekeeping:
         propose: Callable[[Change], Awaitable[Result]],
         leads: Callable[[], bool],
         clock: Callable[[], float],
-        window: Window,
+        window: HistoryRetention,
     ) -> None:
         self._state = state
         state.on_lease = self.on_lease

@@ -18,7 +18,7 @@ from clusterconsensus.store.errors import LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.operations import GrantLease, LeaseResult, RenewLease, RevokeLease
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.api import Verbs
+    from clusterconsensus.store.api import BaseStore
 
 CLOCKS_DIFFER = 0.01
 """How much faster one clock may run than another, as a fraction."""
@@ -38,7 +38,7 @@ class Lease:
         ttl: Seconds that the lease outlives its last renewal; rounded up to a whole number.
     """
 
-    def __init__(self, verbs: Verbs, ttl: float) -> None:
+    def __init__(self, verbs: BaseStore, ttl: float) -> None:
         self.id = 0
         """0 while it is not granted."""
         self.ttl = max(1, math.ceil(ttl))

@@ -1,4 +1,4 @@
-"""Watching: every change of a range from a revision on, none left out and none twice.
+"""WatchStream: every change of a range from a revision on, none left out and none twice.
 
 A watch gets whole revisions. It begins with what history still holds and goes on with what is
 applied; a reader that is too slow to take that as it comes reads history again, until history no

@@ -2,7 +2,8 @@
 
 Theory. The asynchronous participant runs unchanged in an event loop, and the loop in a thread of
 its own (``loop_thread``). What any other thread asks is posted there in batches, and the thread
-sleeps until it has its answer (``call_queue``). So there is one implementation of everything, and the
+sleeps until it has its answer (``call_queue``). So there is one implementation of everything, and
+the
 changes of many threads share log entries and syncs as those of many tasks do.
 
 ``Store`` is a store's member for threads; ``Client`` and ``StoreClient``, with the extra ``http``

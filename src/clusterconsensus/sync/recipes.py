@@ -51,8 +51,8 @@ class Twin(Generic[TwinT]):
             self._call(close)
 
 
-@described_by(lock.Turn)
-class Turn(Twin[lock.Turn]):
+@described_by(lock.BaseLock)
+class Turn(Twin[lock.BaseLock]):
     """Something that is had in turn, by one thread after the other in the whole cluster::
 
         with store.lock("nightly-import") as lock:

@@ -11,8 +11,8 @@ from typing import Any, Generic, Self, TypeVar
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.participant import Participant
 from clusterconsensus.store import embedded as inside
-from clusterconsensus.store.api import Consistency, Verbs, Watching
-from clusterconsensus.store.housekeeping import Window
+from clusterconsensus.store.api import BaseStore, Consistency, WatchStream
+from clusterconsensus.store.housekeeping import HistoryRetention
 from clusterconsensus.store.keys import Text
 from clusterconsensus.store.lease import Lease
 from clusterconsensus.store.operations import (
@@ -31,10 +31,10 @@ from clusterconsensus.sync.loop_thread import LoopThread, shared
 from clusterconsensus.sync.recipes import Barrier, Counter, Election, Group, Map, Queue, Turn, Twin
 
 ValueT = TypeVar("ValueT")
-VerbsT = TypeVar("VerbsT", bound=Verbs)
+VerbsT = TypeVar("VerbsT", bound=BaseStore)
 
 
-@described_by(Verbs)
+@described_by(BaseStore)
 class BlockingVerbs(Twin[VerbsT], Generic[VerbsT]):
     """What can be done with a store, for threads; see ``clusterconsensus.store.Verbs``."""
 
@@ -142,7 +142,7 @@ class BlockingVerbs(Twin[VerbsT], Generic[VerbsT]):
     def watch(
         self, key: Text = b"", *, prefix: bool = False, revision: int = 0
     ) -> Iterator[tuple[int, tuple[Event, ...]]]:
-        async def begin() -> Watching:
+        async def begin() -> WatchStream:
             return self._twin.watch(key, prefix=prefix, revision=revision)
 
         return self._each(self._call(begin))
@@ -190,7 +190,7 @@ class Store(BlockingVerbs[inside.Store]):
         members: Mapping[str, str],
         directory: str | PathLike[str],
         cluster: str = "store",
-        window: Window | None = None,
+        window: HistoryRetention | None = None,
         loop_thread: LoopThread | None = None,
         **options: Any,
     ) -> None:

@@ -13,7 +13,8 @@ or without it::
         print(examine(TestMine).describe())
 
 Reading order: ``suite``; ``transports`` with ``messages`` (messages and who judges them),
-``proxies`` (bad networks), ``peer_process`` (another process), ``harness`` (all of these together) and
+``proxies`` (bad networks), ``peer_process`` (another process), ``harness`` (all of these together)
+and
 ``cluster``; ``files``; ``states``.
 """
 

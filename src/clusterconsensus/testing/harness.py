@@ -21,9 +21,19 @@ from typing import Any
 
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.settings import MIB
-from clusterconsensus.testing.messages import AGAIN_SECONDS, SMALLEST_BYTES, Post, Recorder
-from clusterconsensus.testing.peer_process import Neighbour, answers, neighbour
-from clusterconsensus.testing.proxies import DamagingWay, damaging_way, free_address, silent_address
+from clusterconsensus.testing.messages import (
+    AGAIN_SECONDS,
+    SMALLEST_BYTES,
+    MessageFactory,
+    Recorder,
+)
+from clusterconsensus.testing.peer_process import PeerProcess, answers, neighbour
+from clusterconsensus.testing.proxies import (
+    CorruptingProxy,
+    damaging_way,
+    free_address,
+    silent_address,
+)
 from clusterconsensus.testing.suite import ConformanceError, Suite, require
 from clusterconsensus.transport.base import Transport
 
@@ -35,7 +45,7 @@ THREAD = "clusterconsensus-testing"
 """The name of the thread that a check runs in."""
 
 
-class End:
+class HarnessEndpoint:
     """One transport with one member of one or more clusters, for a check.
 
     Arguments:
@@ -45,7 +55,9 @@ class End:
         speaker: Whom the transport speaks for, if not for the member.
     """
 
-    def __init__(self, suite: Ground, member: Member, address: str = "", speaker: str = "") -> None:
+    def __init__(
+        self, suite: TransportHarness, member: Member, address: str = "", speaker: str = ""
+    ) -> None:
         self.member = member
         self.speaker = speaker or member.id
         self.transport = suite.make(address or member.address, self.speaker)
@@ -78,7 +90,7 @@ class End:
         return message
 
 
-class Ground(Suite):
+class TransportHarness(Suite):
     """Makes transports, lets them meet, and runs a check to its end. See ``TransportSuite``."""
 
     authenticates = False
@@ -87,7 +99,7 @@ class Ground(Suite):
     silence_seconds = 0.5
     patience_seconds = 20.0
 
-    post: Post
+    post: MessageFactory
     recorders: list[Recorder]
 
     def make(self, address: str, member_id: str) -> Transport:
@@ -105,7 +117,7 @@ class Ground(Suite):
         """A new address that nobody uses."""
         return free_address()
 
-    def damaging_way(self, target: str) -> AbstractAsyncContextManager[DamagingWay]:
+    def damaging_way(self, target: str) -> AbstractAsyncContextManager[CorruptingProxy]:
         """A way to an address that damages some of what passes it."""
         return damaging_way(target)
 
@@ -115,7 +127,7 @@ class Ground(Suite):
 
     def neighbour(
         self, own: Member, to: Member, cluster: str
-    ) -> AbstractAsyncContextManager[Neighbour]:
+    ) -> AbstractAsyncContextManager[PeerProcess]:
         """A member in another process, which answers each message."""
         return neighbour(self, own, to, cluster)
 
@@ -159,7 +171,7 @@ class Ground(Suite):
     # -- what the checks share
 
     def _try(self, main: Coroutine[Any, Any, None]) -> None:
-        self.post = Post()
+        self.post = MessageFactory()
         self.recorders = []
         self.run(self._to_its_end(main))
         gc.collect()  # what was left to the collector complains now, and not in another test
@@ -178,7 +190,7 @@ class Ground(Suite):
         require(not left, f"tasks are left after the last detach: {left}")
 
     @asynccontextmanager
-    async def ends(self, names: str) -> AsyncIterator[list[End]]:
+    async def ends(self, names: str) -> AsyncIterator[list[HarnessEndpoint]]:
         """Transports of several members, each attached, and detached again afterwards."""
         async with AsyncExitStack() as stack:
             yield [await stack.enter_async_context(self.end(name)) for name in names]
@@ -186,10 +198,10 @@ class Ground(Suite):
     @asynccontextmanager
     async def end(
         self, name: str, *, address: str = "", reached_at: str = "", speaker: str = ""
-    ) -> AsyncIterator[End]:
-        """One transport with a member of ``SHOP``; see ``End``."""
+    ) -> AsyncIterator[HarnessEndpoint]:
+        """One transport with a member of ``SHOP``; see ``HarnessEndpoint``."""
         address = address or self.address()
-        end = End(self, Member(name, reached_at or address), address, speaker)
+        end = HarnessEndpoint(self, Member(name, reached_at or address), address, speaker)
         await end.attach()
         try:
             yield end
@@ -199,7 +211,11 @@ class Ground(Suite):
                     await end.detach(cluster)
 
     async def deliver(
-        self, source: End, target: End, size: int = SMALLEST_BYTES, cluster: str = SHOP
+        self,
+        source: HarnessEndpoint,
+        target: HarnessEndpoint,
+        size: int = SMALLEST_BYTES,
+        cluster: str = SHOP,
     ) -> None:
         """Send a message, again and again, until it is there."""
         message = source.send(target.member, size, cluster)
@@ -220,7 +236,7 @@ class Ground(Suite):
             await asyncio.sleep(0.001)
 
     @asynccontextmanager
-    async def _beside(self, a: End) -> AsyncIterator[tuple[Member, Neighbour]]:
+    async def _beside(self, a: HarnessEndpoint) -> AsyncIterator[tuple[Member, PeerProcess]]:
         """A member in another process that has spoken with ``a``."""
         b = Member("b", self.address())
         self.post.made.update(answers(SHOP, b, a.member).made)
@@ -228,7 +244,7 @@ class Ground(Suite):
             await self._ask(a, b)
             yield b, process
 
-    async def _ask(self, a: End, b: Member) -> None:
+    async def _ask(self, a: HarnessEndpoint, b: Member) -> None:
         """Send until there is another answer."""
         heard = len(a[SHOP].messages)
         loop = asyncio.get_running_loop()

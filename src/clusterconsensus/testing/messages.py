@@ -23,7 +23,7 @@ AGAIN_SECONDS = 0.02
 """What has not arrived is sent again after this long, and then after ever longer times."""
 
 
-class Post:
+class MessageFactory:
     """Makes messages, and knows all that it has made.
 
     Arguments:
@@ -70,7 +70,7 @@ class Recorder:
         authenticates: Whether the transport proves who speaks.
     """
 
-    def __init__(self, post: Post, cluster: str, authenticates: bool) -> None:
+    def __init__(self, post: MessageFactory, cluster: str, authenticates: bool) -> None:
         self.messages: dict[bytes, None] = {}
         self.lost: list[Member] = []
         self.is_attached = True

@@ -18,20 +18,20 @@ from multiprocessing.context import SpawnProcess
 from typing import TYPE_CHECKING
 
 from clusterconsensus.consensus.types import Member
-from clusterconsensus.testing.messages import Post
+from clusterconsensus.testing.messages import MessageFactory
 from clusterconsensus.transport.base import Transport
 
 if TYPE_CHECKING:
-    from clusterconsensus.testing.harness import Ground
+    from clusterconsensus.testing.harness import TransportHarness
 
 
 MAX_ANSWERS = 1_000
 START_SECONDS = 60.0
 
 
-def answers(cluster: str, own: Member, to: Member) -> Post:
+def answers(cluster: str, own: Member, to: Member) -> MessageFactory:
     """All that a neighbour will ever say; the same in each process."""
-    post = Post(seed=2)
+    post = MessageFactory(seed=2)
     for _ in range(MAX_ANSWERS):
         post.write(cluster, own, to)
     return post
@@ -54,7 +54,9 @@ class Answering:
         pass
 
 
-def live(suite: Ground, own: Member, to: Member, cluster: str, parent: Connection) -> None:
+def live(
+    suite: TransportHarness, own: Member, to: Member, cluster: str, parent: Connection
+) -> None:
     """The whole life of the process. Ends with its parent."""
 
     async def main() -> None:
@@ -70,7 +72,7 @@ def live(suite: Ground, own: Member, to: Member, cluster: str, parent: Connectio
     asyncio.run(main())
 
 
-class Neighbour:
+class PeerProcess:
     """The other process."""
 
     def __init__(self, process: SpawnProcess) -> None:
@@ -95,8 +97,8 @@ class Neighbour:
 
 @asynccontextmanager
 async def neighbour(
-    suite: Ground, own: Member, to: Member, cluster: str
-) -> AsyncIterator[Neighbour]:
+    suite: TransportHarness, own: Member, to: Member, cluster: str
+) -> AsyncIterator[PeerProcess]:
     """A member in another process, ready to answer.
 
     Raises:
@@ -113,7 +115,7 @@ async def neighbour(
         if not await loop.run_in_executor(None, here.poll, START_SECONDS):
             raise TimeoutError(f"another process was not ready within {START_SECONDS} s")
         here.recv()
-        yield Neighbour(process)
+        yield PeerProcess(process)
     finally:
         process.kill()
         await loop.run_in_executor(None, process.join)

@@ -34,7 +34,7 @@ def silent_address() -> Iterator[str]:
         yield f"127.0.0.1:{silent.getsockname()[1]}"
 
 
-class DamagingWay:
+class CorruptingProxy:
     """Passes connections on, and flips one bit in each of the first of them.
 
     Attributes:
@@ -108,9 +108,9 @@ class DamagingWay:
 
 
 @asynccontextmanager
-async def damaging_way(target: str) -> AsyncIterator[DamagingWay]:
+async def damaging_way(target: str) -> AsyncIterator[CorruptingProxy]:
     """A way to an address that damages what passes it."""
-    way = DamagingWay(target)
+    way = CorruptingProxy(target)
     server = await asyncio.start_server(way.accept, "127.0.0.1", 0)
     way.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
     try:

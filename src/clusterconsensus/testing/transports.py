@@ -22,12 +22,12 @@ from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import TransportError
 from clusterconsensus.settings import KIB, MIB
 from clusterconsensus.testing.cluster import live_through_a_failover
-from clusterconsensus.testing.harness import SHOP, SHOQ, End, Ground
+from clusterconsensus.testing.harness import SHOP, SHOQ, HarnessEndpoint, TransportHarness
 from clusterconsensus.testing.messages import AGAIN_SECONDS, SMALLEST_BYTES, Recorder, until
 from clusterconsensus.testing.suite import ConformanceError, require
 
 
-class TransportSuite(Ground):
+class TransportSuite(TransportHarness):
     """Checks of a ``Transport``. Subclass it, and say how yours is made::
 
         class TestMine(TransportSuite):
@@ -168,7 +168,7 @@ class TransportSuite(Ground):
 
         self._try(main())
 
-    async def _pile_up(self, a: End, peer: Member, what: str) -> None:
+    async def _pile_up(self, a: HarnessEndpoint, peer: Member, what: str) -> None:
         """Send far more than may wait, and see how much more memory is in use."""
         size = min(256 * KIB, a.transport.max_message_bytes)
         parts = self.post.write(SHOP, a.member, peer, size)

@@ -16,7 +16,7 @@ A message is ``transport.envelope``'s: a header and a message of the protocol. M
 it as opaque bytes; one that gives it another form on the way must make the very same bytes again.
 
 A transport may also carry the calls of clients that are no members. It then has a method ``serve``
-(``ServingTransport``), and each participant gives it a ``Desk`` that answers them.
+(``ServingTransport``), and each participant gives it a ``ClientHandler`` that answers them.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ def check_address(transport: Transport | None, address: object, *, own: bool = F
         raise TransportError(objection)
 
 
-class Desk(Protocol):
+class ClientHandler(Protocol):
     """Where a participant answers calls of clients that are no members. Used in the event loop."""
 
     async def answer(self, call: Call, caller: str = "") -> object:
@@ -179,7 +179,11 @@ class Desk(Protocol):
 class ServingTransport(Protocol):
     """A transport that carries the calls of clients, too."""
 
-    def serve(self, cluster: str, desk: Desk) -> None:
+    def serve(self, cluster: str, desk: ClientHandler) -> None:
         """Answer clients that name this cluster by its desk, until it is detached. Called once
         after each ``attach``."""
         ...
+
+
+Desk = ClientHandler
+"""The released name of ``ClientHandler``."""

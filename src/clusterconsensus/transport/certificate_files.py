@@ -121,7 +121,7 @@ together."""
 Stamp = tuple[tuple[int, ...] | None, ...]
 
 
-class Newest(Generic[T]):
+class FileReloader(Generic[T]):
     """What is made of some files, and made again whenever they were replaced. Safe in any thread.
 
     Arguments:
@@ -214,7 +214,7 @@ _SHORT_YEAR = 0x17
 """UTCTime; the other kind of time has a year of four digits."""
 
 
-class Period(NamedTuple):
+class Validity(NamedTuple):
     """When a certificate begins and ends to be good, in seconds since 1970."""
 
     begins: float
@@ -231,7 +231,7 @@ def certificates(data: bytes) -> list[bytes]:
     return [ssl.PEM_cert_to_DER_cert(found.decode("ascii")) for found in _CERTIFICATE.findall(data)]
 
 
-def periods(data: bytes) -> list[Period]:
+def periods(data: bytes) -> list[Validity]:
     """Those of all certificates of a file in PEM.
 
     Raises:
@@ -240,7 +240,7 @@ def periods(data: bytes) -> list[Period]:
     return list(map(_period, certificates(data)))
 
 
-def _period(der: bytes) -> Period:
+def _period(der: bytes) -> Validity:
     _, at, _ = _field(der, 0)  # the certificate
     _, at, _ = _field(der, at)  # what is signed of it
     kind, _, end = _field(der, at)
@@ -250,7 +250,7 @@ def _period(der: bytes) -> Period:
         _, _, end = _field(der, end)
     _, at, _ = _field(der, end)
     _, _, end = _field(der, at)
-    return Period(_time(der, at), _time(der, end))
+    return Validity(_time(der, at), _time(der, end))
 
 
 def _field(der: bytes, at: int) -> tuple[int, int, int]:

@@ -43,9 +43,9 @@ from clusterconsensus.transport.address import is_local
 from clusterconsensus.transport.certificate_files import (
     CERTIFICATE,
     KEY,
-    Newest,
-    Period,
+    FileReloader,
     RenewedContext,
+    Validity,
     certificates,
     fault_in,
     logger,
@@ -83,7 +83,7 @@ class _Held:
     """By the protocols that clients may choose from."""
     dialing: dict[bool, ssl.SSLContext]
     """By whether they check host names."""
-    period: Period | None
+    period: Validity | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -232,7 +232,7 @@ class Tls:
         """
         return self._newest.get().pem
 
-    def period(self) -> Period | None:
+    def period(self) -> Validity | None:
         """When what this process shows begins and ends to be good: its certificate, those between
         it and the authority, and the newest of the authorities. None where that cannot be read."""
         try:
@@ -262,9 +262,9 @@ class Tls:
         return {()}
 
     @cached_property
-    def _newest(self) -> Newest[_Held]:
+    def _newest(self) -> FileReloader[_Held]:
         """One for all users, so that they agree on what is used, and a fault is told once."""
-        return Newest(self._paths, self._read, self._compare)
+        return FileReloader(self._paths, self._read, self._compare)
 
     def _compare(self, new: _Held, used: _Held) -> None:
         """Examine new files as others will, and tell what they will say.
@@ -349,7 +349,7 @@ class Tls:
             raise TransportError(f"{files} cannot be used for TLS: {fault}") from error
 
 
-def _period_of(pem: Pem) -> Period | None:
+def _period_of(pem: Pem) -> Validity | None:
     ends = attrgetter("ends")
     try:
         newest = max(periods(pem.authority), key=ends)

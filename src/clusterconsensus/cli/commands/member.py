@@ -55,10 +55,10 @@ def run(options: argparse.Namespace) -> int:
         same may work later, 4 refused, 5 not known.
     """
     from clusterconsensus.cli.commands import status
-    from clusterconsensus.cli.reaching import Reach
+    from clusterconsensus.cli.reaching import AdminClient
 
     async def main() -> int:
-        async with Reach(options) as reach:
+        async with AdminClient(options) as reach:
             if options.command == "top":
                 return await status.top(reach)
             if options.command == "status":

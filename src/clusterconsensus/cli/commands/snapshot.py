@@ -178,7 +178,7 @@ def _source_row(made: disaster_recovery.Rebuilt, source: str) -> Rows:
     ]
 
 
-def _survey_rows(found: disaster_recovery.Survey) -> Rows:
+def _survey_rows(found: disaster_recovery.RecoveryReport) -> Rows:
     behind = found.last_seq - found.snapshot_seq
     whole = f"a snapshot up to {found.snapshot_seq}, and " if found.snapshot_seq else ""
     rows = [

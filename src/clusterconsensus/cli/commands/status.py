@@ -15,9 +15,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from clusterconsensus.cli.cluster_view import COLUMNS, Watched
+from clusterconsensus.cli.cluster_view import COLUMNS, ClusterView
 from clusterconsensus.cli.console import bars, make_console, terminal_size
-from clusterconsensus.cli.reaching import Reach
+from clusterconsensus.cli.reaching import AdminClient
 from clusterconsensus.client import Client
 from clusterconsensus.errors import ElectionError, NotAppliedError, OutcomeUnknownError
 from clusterconsensus.printable import LONGEST_ERROR, printable
@@ -36,7 +36,7 @@ LEVELS = {"error": "bold red", "warning": "yellow"}
 RIGHT = ("behind", "committed", "disk p99", "loop late p99", "running for")
 
 
-async def status(reach: Reach, *, as_json: bool) -> int:
+async def status(reach: AdminClient, *, as_json: bool) -> int:
     """Print how the cluster is; the exit status is 1 if a person is needed."""
     watched = await _look(reach)
     serious = any(finding["level"] == "error" for finding in watched.findings)
@@ -53,9 +53,9 @@ async def status(reach: Reach, *, as_json: bool) -> int:
     return NEEDS_SOMEBODY if serious or watched.master is None else WELL
 
 
-async def top(reach: Reach) -> int:
+async def top(reach: AdminClient) -> int:
     """Show the cluster until Ctrl-C; where a listener falls silent, the next is asked."""
-    watched = Watched()
+    watched = ClusterView()
     console = make_console()
     with Live(console=console, auto_refresh=False, screen=console.is_terminal) as live:
         while True:
@@ -76,7 +76,7 @@ async def top(reach: Reach) -> int:
             await asyncio.sleep(AGAIN_SECONDS)
 
 
-async def members(reach: Reach, *, as_json: bool) -> int:
+async def members(reach: AdminClient, *, as_json: bool) -> int:
     """Print who belongs to the cluster.
 
     Raises:
@@ -110,7 +110,7 @@ async def master(client: Client, *, as_json: bool) -> int:
     return WELL
 
 
-async def elect(reach: Reach) -> int:
+async def elect(reach: AdminClient) -> int:
     """Have the first member lead that can, and print who does.
 
     Raises:
@@ -133,13 +133,13 @@ async def elect(reach: Reach) -> int:
     raise kind("; ".join(refusals))
 
 
-async def _look(reach: Reach, *, everybody: bool = True) -> Watched:
+async def _look(reach: AdminClient, *, everybody: bool = True) -> ClusterView:
     """What members say now: all, as far as they say something in time, or the first.
 
     Raises:
         NotAppliedError: nobody says anything.
     """
-    watched = Watched()
+    watched = ClusterView()
     clock = asyncio.get_running_loop().time
     try:
         async with asyncio.timeout(None) as limit, aclosing(reach.watch()) as events:
@@ -177,7 +177,7 @@ def _text(value: object, style: str = "") -> Text:
     return Text(printable(value, LONGEST_ERROR), style)
 
 
-def _headline(watched: Watched) -> Text:
+def _headline(watched: ClusterView) -> Text:
     findings = watched.findings
     text = _text(f"{watched.cluster}: ", "bold")
     if findings:
@@ -201,7 +201,7 @@ def _plain_table(*columns: str) -> Table:
     return table
 
 
-def _table(watched: Watched, width: int) -> Table:
+def _table(watched: ClusterView, width: int) -> Table:
     """Who does what. A narrow terminal shows fewer columns instead of broken ones."""
     table = _plain_table(*(name for name, needed in COLUMNS.items() if width >= needed))
     for name in sorted(watched.members):
@@ -211,7 +211,7 @@ def _table(watched: Watched, width: int) -> Table:
     return table
 
 
-def picture(watched: Watched, console: Console) -> RenderableType:
+def picture(watched: ClusterView, console: Console) -> RenderableType:
     """As much as fits the terminal: what is wrong, the members, the rate, the latest events."""
     width = console.width
     rate = watched.rates[-1] if watched.rates else 0.0
@@ -227,7 +227,7 @@ def picture(watched: Watched, console: Console) -> RenderableType:
     )
 
 
-def _events(watched: Watched, count: int) -> Iterable[Text]:
+def _events(watched: ClusterView, count: int) -> Iterable[Text]:
     latest = sorted(watched.notices, key=lambda notice: -float(notice["time"]))[:count]
     for notice in latest:
         clock = datetime.fromtimestamp(notice["time"]).strftime("%H:%M:%S")

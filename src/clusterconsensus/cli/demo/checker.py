@@ -22,7 +22,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from clusterconsensus.cli.demo.bank import Book, book_of
-from clusterconsensus.cli.demo.writer import Fate
+from clusterconsensus.cli.demo.writer import TransferOutcome
 
 
 class JournalError(Exception):
@@ -55,13 +55,13 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def fates_of(records: Iterable[tuple[Fate, str]]) -> dict[str, Fate]:
+def fates_of(records: Iterable[tuple[TransferOutcome, str]]) -> dict[str, TransferOutcome]:
     """The one fate of each id.
 
     Raises:
         JournalError: an id has two records.
     """
-    fates: dict[str, Fate] = {}
+    fates: dict[str, TransferOutcome] = {}
     for fate, transfer_id in records:
         if transfer_id in fates:
             raise JournalError(f"transfer {transfer_id} is recorded twice")
@@ -69,7 +69,7 @@ def fates_of(records: Iterable[tuple[Fate, str]]) -> dict[str, Fate]:
     return fates
 
 
-def check(fates: Mapping[str, Fate], books: Iterable[Book], seed: int) -> Verdict:
+def check(fates: Mapping[str, TransferOutcome], books: Iterable[Book], seed: int) -> Verdict:
     """Compare.
 
     Arguments:
@@ -85,7 +85,7 @@ def check(fates: Mapping[str, Fate], books: Iterable[Book], seed: int) -> Verdic
     wrongly_refused: set[str] = set()
     made_up: set[str] = set()
     total_kept = balances_right = members_agree = True
-    acknowledged = {key for key, fate in fates.items() if fate is Fate.ACKNOWLEDGED}
+    acknowledged = {key for key, fate in fates.items() if fate is TransferOutcome.ACKNOWLEDGED}
     opening = Book()
     first: Book | None = None
     for book in books:
@@ -97,7 +97,9 @@ def check(fates: Mapping[str, Fate], books: Iterable[Book], seed: int) -> Verdic
             members_agree = False
         lost.update(acknowledged - book.applied.keys())
         doubled.update(key for key, times in book.applied.items() if times > 1)
-        wrongly_refused.update(key for key in book.applied if fates.get(key) is Fate.REFUSED)
+        wrongly_refused.update(
+            key for key in book.applied if fates.get(key) is TransferOutcome.REFUSED
+        )
         made_up.update(book.applied.keys() - fates.keys())
         total_kept = total_kept and book.total == opening.total
         expected = book_of(book.applied.items(), seed)
@@ -106,8 +108,8 @@ def check(fates: Mapping[str, Fate], books: Iterable[Book], seed: int) -> Verdic
         raise ValueError("there is no book to check")
     return Verdict(
         acknowledged=len(acknowledged),
-        unknown=sum(fate is Fate.UNKNOWN for fate in fates.values()),
-        refused=sum(fate is Fate.REFUSED for fate in fates.values()),
+        unknown=sum(fate is TransferOutcome.UNKNOWN for fate in fates.values()),
+        refused=sum(fate is TransferOutcome.REFUSED for fate in fates.values()),
         lost=tuple(sorted(lost)),
         doubled=tuple(sorted(doubled)),
         wrongly_refused=tuple(sorted(wrongly_refused)),

@@ -27,7 +27,7 @@ from clusterconsensus.cli.demo.plan import Fault, FaultKind, Options, plan_fault
 from clusterconsensus.cli.demo.processes import Child, DemoError
 from clusterconsensus.cli.demo.report import Failover
 from clusterconsensus.cli.demo.view_model import MemberScene, Scene, View
-from clusterconsensus.cli.demo.writer import Fate, Journal, Lane, read_journal
+from clusterconsensus.cli.demo.writer import Journal, Lane, TransferOutcome, read_journal
 
 WRITERS = 3
 LANES = 8
@@ -264,7 +264,7 @@ class Supervisor:
             fate = await lane.settle(transfer, stop)
             acknowledged = time.monotonic()
             self._probe_journal.record(fate, transfer.id)
-            if fate is Fate.ACKNOWLEDGED and not finish.done():
+            if fate is TransferOutcome.ACKNOWLEDGED and not finish.done():
                 finish.set_result((acknowledged, self._names[lane.at]))
             if finish.done():
                 lane.hang_up()
@@ -303,5 +303,5 @@ class Supervisor:
                 added = journal.read()
             whole = added[: added.rfind(b"\n") + 1]
             self._journal_lengths[path] = self._journal_lengths.get(path, 0) + len(whole)
-            self.scene.acknowledged += whole.count(f"{Fate.ACKNOWLEDGED} ".encode())
-            self.scene.unknown += whole.count(f"{Fate.UNKNOWN} ".encode())
+            self.scene.acknowledged += whole.count(f"{TransferOutcome.ACKNOWLEDGED} ".encode())
+            self.scene.unknown += whole.count(f"{TransferOutcome.UNKNOWN} ".encode())

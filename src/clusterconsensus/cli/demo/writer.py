@@ -40,7 +40,7 @@ HOME_SECONDS = 1.0
 """How long a lane stays away from its own member after that was out of reach."""
 
 
-class Fate(StrEnum):
+class TransferOutcome(StrEnum):
     """What a writer knows of one of its transfers."""
 
     ACKNOWLEDGED = "acknowledged"
@@ -54,7 +54,7 @@ class Journal:
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 
-    def record(self, fate: Fate, transfer_id: str) -> None:
+    def record(self, fate: TransferOutcome, transfer_id: str) -> None:
         """Append a line; when this returns it is the operating system's."""
         os.write(self._file, f"{fate} {transfer_id}\n".encode())
 
@@ -62,12 +62,12 @@ class Journal:
         os.close(self._file)
 
 
-def read_journal(path: Path) -> Iterator[tuple[Fate, str]]:
+def read_journal(path: Path) -> Iterator[tuple[TransferOutcome, str]]:
     """What a writer has recorded, in order."""
     with path.open(encoding="utf-8") as lines:
         for line in lines:
             fate, _, transfer_id = line.rstrip("\n").partition(" ")
-            yield Fate(fate), transfer_id
+            yield TransferOutcome(fate), transfer_id
 
 
 class Lane:
@@ -103,29 +103,29 @@ class Lane:
             self._journal.record(await self.settle(transfer, stop), transfer.id)
         self.hang_up()
 
-    async def settle(self, transfer: Transfer, stop: asyncio.Event) -> Fate:
+    async def settle(self, transfer: Transfer, stop: asyncio.Event) -> TransferOutcome:
         """Bring one transfer to an end, and return what is known of it."""
         while True:
             connection = await self._connect()
             if connection is not None:
                 fate = await self._ask(connection, transfer)
-                if fate is not Fate.REFUSED:
+                if fate is not TransferOutcome.REFUSED:
                     return fate
             if stop.is_set():
-                return Fate.REFUSED
+                return TransferOutcome.REFUSED
             await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _ask(self, connection: Connection, transfer: Transfer) -> Fate:
+    async def _ask(self, connection: Connection, transfer: Transfer) -> TransferOutcome:
         try:
             async with asyncio.timeout(PATIENCE_SECONDS):
                 answer = await connection.ask(DoTransfer(transfer))
         except (OSError, TimeoutError):
             self._move_on()
-            return Fate.UNKNOWN
+            return TransferOutcome.UNKNOWN
         if isinstance(answer, Done):
-            return Fate.ACKNOWLEDGED
+            return TransferOutcome.ACKNOWLEDGED
         self._move_on()
-        return Fate.REFUSED if isinstance(answer, Refused) else Fate.UNKNOWN
+        return TransferOutcome.REFUSED if isinstance(answer, Refused) else TransferOutcome.UNKNOWN
 
     async def _connect(self) -> Connection | None:
         """The connection in use, or a new one; None if this member cannot be reached now."""

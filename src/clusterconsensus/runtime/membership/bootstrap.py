@@ -37,7 +37,7 @@ MAX_TOLD = 100
 """So many obstacles are remembered, so as not to be logged again."""
 
 
-class Place:
+class ExpectedMember:
     """An address, and who should be there."""
 
     __slots__ = ("asked_at", "heard_at", "member", "source", "told", "true_at")
@@ -111,7 +111,7 @@ class Bootstrap:
         self,
         host: Host,
         membership: MembershipTracker,
-        others: tuple[Place, ...],
+        others: tuple[ExpectedMember, ...],
         patience: float,
     ) -> None:
         self._parts = host.parts
@@ -173,7 +173,7 @@ class Bootstrap:
                 )
             )
 
-    def _described(self, other: Place, now: float) -> str:
+    def _described(self, other: ExpectedMember, now: float) -> str:
         """Who is missing, and why, as far as that shows."""
         reason = printable(self._messenger.reason(other.member))
         if reason and now - other.heard_at <= self._patience:
@@ -189,7 +189,7 @@ class Bootstrap:
             self._told.add(obstacle)
             self._parts.logger.log(level, "%s", obstacle)
 
-    def _existing(self, other: Place) -> tuple[int, str] | None:
+    def _existing(self, other: ExpectedMember) -> tuple[int, str] | None:
         """What to say if another member knows a cluster, and how loudly."""
         told, own = other.told, self._parts.member
         if told is None or not told.cluster_id:
@@ -227,7 +227,7 @@ class Bootstrap:
             "directory of one that has its data helps"
         )
 
-    def _contradiction(self, other: Place) -> str:
+    def _contradiction(self, other: ExpectedMember) -> str:
         """How what another member says contradicts the own list."""
         found, told = member_id_of(other.source), other.told
         if other.source == self._parts.envelopes.name:

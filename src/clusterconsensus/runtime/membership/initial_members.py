@@ -12,7 +12,7 @@ import math
 from clusterconsensus.consensus.messages import FormAsk, FormTell
 from clusterconsensus.consensus.types import Incarnation, Member, member_id_of
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.membership.bootstrap import Bootstrap, Place
+from clusterconsensus.runtime.membership.bootstrap import Bootstrap, ExpectedMember
 from clusterconsensus.runtime.membership.relocation import Relocation
 from clusterconsensus.runtime.membership.tracker import MembershipTracker
 
@@ -35,10 +35,10 @@ class Roster:
         self._patience = parts.settings.election_timeout_seconds
         """How old an answer may be."""
         self._last_nonce = 0
-        self._asked: dict[int, tuple[float, Place]] = {}
+        self._asked: dict[int, tuple[float, ExpectedMember]] = {}
         """Questions that may still be answered, by number: when each was sent, and where."""
         own = parts.member.id
-        self._others = {each.id: Place(each) for each in parts.expected if each.id != own}
+        self._others = {each.id: ExpectedMember(each) for each in parts.expected if each.id != own}
         self._bootstrap = Bootstrap(host, membership, tuple(self._others.values()), self._patience)
         self._relocation = Relocation(host, self._patience, self._ask)
         self._strangers_at = 0.0
@@ -101,7 +101,7 @@ class Roster:
             if self._parts.replica.local.log.configuration.seat_of_id(name) is None:
                 self._ask(place)
 
-    def _ask(self, place: Place) -> None:
+    def _ask(self, place: ExpectedMember) -> None:
         if not self._last_nonce:  # another one in each run, so that no late answer fits (C-25)
             self._last_nonce = self._parts.environment.chance.getrandbits(48)
         self._last_nonce += 1

@@ -22,7 +22,7 @@ from clusterconsensus.consensus.messages import FormAsk
 from clusterconsensus.consensus.types import Incarnation, Member, Seat, member_id_of
 from clusterconsensus.errors import TransportError
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.membership.bootstrap import Place
+from clusterconsensus.runtime.membership.bootstrap import ExpectedMember
 from clusterconsensus.transport.base import check_address
 
 
@@ -30,9 +30,9 @@ class Search:
     """One member that is looked for."""
 
     def __init__(self, here: Member, now: float) -> None:
-        self.here = Place(here)
+        self.here = ExpectedMember(here)
         """Where it is by what is known."""
-        self.there: Place | None = None
+        self.there: ExpectedMember | None = None
         """Where it may be."""
         self.began_at = now
         self.claimed = False
@@ -48,7 +48,7 @@ class Relocation:
         ask: Asks who is at a place.
     """
 
-    def __init__(self, host: Host, patience: float, ask: Callable[[Place], None]) -> None:
+    def __init__(self, host: Host, patience: float, ask: Callable[[ExpectedMember], None]) -> None:
         self._host = host
         self._parts = host.parts
         self._local = host.parts.replica.local
@@ -89,7 +89,7 @@ class Relocation:
 
     def _may_be(self, search: Search, member: Member) -> None:
         if member != search.here.member:
-            search.there = Place(member)
+            search.there = ExpectedMember(member)
 
     def _look(self, search: Search) -> None:
         self._ask(search.here)
@@ -128,7 +128,7 @@ class Relocation:
             return False
         return True
 
-    def on_told(self, place: Place, now: float) -> None:
+    def on_told(self, place: ExpectedMember, now: float) -> None:
         """Somebody has answered."""
         told = place.told
         if told is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.logger import Reminder, duration
+from clusterconsensus.runtime.logger import LogBackoff, duration
 
 LOOK_SECONDS = 60.0
 
@@ -21,7 +21,7 @@ class CertificateMonitor:
         self._parts = host.parts
         self._clock = host.clock
         self._looked_at = -math.inf
-        self._reminder = Reminder(0.0)
+        self._reminder = LogBackoff(0.0)
 
     def look(self) -> None:
         """Now and then: tell in the log that it has expired, at growing intervals."""
@@ -31,7 +31,7 @@ class CertificateMonitor:
         self._looked_at = now
         seconds = self._seconds_since_its_end()
         if seconds < 0:
-            self._reminder = Reminder(0.0)
+            self._reminder = LogBackoff(0.0)
         elif self._reminder.is_due(seconds):
             self._parts.logger.error("%s", self.trouble)
 

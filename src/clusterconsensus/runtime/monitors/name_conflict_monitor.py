@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from clusterconsensus.printable import printable
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.logger import Reminder
+from clusterconsensus.runtime.logger import LogBackoff
 
 SILENT_SECONDS = 25.0
 """A rival that was not heard for this long is gone."""
@@ -28,7 +28,7 @@ class RivalMonitor:
         self._heard: dict[str, tuple[str, str, float]] = {}
         """By its id: where a member is, in which cluster, and when it was heard."""
         self._since = 0.0
-        self._reminder: Reminder | None = None
+        self._reminder: LogBackoff | None = None
 
     def look(self) -> None:
         """Take note of who was heard, and tell of it in the log at growing intervals."""
@@ -50,7 +50,7 @@ class RivalMonitor:
             self._reminder = None
         else:
             if self._reminder is None:
-                self._since, self._reminder = now, Reminder(0.0)
+                self._since, self._reminder = now, LogBackoff(0.0)
             if self._reminder.is_due(now - self._since):
                 self._parts.logger.error("%s", self.trouble)
 

@@ -16,7 +16,7 @@ from clusterconsensus.consensus.quorum import majority_size
 from clusterconsensus.consensus.types import Incarnation, Member, Seat
 from clusterconsensus.printable import printable
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.logger import Reminder, duration
+from clusterconsensus.runtime.logger import LogBackoff, duration
 from clusterconsensus.runtime.membership.bootstrap import replacement_of
 from clusterconsensus.runtime.membership.initial_members import Roster
 from clusterconsensus.runtime.membership.leadership import Leadership
@@ -44,7 +44,7 @@ class Absence:
 
     def __init__(self, since: float) -> None:
         self.since = since
-        self.reminder = Reminder(AWAY_SECONDS)
+        self.reminder = LogBackoff(AWAY_SECONDS)
 
 
 class QuorumMonitor:
@@ -79,7 +79,7 @@ class QuorumMonitor:
         self._heard_at: dict[Incarnation, float] = {}
         """Who was heard while nobody led, and when."""
         self._absences: dict[Incarnation, Absence] = {}
-        self._leaderless: Reminder | None = None
+        self._leaderless: LogBackoff | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -230,7 +230,7 @@ class QuorumMonitor:
 
     def _tell_of_no_master(self, seconds: float) -> None:
         if self._leaderless is None:
-            self._leaderless = Reminder(LEADERLESS_SECONDS)
+            self._leaderless = LogBackoff(LEADERLESS_SECONDS)
         if not self._local.removed and self._leaderless.is_due(seconds):
             obstacle = self.obstacle()
             why = f": {obstacle}" if obstacle else ""

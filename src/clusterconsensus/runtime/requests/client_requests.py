@@ -45,7 +45,7 @@ from clusterconsensus.runtime.monitors.histograms import Histogram
 from clusterconsensus.runtime.outcomes import STALE
 from clusterconsensus.runtime.requests.flow_control import (
     RetransmissionTimer,
-    Window,
+    SendWindow,
     pause_seconds,
 )
 
@@ -93,7 +93,7 @@ class ClientRequests:
         latency_seconds: Is given the time from each request to its outcome.
     """
 
-    def __init__(self, host: Host, window: Window, latency_seconds: Histogram) -> None:
+    def __init__(self, host: Host, window: SendWindow, latency_seconds: Histogram) -> None:
         settings = self._settings = host.settings
         clock = self._clock = host.clock
         self._host = host

@@ -34,7 +34,7 @@ def pause_seconds(size: int) -> float:
     return REFUSED_PAUSE_SECONDS + size / REFUSED_BYTES_PER_SECOND
 
 
-class Window:
+class SendWindow:
     """Shared by all that one member sends to be appended.
 
     Arguments:

@@ -37,7 +37,7 @@ from clusterconsensus.runtime.logger import because
 from clusterconsensus.runtime.monitors.histograms import Histogram
 from clusterconsensus.runtime.requests.flow_control import (
     RetransmissionTimer,
-    Window,
+    SendWindow,
     pause_seconds,
 )
 from clusterconsensus.runtime.requests.unknown_outcomes import MAX_UNKNOWN, UnknownOutcomes
@@ -48,7 +48,7 @@ MAX_SAMPLES = 1_024
 """Requests on their way whose latency is measured: the first of each turn."""
 
 
-class Pending(msgspec.Struct):
+class PendingSubmit(msgspec.Struct):
     """One request that waits for its outcome."""
 
     request: Request
@@ -66,7 +66,7 @@ class Attempt(msgspec.Struct):
     size: int
 
 
-class Submits:
+class SubmitQueue:
     """Requests, their sending and their outcomes, for one running participant.
 
     Arguments:
@@ -74,7 +74,7 @@ class Submits:
         window: Bounds what is on its way.
     """
 
-    def __init__(self, host: Host, window: Window) -> None:
+    def __init__(self, host: Host, window: SendWindow) -> None:
         settings = self._settings = host.settings
         clock = self._clock = host.clock
         self._host = host
@@ -82,7 +82,7 @@ class Submits:
         self._window = window
         self._timer = RetransmissionTimer(settings.retry_seconds, clock)
         self._loop = asyncio.get_running_loop()
-        self._pending: dict[int, Pending] = {}
+        self._pending: dict[int, PendingSubmit] = {}
         self.pending_bytes = 0
         self._unknown = UnknownOutcomes(settings.max_pending_bytes, settings.max_session_bytes)
         self._asked_again: set[int] = set()
@@ -185,7 +185,7 @@ class Submits:
             deadline = self._clock() + timeout
         except TypeError:
             raise TypeError(f"the timeout is a number of seconds, not {timeout!r:.80}") from None
-        self._pending[number] = Pending(request, size, future, deadline)
+        self._pending[number] = PendingSubmit(request, size, future, deadline)
         self.pending_bytes += size
         if deadline < self._next_deadline:
             self._next_deadline = deadline
@@ -494,7 +494,7 @@ class Submits:
                 continue
             self._end(number, waiting)
 
-    def _end(self, number: int, waiting: Pending) -> None:
+    def _end(self, number: int, waiting: PendingSubmit) -> None:
         again = number in self._asked_again  # an earlier sending may have come through
         if again or any(sent.first <= number <= sent.last for sent in self._attempts.values()):
             if again or not waiting.future.done():  # nobody can ask for what was cancelled

@@ -43,8 +43,8 @@ from clusterconsensus.settings import Settings
 from clusterconsensus.storage.files import Files
 from clusterconsensus.storage.identity import Identity
 from clusterconsensus.storage.journal import Journal
-from clusterconsensus.storage.journal_scan import Recovered
-from clusterconsensus.storage.salvage import Remains, read_in_place, read_remains
+from clusterconsensus.storage.journal_scan import ScanResult
+from clusterconsensus.storage.salvage import SalvageResult, read_in_place, read_remains
 from clusterconsensus.storage.snapshot_store import SnapshotStore
 
 logger = logging.getLogger("clusterconsensus.runtime")
@@ -58,7 +58,7 @@ class Restored(msgspec.Struct, frozen=True):
     """
 
     journal: Journal
-    found: Recovered
+    found: ScanResult
     snapshot: SnapshotId | None
     older_seq: int
     """What the snapshot before that one covers; 0 if there is none."""
@@ -122,18 +122,18 @@ def restore(
             runs=[],
             configurations=[],
         )
-    remains = _remains(files, path, identity) if found.recovering else Remains()
+    remains = _remains(files, path, identity) if found.recovering else SalvageResult()
     entry = remains.configuration
     remembered = () if entry is None else decode_configuration(entry.payload).seats
     return Restored(journal, found, newest, older_seq, tuple(damage), remembered, remains.log)
 
 
-def _remains(files: Files, path: str, identity: Identity) -> Remains:
+def _remains(files: Files, path: str, identity: Identity) -> SalvageResult:
     """What a member that lost its log still knows of it: whom to ask whether it was removed
     meanwhile (M8), and whom it may let lead (W4)."""
     with contextlib.suppress(OSError):  # it is told all the same, and whoever reads on will see
         return read_remains(files, path, identity.disk_id)
-    return Remains()
+    return SalvageResult()
 
 
 def _open_journal(
@@ -157,7 +157,7 @@ def _open_journal(
     return journal
 
 
-def _ballot_at(found: Recovered, seq: int) -> Ballot | None:
+def _ballot_at(found: ScanResult, seq: int) -> Ballot | None:
     """The ballot of an entry of the log, or of its base; None where there is none."""
     if seq == found.base.seq:
         return found.base.ballot

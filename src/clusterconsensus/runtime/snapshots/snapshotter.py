@@ -24,7 +24,7 @@ from clusterconsensus.consensus.types import SnapshotId
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError, SnapshotError
 from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.runtime.applier import ENCODE, Capture
-from clusterconsensus.runtime.host import Parts
+from clusterconsensus.runtime.host import MemberComponents
 from clusterconsensus.runtime.monitors.histograms import Histogram
 from clusterconsensus.runtime.worker import call
 from clusterconsensus.storage.snapshot_format import SnapshotHead
@@ -107,7 +107,7 @@ class Snapshotter:
         listener: Is told of each snapshot and each failure.
     """
 
-    def __init__(self, parts: Parts, listener: SnapshotListener) -> None:
+    def __init__(self, parts: MemberComponents, listener: SnapshotListener) -> None:
         self._loop = asyncio.get_running_loop()
         store = self._store = parts.store
         self._applier = parts.applier

@@ -13,11 +13,18 @@ from __future__ import annotations
 
 from clusterconsensus.consensus.types import NOWHERE, ZERO, Ballot, Entry, Position
 from clusterconsensus.simulation.world.disk import Disk
-from clusterconsensus.storage.records import HEADER_BYTES, Kind, Record, Start, file_seed, parse
+from clusterconsensus.storage.records import (
+    HEADER_BYTES,
+    Record,
+    RecordKind,
+    Start,
+    file_seed,
+    parse,
+)
 from clusterconsensus.storage.segments import segment_numbers, segment_path
 
 
-class Platter:
+class DurableView:
     """The durable log and promise of one member.
 
     Arguments:
@@ -72,7 +79,7 @@ class Platter:
         """The first segment that there still is tells from where on the log is still there."""
         content = bytes(disk.content(segment_path(self._directory, number)).durable)
         found = parse(content, HEADER_BYTES, HEADER_BYTES, file_seed(self._disk_id, number))
-        if isinstance(found, Record) and found.kind == Kind.START:
+        if isinstance(found, Record) and found.kind == RecordKind.START:
             start = found.start()
             if self.ballot_at(start.last_seq) == start.ballot:
                 del self.entries[: start.last_seq - self.base.seq]
@@ -100,7 +107,7 @@ class Platter:
                 break
             at += record.end - offset
             offset = record.end
-            if record.kind == Kind.TRAILER:
+            if record.kind == RecordKind.TRAILER:
                 self._apply(unit)
                 unit, begins = [], offset
                 self.last_write = record.group
@@ -110,22 +117,22 @@ class Platter:
 
     def _apply(self, unit: list[Record]) -> None:
         for record in unit:
-            if record.kind == Kind.ENTRY:
+            if record.kind == RecordKind.ENTRY:
                 like = self.entries[-1].ballot if self.entries else ZERO
                 self.entries.append(record.entry(like))
-            elif record.kind == Kind.PROMISE:
+            elif record.kind == RecordKind.PROMISE:
                 self.promised = record.ballot(self.promised)
-            elif record.kind == Kind.TRUNCATE:
+            elif record.kind == RecordKind.TRUNCATE:
                 if record.seq > self.base.seq:
                     del self.entries[record.seq - self.first_seq :]
                 else:
                     self._give_up(Position(ZERO, record.seq - 1))
                     self._floating = True
-            elif record.kind == Kind.BASE:
+            elif record.kind == RecordKind.BASE:
                 self._give_up(Position(record.ballot(ZERO), record.seq))
-            elif record.kind == Kind.RECOVERY:
+            elif record.kind == RecordKind.RECOVERY:
                 self.recovering = bool(record.detail)
-            elif record.kind == Kind.START:
+            elif record.kind == RecordKind.START:
                 self._start(record.start())
 
     def _start(self, start: Start) -> None:

@@ -29,7 +29,7 @@ from clusterconsensus.simulation.checkers.member_view import (
 from clusterconsensus.simulation.checkers.rules import Rules, fail
 
 
-class Truth:
+class GlobalHistory:
     """Everything that has happened to one cluster.
 
     Arguments:

@@ -1,12 +1,14 @@
 """What no member knows: the whole truth about a simulated cluster, and the invariants over it.
 
-``Ghost`` is told every durable unit, every message, every turn and everything that is applied, of
+``InvariantChecker`` is told every durable unit, every message, every turn and everything that is
+applied, of
 all members, and raises ``BrokenError`` at the first of them after which an invariant does not hold.
 The numbers are those of section 12 of ``docs/protocol.md``; another rule is named where that one is
 broken before any invariant is.
 
 Reading order: ``rules`` (what must hold, given the facts), ``member_view`` (a member from outside),
-``global_history`` (what is remembered), ``message_invariants`` (what is said), and here what is written and done.
+``global_history`` (what is remembered), ``message_invariants`` (what is said), and here what is
+written and done.
 
 The ghost believes no member about its own disk: what is durable is read off the simulated disk
 (``Observed``), and what was written is what the core asked to be written. It counts majorities
@@ -36,15 +38,15 @@ from clusterconsensus.simulation.checkers.member_view import (
     plain,
     rule_of,
 )
-from clusterconsensus.simulation.checkers.message_invariants import Speech
+from clusterconsensus.simulation.checkers.message_invariants import MessageChecker
 
-__all__ = ["BrokenError", "Ghost", "Observed", "Seen", "decode_configuration", "rule_of"]
+__all__ = ["BrokenError", "InvariantChecker", "Observed", "Seen", "decode_configuration", "rule_of"]
 
 TIME_NOISE_SECONDS = 1e-3
 """What is lost where times since 1970 are added up."""
 
 
-class Ghost(Speech):
+class InvariantChecker(MessageChecker):
     """Checks one cluster.
 
     Arguments:

@@ -17,7 +17,7 @@ from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.consensus.log import LogError
 from clusterconsensus.consensus.log import decode_configuration as decode_configuration
 from clusterconsensus.consensus.replica import Replica
-from clusterconsensus.consensus.replica_state import Local
+from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import (
     ZERO,
     Ballot,
@@ -69,7 +69,7 @@ class Observed(Protocol):
     def running(self) -> Replica: ...
 
     @property
-    def local(self) -> Local: ...
+    def local(self) -> ReplicaState: ...
 
     @property
     def durable_promise(self) -> Ballot:
@@ -177,7 +177,7 @@ class Seen:
             if entry.kind == EntryKind.CONFIG:
                 self.voters.append((entry.seq, decode_configuration(entry.payload).voters))
 
-    def follow_end(self, local: Local) -> None:
+    def follow_end(self, local: ReplicaState) -> None:
         """Note where a master's log ends now, by its own clock."""
         if not self._ends or self._ends[-1][1] != local.log.last_seq:
             self._ends.append((local.now, local.log.last_seq))
@@ -186,7 +186,7 @@ class Seen:
         """The log was cut behind an entry: what it held longer ago counts no more."""
         self._ends = deque((at, min(end, last_seq)) for at, end in self._ends)
 
-    def end_before(self, local: Local) -> int:
+    def end_before(self, local: ReplicaState) -> int:
         """Where the log ended two election timeouts ago, as far as that is known."""
         ends, since = self._ends, local.now - 2 * local.settings.election_timeout_seconds
         while len(ends) > 1 and ends[1][0] <= since:

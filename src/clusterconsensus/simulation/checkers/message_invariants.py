@@ -19,11 +19,11 @@ from clusterconsensus.consensus.messages import (
     StartParticipation,
 )
 from clusterconsensus.consensus.types import NOWHERE, ZERO, Ballot, Position
-from clusterconsensus.simulation.checkers.global_history import Truth
+from clusterconsensus.simulation.checkers.global_history import GlobalHistory
 from clusterconsensus.simulation.checkers.member_view import Observed
 
 
-class Speech(Truth):
+class MessageChecker(GlobalHistory):
     """Judges every message that leaves a member."""
 
     def on_send(self, member: Observed, message: Message) -> None:

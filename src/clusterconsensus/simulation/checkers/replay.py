@@ -12,12 +12,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from clusterconsensus.consensus.sessions import SavedSession, encode_saved
 from clusterconsensus.runtime.applier import Applier
-from clusterconsensus.simulation.checkers.state_invariants import APPLIED_BYTES, Witness, digest
+from clusterconsensus.simulation.checkers.state_invariants import (
+    APPLIED_BYTES,
+    InstrumentedState,
+    digest,
+)
 from clusterconsensus.state import Codec, State, whole
 
 if TYPE_CHECKING:
     from clusterconsensus.participant import Participant
-    from clusterconsensus.simulation.checkers.state_invariants import ClusterGhost
+    from clusterconsensus.simulation.checkers.state_invariants import ClusterChecker
 
 
 class Memory(NamedTuple):
@@ -57,17 +61,19 @@ class Replay:
         self._known: dict[int, tuple[Memory, int, tuple[int, int]]] = {}
         """By sequence: what is held, after how many changes, and the state's digest."""
 
-    def at(self, ghost: ClusterGhost, seq: int) -> tuple[Memory, int, tuple[int, int]]:
+    def at(self, ghost: ClusterChecker, seq: int) -> tuple[Memory, int, tuple[int, int]]:
         """What is held at a sequence, after how many changes, and a digest of the state."""
         known = self._known.get(seq)
         if known is None:
             known = self._known[seq] = self._apply(ghost, seq)
         return known
 
-    def _apply(self, ghost: ClusterGhost, seq: int) -> tuple[Memory, int, tuple[int, int]]:
+    def _apply(self, ghost: ClusterChecker, seq: int) -> tuple[Memory, int, tuple[int, int]]:
         applier = self._applier
         if applier is None or applier.applied > seq:
-            copy = Witness(_Quiet(ghost), "a fresh copy", self._make_state(), self._codec, _rest)
+            copy = InstrumentedState(
+                _Quiet(ghost), "a fresh copy", self._make_state(), self._codec, _rest
+            )
             applier = self._applier = Applier(copy, copy, _Nobody(), lambda: 0.0, 1.0)
         applier.run(ghost.chosen.__getitem__, seq)
         taken = applier.capture()
@@ -84,7 +90,7 @@ def _rest(seconds: float) -> None:
 class _Quiet:
     """Holds the copy to the chosen order, and takes no notice of what it makes of it."""
 
-    def __init__(self, ghost: ClusterGhost) -> None:
+    def __init__(self, ghost: ClusterChecker) -> None:
         self.on_apply = ghost.on_apply
 
     def on_result(self, member: str, place: int, result: bytes) -> None:

@@ -15,10 +15,10 @@ from clusterconsensus.simulation.checkers.state_invariants import APPLIED_BYTES,
 from clusterconsensus.simulation.world.content import Content
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage.files import RealFiles
-from clusterconsensus.storage.snapshot_format import Kind, SnapshotFile, SnapshotHead
+from clusterconsensus.storage.snapshot_format import SnapshotFile, SnapshotHead, SnapshotRecordKind
 
 
-class Whole(NamedTuple):
+class ValidSnapshot(NamedTuple):
     """A snapshot file that is whole: what stands at its head, what it holds beside the state, how
     many changes it says it holds, and the state's content."""
 
@@ -43,20 +43,20 @@ class _Platter(RealFiles):
         return bytes(self._content.durable[offset : None if size is None else offset + size])
 
 
-def read_whole(path: str, content: Content) -> Whole | None:
+def read_whole(path: str, content: Content) -> ValidSnapshot | None:
     """Read a snapshot file as it stands on the platter; None if it is not whole."""
-    pieces: dict[Kind, list[bytes]] = {kind: [] for kind in Kind}
+    pieces: dict[SnapshotRecordKind, list[bytes]] = {kind: [] for kind in SnapshotRecordKind}
     try:
         file = SnapshotFile(_Platter(content), path)
         for kind, piece in file.items():
             pieces[kind].append(piece)
     except DamagedError:
         return None
-    head, state = file.head, b"".join(pieces[Kind.STATE])
-    sessions = digest(b"".join(pieces[Kind.SESSION]))
+    head, state = file.head, b"".join(pieces[SnapshotRecordKind.STATE])
+    sessions = digest(b"".join(pieces[SnapshotRecordKind.SESSION]))
     held = Memory(head.position.seq, head.checksum, head.time, sessions)
     applied = int.from_bytes(state[:APPLIED_BYTES], "big")
-    return Whole(head, held, applied, state[APPLIED_BYTES:])
+    return ValidSnapshot(head, held, applied, state[APPLIED_BYTES:])
 
 
 class SnapshotsOnDisk:

@@ -1,11 +1,12 @@
 """What is replicated, seen from all members at once: who applied what, and what came of it.
 
-``ClusterGhost`` adds to the invariants over cores what only a whole cluster can show. From the
+``ClusterChecker`` adds to the invariants over cores what only a whole cluster can show. From the
 chosen log it works out by itself, in the plainest way, which change takes effect at which place,
 and holds every member's state machine to it: the same changes, each once, in that order (I-15),
 with the same results (I-13).
 
-For this each member's state and codec are wrapped in a ``Witness``. The codec puts the number of
+For this each member's state and codec are wrapped in a ``InstrumentedState``. The codec puts the
+number of
 the client's operation in front of each encoded change and takes it off again, so that any change of
 any user can be recognised wherever it turns up. A snapshot begins with the number of changes that
 are in it, so it is known of every copy, wherever it came from, what it claims to hold; and a fresh
@@ -41,7 +42,7 @@ from clusterconsensus.consensus.types import (
 from clusterconsensus.runtime.status import EventHandler
 from clusterconsensus.simulation.checkers.invariants import (
     BrokenError,
-    Ghost,
+    InvariantChecker,
     Observed,
     decode_configuration,
 )
@@ -50,7 +51,7 @@ from clusterconsensus.state import Codec, Context, Readable, State, whole
 
 if TYPE_CHECKING:
     from clusterconsensus.simulation.checkers.replay import Memory, Replay
-    from clusterconsensus.simulation.checkers.snapshots import Whole
+    from clusterconsensus.simulation.checkers.snapshots import ValidSnapshot
 
 HEAD_BYTES = 6
 """What the witness puts in front of a change: the operation's number and the change's place in
@@ -70,7 +71,7 @@ def operation_of(data: bytes) -> int:
     return int.from_bytes(data[:4], "big")
 
 
-class ClusterGhost(Ghost):
+class ClusterChecker(InvariantChecker):
     """The invariants over a cluster of whole participants.
 
     Arguments:
@@ -180,7 +181,7 @@ class ClusterGhost(Ghost):
         time, session = self._contexts[place]
         return data, Context(seq, index, time, session)
 
-    def on_snapshot(self, member: str, found: Whole) -> None:
+    def on_snapshot(self, member: str, found: ValidSnapshot) -> None:
         """A snapshot of a member is on its disk: it is what its label says, whole (I-14, S5)."""
         head = found.head
         seq = head.position.seq
@@ -281,7 +282,7 @@ class ClusterGhost(Ghost):
             self.fail("X4", f"operation {operation} was applied at {seq}, and called not applied")
 
 
-class Hearer(Protocol):
+class ApplyObserver(Protocol):
     """Who is told what a copy of the state is given, and what it makes of it."""
 
     def on_apply(self, member: str, place: int, data: bytes, context: Context) -> None: ...
@@ -291,7 +292,7 @@ class Hearer(Protocol):
     def on_content(self, member: str, applied: int, content: bytes) -> None: ...
 
 
-class Witness:
+class InstrumentedState:
     """One run of one member's state and codec, as they are given to its participant.
 
     Arguments:
@@ -303,7 +304,7 @@ class Witness:
 
     def __init__(
         self,
-        ghost: Hearer,
+        ghost: ApplyObserver,
         member: str,
         state: State,
         codec: Codec,
@@ -396,7 +397,7 @@ class Witness:
 class Listener(EventHandler):
     """One run of one member's event handler: masterships come and go in turns."""
 
-    def __init__(self, ghost: ClusterGhost, member: str) -> None:
+    def __init__(self, ghost: ClusterChecker, member: str) -> None:
         self._ghost = ghost
         self._member = member
         self.leads = False

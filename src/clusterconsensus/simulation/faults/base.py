@@ -15,7 +15,7 @@ from clusterconsensus.simulation.operators import Operators
 from clusterconsensus.simulation.report.recording import SpanKind
 
 
-class Trouble:
+class FaultContext:
     """Faults of one cluster.
 
     Arguments:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import errno
 from random import Random
 
-from clusterconsensus.simulation.faults.base import Trouble, ignore
+from clusterconsensus.simulation.faults.base import FaultContext, ignore
 from clusterconsensus.simulation.faults.bit_rot import damage, damage_last_write
 from clusterconsensus.simulation.machine import Machine
 
 
-class Disks(Trouble):
+class Disks(FaultContext):
     """Faults of disks."""
 
     def slow_disk(self, chance: Random) -> str:

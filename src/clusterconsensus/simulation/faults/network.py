@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from random import Random
 
-from clusterconsensus.simulation.faults.base import Trouble
+from clusterconsensus.simulation.faults.base import FaultContext
 from clusterconsensus.simulation.world.network import KINDS
 
 
-class Links(Trouble):
+class Links(FaultContext):
     """Faults of the network."""
 
     def loss(self, chance: Random) -> str:

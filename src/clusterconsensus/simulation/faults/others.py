@@ -10,10 +10,10 @@ from typing import Any
 
 from clusterconsensus.consensus.messages import Action
 from clusterconsensus.simulation.checkers.invariants import BrokenError
-from clusterconsensus.simulation.faults.base import Trouble, ignore
+from clusterconsensus.simulation.faults.base import FaultContext, ignore
 
 
-class Others(Trouble):
+class Others(FaultContext):
     """Faults of applications, of clocks and of the membership; and what no cluster survives."""
 
     _jumped_at = -math.inf

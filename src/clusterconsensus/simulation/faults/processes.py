@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from random import Random
 
-from clusterconsensus.simulation.faults.base import Trouble
+from clusterconsensus.simulation.faults.base import FaultContext
 
 
-class Processes(Trouble):
+class Processes(FaultContext):
     """Faults of processes and of the power."""
 
     def kill(self, chance: Random) -> str:

@@ -12,7 +12,7 @@ from typing import Any
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError, RemovedError
 from clusterconsensus.participant import Participant
 from clusterconsensus.simulation.checkers.invariants import BrokenError
-from clusterconsensus.simulation.checkers.state_invariants import HEAD_BYTES, Witness
+from clusterconsensus.simulation.checkers.state_invariants import HEAD_BYTES, InstrumentedState
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.machine import GoneError, Machine
 from clusterconsensus.store.embedded import StoreOnParticipant
@@ -37,7 +37,7 @@ class HostedStore(StoreOnParticipant):
         self.machine = machine
         self.loop = machine.loop
         self.chance = chance
-        self._witness: Witness = witness
+        self._witness: InstrumentedState = witness
         self.keep_house = witness.state.on_lease
 
     @property
@@ -50,7 +50,7 @@ class HostedStore(StoreOnParticipant):
         return await super().change(change, timeout=timeout or TIMEOUT_SECONDS)
 
 
-class Company:
+class RecipeActors:
     """All programs that use one recipe.
 
     Arguments:

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from random import Random
 
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.recipes.actors import Company, HostedStore
-from clusterconsensus.store.recipes.lock import Lock, ReadLock, Semaphore, Turn, WriteLock
+from clusterconsensus.simulation.recipes.actors import HostedStore, RecipeActors
+from clusterconsensus.store.recipes.lock import BaseLock, Lock, ReadLock, Semaphore, WriteLock
 
 TTLS = (1.0, 2.0, 5.0)
 LIMIT = 2
@@ -18,7 +18,7 @@ LIMIT = 2
 class Held:
     """Something that a program says it has."""
 
-    def __init__(self, store: HostedStore, name: str, turn: Turn) -> None:
+    def __init__(self, store: HostedStore, name: str, turn: BaseLock) -> None:
         self.store = store
         self.name = name
         self.turn = turn
@@ -34,7 +34,7 @@ class Held:
         return f"{self.name} (token {self.token})"
 
 
-class Turns(Company):
+class Turns(RecipeActors):
     """Programs that take turns.
 
     Whatever the clocks do, no two holders have the same token, and what is protected by tokens sees
@@ -46,8 +46,8 @@ class Turns(Company):
         self,
         cluster: Cluster,
         clocks_agree: bool,
-        ask: Callable[[HostedStore, Random], Turn],
-        admits: Callable[[list[Turn]], bool],
+        ask: Callable[[HostedStore, Random], BaseLock],
+        admits: Callable[[list[BaseLock]], bool],
     ) -> None:
         super().__init__(cluster, clocks_agree)
         self._ask = ask
@@ -98,7 +98,7 @@ class Turns(Company):
                     self.broken("T2", f"{held} has its turn, and its place is gone from the store")
 
 
-def lock(cluster: Cluster, clocks_agree: bool) -> Company:
+def lock(cluster: Cluster, clocks_agree: bool) -> RecipeActors:
     """A lock: one holder."""
     return Turns(
         cluster,
@@ -108,7 +108,7 @@ def lock(cluster: Cluster, clocks_agree: bool) -> Company:
     )
 
 
-def semaphore(cluster: Cluster, clocks_agree: bool) -> Company:
+def semaphore(cluster: Cluster, clocks_agree: bool) -> RecipeActors:
     """A semaphore: a few holders."""
     return Turns(
         cluster,
@@ -118,7 +118,7 @@ def semaphore(cluster: Cluster, clocks_agree: bool) -> Company:
     )
 
 
-def read_write_lock(cluster: Cluster, clocks_agree: bool) -> Company:
+def read_write_lock(cluster: Cluster, clocks_agree: bool) -> RecipeActors:
     """Any number of readers, or one writer."""
     return Turns(
         cluster,
@@ -130,7 +130,7 @@ def read_write_lock(cluster: Cluster, clocks_agree: bool) -> Company:
     )
 
 
-def election(cluster: Cluster, clocks_agree: bool) -> Company:
+def election(cluster: Cluster, clocks_agree: bool) -> RecipeActors:
     """An election: one leader."""
     return Turns(
         cluster,

@@ -8,14 +8,14 @@ from random import Random
 
 from clusterconsensus.errors import ConsensusError, Outcome
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.recipes.actors import Company, HostedStore
+from clusterconsensus.simulation.recipes.actors import HostedStore, RecipeActors
 from clusterconsensus.store.errors import CompactedError, LeaseLostError
 from clusterconsensus.store.operations import Event
 from clusterconsensus.store.recipes.queue import Entry
 from clusterconsensus.store.watch import events_in
 
 
-class Counting(Company):
+class Counting(RecipeActors):
     """Programs that add to one counter: each addition counts once, and tells its sum."""
 
     def __init__(self, cluster: Cluster, clocks_agree: bool) -> None:
@@ -49,7 +49,7 @@ class Counting(Company):
             )
 
 
-class Queueing(Company):
+class Queueing(RecipeActors):
     """Programs that put into one queue and take from it: nothing is lost, nobody has what another
     one has, and nothing is done that was done already."""
 
@@ -127,7 +127,7 @@ class Queueing(Company):
             self.broken("T4", "the queue is empty, and still counts tries")
 
 
-class Watching(Company):
+class Watching(RecipeActors):
     """Programs that change keys and watch them: every revision is told, whole, once, in order."""
 
     def __init__(self, cluster: Cluster, clocks_agree: bool) -> None:

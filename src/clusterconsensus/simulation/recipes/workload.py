@@ -9,13 +9,13 @@ from typing import Any
 from clusterconsensus.simulation.checkers.models import Model
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.recipes import locks, others
-from clusterconsensus.simulation.recipes.actors import Company
+from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.state import Codec
 from clusterconsensus.store.codec import StoreCodec
 from clusterconsensus.store.operations import Delete, Put, Range
 from clusterconsensus.store.state import StoreState
 
-RECIPES: dict[str, Callable[[Cluster, bool], Company]] = {
+RECIPES: dict[str, Callable[[Cluster, bool], RecipeActors]] = {
     "lock": locks.lock,
     "semaphore": locks.semaphore,
     "read-write-lock": locks.read_write_lock,

@@ -95,7 +95,7 @@ class Span(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Of a ``master`` or ``candidate``: the ballot."""
 
 
-class Deed(msgspec.Struct, kw_only=True):
+class InjectedAction(msgspec.Struct, kw_only=True):
     """Something that was done to the cluster from outside."""
 
     at: float
@@ -111,7 +111,7 @@ class Cut(msgspec.Struct, kw_only=True, omit_defaults=True):
     ends: float | None = None
 
 
-class Shown(msgspec.Struct, kw_only=True, omit_defaults=True):
+class ClientCall(msgspec.Struct, kw_only=True, omit_defaults=True):
     """One call of a client; ``returned`` is None for a call without an answer."""
 
     number: int
@@ -146,9 +146,9 @@ class Recording(msgspec.Struct, kw_only=True):
     messages: list[Sent] = []
     marks: list[Mark] = []
     spans: list[Span] = []
-    world: list[Deed] = []
+    world: list[InjectedAction] = []
     cuts: list[Cut] = []
-    operations: list[Shown] = []
+    operations: list[ClientCall] = []
     log: list[str] = []
     dropped: dict[str, int] = {}
     """How many earlier ones the recorder forgot, by the name of the field."""
@@ -199,9 +199,9 @@ class Recorder:
         self._messages: Latest[Sent] = Latest(max_messages)
         self._marks: Latest[Mark] = Latest(max_others)
         self._spans: Latest[Span] = Latest(max_others)
-        self._world: Latest[Deed] = Latest(max_others)
+        self._world: Latest[InjectedAction] = Latest(max_others)
         self._cuts: Latest[Cut] = Latest(max_others)
-        self._operations: Latest[Shown] = Latest(max_others)
+        self._operations: Latest[ClientCall] = Latest(max_others)
         self._log: Latest[str] = Latest(max_others)
         self._open_spans: dict[tuple[str, SpanKind], Span] = {}
         self._open_cuts: dict[tuple[str, str], Cut] = {}
@@ -283,19 +283,19 @@ class Recorder:
     def did(self, at: float, text: str) -> None:
         """Something was done to the cluster: a cut, a heal, a crash."""
         self._note(at)
-        self._world.append(at, Deed(at=at, text=text))
+        self._world.append(at, InjectedAction(at=at, text=text))
 
     def invoked(self, at: float, client: str, member: str, call: str) -> int:
         """A client called. Returns the number to give to ``returned``."""
         self._note(at)
         self._clients.setdefault(client)
         number = self._operations.next
-        shown = Shown(number=number, client=client, member=member, call=call, invoked=at)
+        shown = ClientCall(number=number, client=client, member=member, call=call, invoked=at)
         self._operations.append(at, shown)
         return number
 
     def returned(self, number: int, at: float, outcome: str, result: str = "") -> None:
-        """A client has its answer. ``outcome`` is one word, see ``Shown``."""
+        """A client has its answer. ``outcome`` is one word, see ``ClientCall``."""
         self._note(at)
         shown = self._operations.get(number)
         if shown is not None:

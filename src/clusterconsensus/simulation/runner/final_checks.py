@@ -18,7 +18,7 @@ from clusterconsensus.simulation.checkers.replay import memory_of
 from clusterconsensus.simulation.checkers.snapshots import read_whole
 from clusterconsensus.simulation.clients import Clients
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.incarnation import Life
+from clusterconsensus.simulation.incarnation import MemberIncarnation
 from clusterconsensus.state import whole
 
 MAX_CHECK_STEPS = 200_000
@@ -140,7 +140,7 @@ class Verdicts:
             raise BrokenError("I-16", wrong)
 
 
-def _is_lost(life: Life | None) -> bool:
+def _is_lost(life: MemberIncarnation | None) -> bool:
     return life is None or life.machine.is_lost or life.machine.life is not life
 
 

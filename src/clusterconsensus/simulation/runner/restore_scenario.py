@@ -17,7 +17,7 @@ from clusterconsensus.errors import ApplyError, ConsensusError, Outcome
 from clusterconsensus.simulation.checkers.member_view import decode_configuration
 from clusterconsensus.simulation.clients import Clients
 from clusterconsensus.simulation.cluster import Cluster, LivenessError
-from clusterconsensus.simulation.external_clients import Outsider, operation_asked
+from clusterconsensus.simulation.external_clients import ExternalClient, operation_asked
 from clusterconsensus.simulation.incarnation import DIRECTORY
 from clusterconsensus.simulation.machine import Machine
 from clusterconsensus.simulation.world.content import Image
@@ -81,9 +81,9 @@ class Restoring:
         save(disk, DIRECTORY, BACKUP)
         return disk.read(BACKUP)
 
-    def _visitors(self, cluster: Cluster, name: str) -> list[Outsider]:
+    def _visitors(self, cluster: Cluster, name: str) -> list[ExternalClient]:
         return [
-            Outsider(cluster, f"{name}{number}", self._old.world.chance(f"{name} {number}"))
+            ExternalClient(cluster, f"{name}{number}", self._old.world.chance(f"{name} {number}"))
             for number in range(VISITORS)
         ]
 
@@ -154,7 +154,7 @@ class Restoring:
                 text = f"{machine} takes session {number}, which was opened in another cluster"
                 self._new.ghost.fail("X6", text)
 
-    async def _ask_again(self, client: Outsider) -> None:
+    async def _ask_again(self, client: ExternalClient) -> None:
         """Whoever gets an answer believes it."""
         assert client.unknown is not None
         operation, error = client.unknown

@@ -349,9 +349,9 @@ def run_seeds(
             if not take(run_seed(seed, options)):
                 break
     else:
-        from clusterconsensus.simulation.runner.worker_pool import Crew
+        from clusterconsensus.simulation.runner.worker_pool import WorkerPool
 
-        with Crew(options, jobs) as crew:
+        with WorkerPool(options, jobs) as crew:
             crew.run(chosen, take)
     return summary
 

@@ -25,12 +25,12 @@ from clusterconsensus.errors import ConsensusError
 from clusterconsensus.simulation.checkers.history import Operation
 from clusterconsensus.simulation.checkers.invariants import BrokenError
 from clusterconsensus.simulation.checkers.quiescence import behind, left_over
-from clusterconsensus.simulation.clients import Clients, Habits
+from clusterconsensus.simulation.clients import ClientProfile, Clients
 from clusterconsensus.simulation.cluster import Cluster, LivenessError
 from clusterconsensus.simulation.faults.injector import Injector
 from clusterconsensus.simulation.faults.plan import Plan
 from clusterconsensus.simulation.machine import GoneError, Machine
-from clusterconsensus.simulation.recipes.actors import Company
+from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.recipes.workload import RECIPES, StoreWorkload
 from clusterconsensus.simulation.report.recording import Recorder, Recording
 from clusterconsensus.simulation.runner.final_checks import Verdicts
@@ -169,7 +169,7 @@ class Trial:
         self.plan = plan
         self.workload = workload
         self.injector = Injector(cluster, plan)
-        habits = Habits(
+        habits = ClientProfile(
             pause_seconds=plan.pause_seconds,
             patience_seconds=plan.patience_seconds,
             burst=plan.burst,
@@ -179,7 +179,7 @@ class Trial:
         self.clients.outlive = "restore" in plan.faults
         company = getattr(workload, "company", None)
         clocks_agree = not {"drift", "lease-clock", "freeze"} & set(plan.faults)
-        self.company: Company | None = company and company(cluster, clocks_agree)
+        self.company: RecipeActors | None = company and company(cluster, clocks_agree)
         self.healed_seconds: float | None = None
         self.ballots: int | None = None
 

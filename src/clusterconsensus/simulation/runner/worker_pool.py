@@ -117,7 +117,7 @@ class Worker:
             pipe.close()
 
 
-class Crew:
+class WorkerPool:
     """Several workers. Leaving its context ends them all.
 
     Arguments:
@@ -131,7 +131,7 @@ class Crew:
         self._workers: list[Worker] = []
         self._selector = selectors.DefaultSelector()
 
-    def __enter__(self) -> Crew:
+    def __enter__(self) -> WorkerPool:
         return self
 
     def __exit__(

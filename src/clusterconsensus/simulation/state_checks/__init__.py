@@ -15,7 +15,8 @@ makes up, and reports what it finds to its author: what was seen, at which chang
 
 What is checked:
 
-- ``forbidden_calls``: no method asks a clock, a random source, the environment, files or the network;
+- ``forbidden_calls``: no method asks a clock, a random source, the environment, files or the
+network;
 - ``determinism``: fresh processes under different hash seeds, start times and time zones answer
   alike, and so does a second instance in one process;
 - ``snapshot`` and ``install``: a snapshot is bytes, or pieces that do not depend on what is applied
@@ -24,7 +25,8 @@ What is checked:
 - ``results``: they travel; none is a live part of the state;
 - ``raising``: what raises has changed nothing before.
 
-Reading order: ``loading``, ``findings``, ``apply`` (applies as the library does), ``result_checks`` and
+Reading order: ``loading``, ``findings``, ``apply`` (applies as the library does), ``result_checks``
+and
 ``snapshots`` (the checks inside this process), ``determinism`` with ``messages`` and ``child``,
 ``suite``.
 """

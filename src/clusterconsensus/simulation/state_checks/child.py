@@ -1,7 +1,8 @@
 """One fresh process that applies given changes and tells what came of them.
 
-Started by ``determinism`` as ``python -m clusterconsensus.simulation.state_checks.child``: a ``Task`` as
-JSON on the standard input, one ``Told`` as JSON a line on the standard output. What the state
+Started by ``determinism`` as ``python -m clusterconsensus.simulation.state_checks.child``: a
+``Task`` as
+JSON on the standard input, one ``ChildReply`` as JSON a line on the standard output. What the state
 machine prints goes to the standard error.
 """
 
@@ -17,7 +18,7 @@ import msgspec
 from clusterconsensus.simulation.state_checks.apply import draw, perform, place_in_log
 from clusterconsensus.simulation.state_checks.findings import shown
 from clusterconsensus.simulation.state_checks.loading import load_state, load_workload
-from clusterconsensus.simulation.state_checks.messages import Task, Told, digest, digest_all
+from clusterconsensus.simulation.state_checks.messages import ChildReply, Task, digest, digest_all
 from clusterconsensus.state import whole
 
 MAX_SNAPSHOT_BYTES = 16 * 1024 * 1024
@@ -37,7 +38,7 @@ def main() -> None:
     told = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
 
-    def tell(line: Told) -> None:
+    def tell(line: ChildReply) -> None:
         told.write(msgspec.json.encode(line) + b"\n")
 
     task = msgspec.json.decode(sys.stdin.buffer.read(), type=Task)
@@ -46,13 +47,13 @@ def main() -> None:
     loaded = load_state(task.state)
     if task.workload:
         own = draw(load_workload(task.workload), loaded.codec, task.seed, len(task.changes))
-        tell(Told("workload", 0, digest_all(own)))
+        tell(ChildReply("workload", 0, digest_all(own)))
     state = loaded.factory()
     steps = place_in_log(task.changes, task.seed)
     every = max(1, len(steps) // 10)
     for number, step in enumerate(steps, 1):
         answer = perform(state, loaded.codec, step)
-        tell(Told("answer", number, digest(answer.outcome), answer.shown))
+        tell(ChildReply("answer", number, digest(answer.outcome), answer.shown))
         if number % every == 0 or number == len(steps):
             snapshot: object = None
             with contextlib.suppress(Exception):  # check_snapshot tells of it
@@ -60,7 +61,7 @@ def main() -> None:
             if isinstance(snapshot, bytes):
                 fits = number == len(steps) and len(snapshot) <= MAX_SNAPSHOT_BYTES
                 data = snapshot if fits else b""
-                tell(Told("snapshot", number, digest(snapshot), shown(snapshot), data))
+                tell(ChildReply("snapshot", number, digest(snapshot), shown(snapshot), data))
     told.close()
 
 

@@ -18,7 +18,7 @@ import msgspec
 from clusterconsensus.simulation.runner.subprocesses import answer
 from clusterconsensus.simulation.state_checks.apply import FoundError, first_difference
 from clusterconsensus.simulation.state_checks.findings import Finding
-from clusterconsensus.simulation.state_checks.messages import Task, Told, digest_all
+from clusterconsensus.simulation.state_checks.messages import ChildReply, Task, digest_all
 from clusterconsensus.simulation.state_checks.result_checks import Trial
 
 TIMEOUT_SECONDS = 60.0
@@ -38,7 +38,7 @@ _WORLD_ADVICE = (
 )
 
 
-class Birth(msgspec.Struct, frozen=True):
+class ProcessEnvironment(msgspec.Struct, frozen=True):
     """What a process is born with."""
 
     hash_seed: int
@@ -81,9 +81,9 @@ def compare_processes(
         hints: Where the author's code calls ``hash`` and ``id``.
     """
     born = [
-        Birth(hash_seeds[0]),
-        Birth(hash_seeds[0], elsewhere=True),
-        *map(Birth, dict.fromkeys(hash_seeds[1:])),
+        ProcessEnvironment(hash_seeds[0]),
+        ProcessEnvironment(hash_seeds[0], elsewhere=True),
+        *map(ProcessEnvironment, dict.fromkeys(hash_seeds[1:])),
     ]
     text = ", ".join(map(str, born))
     changes = [step.data for step in trial.steps]
@@ -116,8 +116,8 @@ def compare_processes(
 def _compare(
     trial: Trial,
     hints: dict[str, str],
-    one: tuple[Birth, list[Told]],
-    other: tuple[Birth, list[Told]],
+    one: tuple[ProcessEnvironment, list[ChildReply]],
+    other: tuple[ProcessEnvironment, list[ChildReply]],
 ) -> Finding | None:
     advice = _WORLD_ADVICE if other[0].elsewhere else _HASH_ADVICE
     for name in ("id",) if other[0].elsewhere else ("hash", "id"):
@@ -152,8 +152,8 @@ def _compare(
 
 
 def _first_difference(
-    one: list[Told], other: list[Told], what: str
-) -> tuple[Told, Told] | tuple[None, None]:
+    one: list[ChildReply], other: list[ChildReply], what: str
+) -> tuple[ChildReply, ChildReply] | tuple[None, None]:
     for left, right in zip(one, other, strict=False):
         if left.what == what and right.what == what and left.digest != right.digest:
             return left, right
@@ -182,15 +182,15 @@ def _lead_apart(trial: Trial, one: bytes, other: bytes) -> str:
 
 
 def _run(
-    born: list[Birth], names: tuple[str, str], seed: int, changes: list[bytes]
-) -> list[list[Told]]:
+    born: list[ProcessEnvironment], names: tuple[str, str], seed: int, changes: list[bytes]
+) -> list[list[ChildReply]]:
     """What each process told.
 
     Raises:
         FoundError: one of them died, or time was up.
     """
 
-    def run(birth: Birth) -> list[Told]:
+    def run(birth: ProcessEnvironment) -> list[ChildReply]:
         ahead = CLOCK_AHEAD_SECONDS if birth.elsewhere else 0
         advice = "Nothing that apply, snapshot or install does may end the process."
         try:
@@ -206,7 +206,7 @@ def _run(
                 advice = "Fewer changes (`changes=`), or a quicker apply."
             seen = f"a process with {birth}, told to apply the changes, {error}"
             raise FoundError(Finding("determinism", seen, advice)) from error
-        return [msgspec.json.decode(line, type=Told) for line in told.splitlines()]
+        return [msgspec.json.decode(line, type=ChildReply) for line in told.splitlines()]
 
     with ThreadPoolExecutor(len(born)) as threads:
         return list(threads.map(run, born))

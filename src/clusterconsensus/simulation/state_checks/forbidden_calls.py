@@ -89,7 +89,7 @@ class ForbiddenCallError(BaseException):
         self.call = call
 
 
-class Watch:
+class CallDetector:
     """Listens while functions run, and remembers what they should not have called.
 
     Attributes:
@@ -168,7 +168,7 @@ class Watch:
             self.calls.append(call)
 
 
-_RUN = Watch.run.__code__
+_RUN = CallDetector.run.__code__
 
 
 class _Watched:
@@ -204,7 +204,7 @@ class _Watched:
     def _listen(
         function: Callable[Arguments, Result], *arguments: Arguments.args, **named: Arguments.kwargs
     ) -> Result:
-        watch = Watch()
+        watch = CallDetector()
         try:
             result = watch.run(function, *arguments, **named)
         except Exception as error:

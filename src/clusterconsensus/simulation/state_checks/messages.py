@@ -25,7 +25,7 @@ class Task(msgspec.Struct, frozen=True):
     clock_ahead_seconds: int
 
 
-class Told(msgspec.Struct, frozen=True):
+class ChildReply(msgspec.Struct, frozen=True):
     """What a child says: the answer to a change, a snapshot, or the digest of its own changes.
 
     Attributes:

@@ -19,7 +19,7 @@ from clusterconsensus.simulation.state_checks.apply import (
     perform,
 )
 from clusterconsensus.simulation.state_checks.findings import Finding
-from clusterconsensus.simulation.state_checks.forbidden_calls import ADVICE, Watch, place
+from clusterconsensus.simulation.state_checks.forbidden_calls import ADVICE, CallDetector, place
 from clusterconsensus.simulation.state_checks.loading import LoadedState
 from clusterconsensus.state import State, whole
 
@@ -210,7 +210,7 @@ def check_second_instance(trial: Trial, answers: list[Answer]) -> list[Finding]:
     ]
 
 
-def check_sentinels(trial: Trial, watch: Watch) -> list[Finding]:
+def check_sentinels(trial: Trial, watch: CallDetector) -> list[Finding]:
     """No method asks the world. What ``watch`` hears is left in it, for hints."""
     state, codec = trial.fresh(), trial.loaded.codec
     first_seen: list[Step] = []
@@ -243,7 +243,7 @@ def check_sentinels(trial: Trial, watch: Watch) -> list[Finding]:
 class _Listened:
     """A state for ``perform`` whose ``apply`` is heard by a watch that goes on."""
 
-    def __init__(self, state: State, watch: Watch) -> None:
+    def __init__(self, state: State, watch: CallDetector) -> None:
         self._state, self._watch = state, watch
         self.snapshot, self.install = state.snapshot, state.install
 

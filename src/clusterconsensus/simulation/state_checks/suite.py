@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from clusterconsensus.simulation.state_checks.apply import FoundError, draw, place_in_log
 from clusterconsensus.simulation.state_checks.determinism import compare_processes
 from clusterconsensus.simulation.state_checks.findings import Finding, Findings
-from clusterconsensus.simulation.state_checks.forbidden_calls import Watch
+from clusterconsensus.simulation.state_checks.forbidden_calls import CallDetector
 from clusterconsensus.simulation.state_checks.loading import (
     Workload,
     import_name,
@@ -138,7 +138,7 @@ class _Examination:
             f"results of {len(answers)} changes of seed {seed}; apply raised at {raised} of them"
         )
         self.add(check_results(trial, answers))
-        watch = Watch()
+        watch = CallDetector()
         self.add(check_sentinels(trial, watch))
         self.checked.append("sentinels: clocks, random sources, files, network, environment")
         world = self._compare_processes(trial, names, seed, hash_seeds, watch.hints)

@@ -18,13 +18,13 @@ from clusterconsensus.store.operations import (
 from clusterconsensus.store.recipes.group import Group
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.api import Verbs
+    from clusterconsensus.store.api import BaseStore
 
 
 class Barrier:
     """Holds everybody up who waits, from ``raise_`` until ``lower``."""
 
-    def __init__(self, verbs: Verbs, name: Text) -> None:
+    def __init__(self, verbs: BaseStore, name: Text) -> None:
         self._verbs = verbs
         self._key = b"barrier/" + encoded(name)
 
@@ -66,7 +66,7 @@ class DoubleBarrier:
     # here again. So one who looks later knows that its round is over, whoever has come meanwhile.
 
     def __init__(
-        self, verbs: Verbs, barrier: Text, count: int, name: str, ttl: float = 10.0
+        self, verbs: BaseStore, barrier: Text, count: int, name: str, ttl: float = 10.0
     ) -> None:
         if count < 1:
             raise ValueError(f"a barrier is for at least 1, not {count}")

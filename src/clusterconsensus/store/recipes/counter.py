@@ -9,7 +9,7 @@ from clusterconsensus.store.keys import Text, encoded
 from clusterconsensus.store.operations import Compare, CompareResult, CompareTarget, Put
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.api import Verbs
+    from clusterconsensus.store.api import BaseStore
 
 
 class Counter:
@@ -22,7 +22,7 @@ class Counter:
     stand in each other's way.
     """
 
-    def __init__(self, verbs: Verbs, name: Text) -> None:
+    def __init__(self, verbs: BaseStore, name: Text) -> None:
         self._verbs = verbs
         self._key = b"counter/" + encoded(name)
         self._waiting: list[tuple[int, asyncio.Future[int]]] = []

@@ -14,13 +14,13 @@ from clusterconsensus.store.operations import (
     SortOrder,
     SortTarget,
 )
-from clusterconsensus.store.recipes.lock import Turn
+from clusterconsensus.store.recipes.lock import BaseLock
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.api import Verbs
+    from clusterconsensus.store.api import BaseStore
 
 
-class Term(Turn):
+class Term(BaseLock):
     """One term as the leader, for as long as its ``async with`` lasts.
 
     The body is cancelled if the term ends before. ``token`` is higher in each later term.
@@ -38,7 +38,7 @@ class Election:
             await run_jobs(fence=term.token)
     """
 
-    def __init__(self, verbs: Verbs, name: Text, ttl: float = 10.0) -> None:
+    def __init__(self, verbs: BaseStore, name: Text, ttl: float = 10.0) -> None:
         self._verbs = verbs
         self._name = encoded(name)
         self._ttl = ttl

@@ -14,7 +14,7 @@ from clusterconsensus.store.lease import Lease
 from clusterconsensus.store.operations import Range
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.api import Verbs
+    from clusterconsensus.store.api import BaseStore
 
 
 class Group:
@@ -27,7 +27,7 @@ class Group:
         print(await store.group("workers").members())
     """
 
-    def __init__(self, verbs: Verbs, name: Text, ttl: float = 10.0) -> None:
+    def __init__(self, verbs: BaseStore, name: Text, ttl: float = 10.0) -> None:
         self._verbs = verbs
         self._prefix = b"group/" + encoded(name) + b"/"
         self._ttl = ttl
@@ -72,7 +72,7 @@ class Presence:
     """Being in a group. Should the lease be lost, because the process was frozen or nobody could be
     reached for too long, it joins again as soon as it can."""
 
-    def __init__(self, verbs: Verbs, key: bytes, data: bytes, ttl: float) -> None:
+    def __init__(self, verbs: BaseStore, key: bytes, data: bytes, ttl: float) -> None:
         self._verbs = verbs
         self._key = key
         self._data = data

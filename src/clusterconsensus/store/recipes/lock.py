@@ -15,13 +15,13 @@ from clusterconsensus.store.recipes.lease_guard import Guarded
 from clusterconsensus.store.recipes.wait_queue import Place, everybody_in
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.api import Verbs
+    from clusterconsensus.store.api import BaseStore
 
 
 ASK_SECONDS = 1.0
 
 
-class Turn:
+class BaseLock:
     """Something that one holder after the other has, in the order of requests.
 
     It is free again ``ttl`` seconds after its holder was last heard.
@@ -37,7 +37,7 @@ class Turn:
     alone = True
     """Whether a task that asks again for what it holds would wait for itself."""
 
-    def __init__(self, verbs: Verbs, name: Text, ttl: float = 10.0, value: Text = b"") -> None:
+    def __init__(self, verbs: BaseStore, name: Text, ttl: float = 10.0, value: Text = b"") -> None:
         self._verbs = verbs
         self._line = self.line + encoded(name) + b"/"
         self._ttl = ttl
@@ -194,7 +194,7 @@ def _has_ended(holder: object) -> bool:
     return all(thread.ident != holder for thread in threading.enumerate())
 
 
-TurnT = TypeVar("TurnT", bound=Turn)
+TurnT = TypeVar("TurnT", bound=BaseLock)
 
 
 class Holding(AbstractAsyncContextManager[TurnT]):
@@ -221,7 +221,7 @@ class Holding(AbstractAsyncContextManager[TurnT]):
             await self._turn.end(self._place)
 
 
-class Lock(Turn):
+class Lock(BaseLock):
     """One holder in the whole cluster.
 
     ::
@@ -235,13 +235,13 @@ class Lock(Turn):
     line = b"lock/"
 
 
-class Semaphore(Turn):
+class Semaphore(BaseLock):
     """At most ``limit`` holders in the whole cluster; everybody must name the same limit."""
 
     line = b"semaphore/"
     alone = False
 
-    def __init__(self, verbs: Verbs, name: Text, limit: int, ttl: float = 10.0) -> None:
+    def __init__(self, verbs: BaseStore, name: Text, limit: int, ttl: float = 10.0) -> None:
         super().__init__(verbs, name, ttl)
         if limit < 1:
             raise ValueError(f"a semaphore has a limit of at least 1, not {limit}")
@@ -251,22 +251,22 @@ class Semaphore(Turn):
         return len(ahead) < self._limit
 
 
-class ReadLock(Turn):
+class ReadLock(BaseLock):
     """Shared with other readers, but with no writer; behind a writer that waits, readers wait."""
 
     line = b"rwlock/"
 
-    def __init__(self, verbs: Verbs, name: Text, ttl: float = 10.0) -> None:
+    def __init__(self, verbs: BaseStore, name: Text, ttl: float = 10.0) -> None:
         super().__init__(verbs, name, ttl, b"read")
 
     def _admits(self, ahead: list[KeyValue]) -> bool:
         return all(kv.value == b"read" for kv in ahead)
 
 
-class WriteLock(Turn):
+class WriteLock(BaseLock):
     """Shared with nobody."""
 
     line = b"rwlock/"
 
-    def __init__(self, verbs: Verbs, name: Text, ttl: float = 10.0) -> None:
+    def __init__(self, verbs: BaseStore, name: Text, ttl: float = 10.0) -> None:
         super().__init__(verbs, name, ttl, b"write")

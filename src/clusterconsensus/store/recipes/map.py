@@ -12,7 +12,7 @@ from clusterconsensus.store.keys import Text, encoded
 from clusterconsensus.store.operations import Compare, CompareResult, CompareTarget, Put
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.api import Verbs
+    from clusterconsensus.store.api import BaseStore
 
 ValueT = TypeVar("ValueT")
 
@@ -37,7 +37,7 @@ class Map(Generic[ValueT]):
     Values travel as JSON: whatever ``msgspec`` can make of ``value_type`` and back.
     """
 
-    def __init__(self, verbs: Verbs, name: Text, value_type: type[ValueT]) -> None:
+    def __init__(self, verbs: BaseStore, name: Text, value_type: type[ValueT]) -> None:
         self._verbs = verbs
         self._prefix = b"map/" + encoded(name) + b"/"
         self._encode = msgspec.json.Encoder().encode

@@ -31,7 +31,7 @@ from clusterconsensus.store.operations import (
 from clusterconsensus.store.recipes.lease_guard import Guarded
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.api import Verbs
+    from clusterconsensus.store.api import BaseStore
 
 LOOK_AT = 32
 """Entries that a consumer looks at to find a free one; twice as many if all are taken."""
@@ -60,7 +60,7 @@ class Queue:
         max_tries: An entry that was taken so often without success goes to ``dead``.
     """
 
-    def __init__(self, verbs: Verbs, name: Text, ttl: float = 30.0, max_tries: int = 5) -> None:
+    def __init__(self, verbs: BaseStore, name: Text, ttl: float = 30.0, max_tries: int = 5) -> None:
         if max_tries < 1:
             raise ValueError(f"an entry is tried at least once, not {max_tries} times")
         taken = _PARTS.intersection(encoded(name).split(b"/")[1:])

@@ -30,7 +30,7 @@ from clusterconsensus.store.operations import (
 from clusterconsensus.store.recipes.lease_guard import Guarded
 
 if TYPE_CHECKING:
-    from clusterconsensus.store.api import Verbs
+    from clusterconsensus.store.api import BaseStore
 
 logger = logging.getLogger("clusterconsensus.store")
 
@@ -54,7 +54,7 @@ def everybody_in(line: bytes) -> Range:
 class Place:
     """A place in a line: kept by a lease until ``leave``."""
 
-    def __init__(self, verbs: Verbs, line: bytes, value: bytes, lease: Lease) -> None:
+    def __init__(self, verbs: BaseStore, line: bytes, value: bytes, lease: Lease) -> None:
         self.lease = lease
         self.key = line + f"{lease.id:016x}".encode()
         self.value = value
@@ -66,7 +66,7 @@ class Place:
     @classmethod
     async def take(
         cls,
-        verbs: Verbs,
+        verbs: BaseStore,
         line: bytes,
         value: bytes,
         ttl: float,

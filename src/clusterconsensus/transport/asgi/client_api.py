@@ -5,7 +5,8 @@ participant here; ``GET`` serves for ``status``. The body is a JSON object with 
 call, the answer is JSON. A failure is a ``calls.Failure`` with a within_file_limit status, and with
 ``Retry-After`` where the same call may succeed later.
 
-Who asks, and for which cluster, is looked at before the body is read; ``origin_check`` tells what pages
+Who asks, and for which cluster, is looked at before the body is read; ``origin_check`` tells what
+pages
 may ask.
 """
 
@@ -39,7 +40,7 @@ from clusterconsensus.errors import (
 from clusterconsensus.printable import printable
 from clusterconsensus.transport.asgi.connection import caller_of, logger, names_of
 from clusterconsensus.transport.asgi.origin_check import demand_no_page
-from clusterconsensus.transport.base import Desk
+from clusterconsensus.transport.base import ClientHandler
 from clusterconsensus.transport.http import needs_extra
 from clusterconsensus.transport.http.paths import (
     ACKED_HEADER,
@@ -121,7 +122,7 @@ class ClientApi:
 
     def __init__(
         self,
-        desk_of: Callable[[str], Desk | None],
+        desk_of: Callable[[str], ClientHandler | None],
         *,
         tls: Tls | None = None,
         max_body_bytes: int = MAX_BODY_BYTES,
@@ -149,7 +150,7 @@ class ClientApi:
 
 
 def client_routes(
-    desk_of: Callable[[str], Desk | None],
+    desk_of: Callable[[str], ClientHandler | None],
     *,
     tls: Tls | None = None,
     max_body_bytes: int = MAX_BODY_BYTES,

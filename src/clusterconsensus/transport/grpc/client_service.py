@@ -30,7 +30,7 @@ from clusterconsensus.errors import (
     SettingsError,
     SnapshotError,
 )
-from clusterconsensus.transport.base import Desk
+from clusterconsensus.transport.base import ClientHandler
 from clusterconsensus.transport.endpoint import logger
 from clusterconsensus.transport.grpc import clients_pb2 as pb
 from clusterconsensus.transport.grpc import unary
@@ -216,7 +216,7 @@ class ClientService:
         tls: Tells what a certificate allows; without it everybody may do everything.
     """
 
-    def __init__(self, desks: Mapping[str, Desk], tls: Tls | None) -> None:
+    def __init__(self, desks: Mapping[str, ClientHandler], tls: Tls | None) -> None:
         self._desks = desks
         self._tls = tls
         self._open = 0

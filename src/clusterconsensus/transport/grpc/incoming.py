@@ -42,7 +42,7 @@ MAX_UNSAID = 2 * MAX_CLUSTERS
 NOT_HERE = "the cluster is not attached here"
 
 
-class Speaker:
+class PeerChannel:
     """A member that speaks for a cluster on a call."""
 
     __slots__ = ("attachment", "cluster", "is_impostor", "member", "sender")
@@ -107,14 +107,14 @@ class IncomingCalls:
         if tasks:
             await asyncio.wait(tasks, timeout=seconds)
 
-    def look_for(self, call: IncomingCall, speakers: list[Speaker]) -> None:
+    def look_for(self, call: IncomingCall, speakers: list[PeerChannel]) -> None:
         """A call broke. Report those of its speakers that are gone, and for a while know the others
         again when they call."""
         task = self.endpoint.loop.create_task(self._look_for(call, speakers))
         self._looking.add(task)
         task.add_done_callback(self._looking.discard)
 
-    async def _look_for(self, call: IncomingCall, speakers: list[Speaker]) -> None:
+    async def _look_for(self, call: IncomingCall, speakers: list[PeerChannel]) -> None:
         loop = self.endpoint.loop
         gone = {
             address
@@ -128,7 +128,7 @@ class IncomingCalls:
         for speaker in speakers:
             self.left(call, speaker, is_news=False)
 
-    def left(self, call: IncomingCall, speaker: Speaker, *, is_news: bool) -> None:
+    def left(self, call: IncomingCall, speaker: PeerChannel, *, is_news: bool) -> None:
         """A member does not speak on this call any more; unless it does on another, that may be
         news."""
         key = (speaker.cluster, speaker.member.id)
@@ -150,7 +150,7 @@ class IncomingCall:
         self._counters = calls.endpoint.counters
         self._context = context
         self._reader = Reader(calls.endpoint.settings.max_message_bytes)
-        self._speakers: dict[str, Speaker] = {}
+        self._speakers: dict[str, PeerChannel] = {}
         task = asyncio.current_task()
         assert task is not None
         self.task = task
@@ -235,7 +235,7 @@ class IncomingCall:
             if (gone := self._speakers.pop(cluster, None)) is not None:
                 self._calls.left(self, gone, is_news=True)
 
-    def _speaks(self, cluster: str, source: Source) -> Speaker:
+    def _speaks(self, cluster: str, source: Source) -> PeerChannel:
         """A member speaks for the first time on this call."""
         earlier = self._speakers.pop(cluster, None)
         if earlier is not None:
@@ -243,7 +243,7 @@ class IncomingCall:
         if len(self._speakers) >= MAX_CLUSTERS:
             raise FrameError(Fault.MALFORMED, f"more than {MAX_CLUSTERS} clusters on one call")
         identity = identify(self._endpoint.tls, self._context, source.member.id)
-        speaker = self._speakers[cluster] = Speaker(cluster, source.member, identity)
+        speaker = self._speakers[cluster] = PeerChannel(cluster, source.member, identity)
         if speaker.is_impostor:
             self._counters.wrong_certificates += 1
             reason = f"the certificate does not speak for {source.member.id!r}"
@@ -262,7 +262,7 @@ class IncomingCall:
             self._hold(speaker)
         return speaker
 
-    def _hold(self, speaker: Speaker) -> None:
+    def _hold(self, speaker: PeerChannel) -> None:
         """From now on the member speaks on this call."""
         key = (speaker.cluster, speaker.member.id)
         earlier = self._calls.holders.get(key)
@@ -292,7 +292,7 @@ class IncomingCall:
 
     # Answering and ending
 
-    def _refuse(self, speaker: Speaker, reason: str) -> None:
+    def _refuse(self, speaker: PeerChannel, reason: str) -> None:
         self._counters.refusals_sent += 1
         self._tell(pb.Notice(refusing=pb.Refusing(cluster=speaker.cluster, reason=reason)))
 

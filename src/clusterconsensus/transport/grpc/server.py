@@ -13,7 +13,7 @@ from clusterconsensus.transport.address import (
     parse_address,
     within_file_limit,
 )
-from clusterconsensus.transport.base import Desk
+from clusterconsensus.transport.base import ClientHandler
 from clusterconsensus.transport.endpoint import Attachment, Endpoint
 from clusterconsensus.transport.grpc.batches import GROWTH
 from clusterconsensus.transport.grpc.client_service import ClientService
@@ -40,7 +40,7 @@ class GrpcServer:
         desks: Who answers clients, by cluster; looked into at each call.
     """
 
-    def __init__(self, endpoint: Endpoint, desks: Mapping[str, Desk]) -> None:
+    def __init__(self, endpoint: Endpoint, desks: Mapping[str, ClientHandler]) -> None:
         self._endpoint = endpoint
         self._members = IncomingCalls(endpoint)
         self.member_calls = MemberCalls(endpoint)

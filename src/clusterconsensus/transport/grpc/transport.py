@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.settings import Settings
-from clusterconsensus.transport.base import Desk
+from clusterconsensus.transport.base import ClientHandler
 from clusterconsensus.transport.connections import ConnectionManager
 from clusterconsensus.transport.endpoint import Endpoint, logger
 from clusterconsensus.transport.envelope import EnvelopeError
@@ -53,10 +53,10 @@ class GrpcTransport(ConnectionManager):
     ) -> None:
         super().__init__(address, tls=tls, plain_text=plain_text, settings=settings)
         self._packer = Packer()
-        self._desks: dict[str, Desk] = {}
+        self._desks: dict[str, ClientHandler] = {}
         self._listener: GrpcServer | None = None
 
-    def serve(self, cluster: str, desk: Desk) -> None:
+    def serve(self, cluster: str, desk: ClientHandler) -> None:
         """Answer clients that name this cluster by its desk, until it is detached."""
         self._desks[cluster] = desk
 

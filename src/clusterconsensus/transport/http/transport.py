@@ -23,7 +23,7 @@ from clusterconsensus.transport.asgi.client_api import ClientApi
 from clusterconsensus.transport.asgi.connection import names_of
 from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.asgi.origin_check import is_loopback, only_by_own_name
-from clusterconsensus.transport.base import Desk
+from clusterconsensus.transport.base import ClientHandler
 from clusterconsensus.transport.connections import ConnectionManager
 from clusterconsensus.transport.endpoint import Endpoint, logger
 from clusterconsensus.transport.envelope import EnvelopeError
@@ -76,7 +76,7 @@ class HttpTransport(ConnectionManager):
     ) -> None:
         super().__init__(address, tls=tls, plain_text=plain_text, settings=settings)
         self._listen = listen
-        self._desks: dict[str, Desk] = {}
+        self._desks: dict[str, ClientHandler] = {}
         limit = self._settings.max_message_bytes
         self._clients = ClientApi(self._desks.get, tls=tls, max_body_bytes=limit)
         self._packer = Packer()
@@ -98,7 +98,7 @@ class HttpTransport(ConnectionManager):
         else:
             await respond(send, cluster, HTTPStatus.NOT_FOUND, b"no cluster is attached here")
 
-    def serve(self, cluster: str, desk: Desk) -> None:
+    def serve(self, cluster: str, desk: ClientHandler) -> None:
         """Answer clients that name this cluster by its desk, until it is detached."""
         self._desks[cluster] = desk
 

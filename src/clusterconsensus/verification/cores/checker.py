@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from clusterconsensus.simulation.checkers.invariants import BrokenError, Ghost
+from clusterconsensus.simulation.checkers.invariants import BrokenError, InvariantChecker
 from clusterconsensus.verification.cores.machine import Machine
 
-__all__ = ["BrokenError", "CoreGhost"]
+__all__ = ["BrokenError", "CoreChecker"]
 
 
-class CoreGhost(Ghost):
+class CoreChecker(InvariantChecker):
     """Checks a cluster of bare cores."""
 
     def on_machine(self, machine: Machine, first: int) -> None:

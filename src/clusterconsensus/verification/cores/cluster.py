@@ -44,7 +44,7 @@ from clusterconsensus.simulation.report.describe import (
     describe_seats,
 )
 from clusterconsensus.simulation.report.recording import Fate
-from clusterconsensus.verification.cores.checker import CoreGhost
+from clusterconsensus.verification.cores.checker import CoreChecker
 from clusterconsensus.verification.cores.machine import Done, Opened
 from clusterconsensus.verification.cores.member import Call, Member, ReadCall
 from clusterconsensus.verification.cores.recorder import UNNUMBERED, Notes
@@ -93,7 +93,7 @@ class Cluster:
         self.by_id: dict[str, Member] = {}
         self.links: dict[tuple[str, str], list[Packet]] = {}
         self.cuts: set[tuple[str, str]] = set()
-        self.ghost = CoreGhost(self.members)
+        self.ghost = CoreChecker(self.members)
         self.notes: Notes | None = None
         """Where everything is written down for a drawing."""
         self.told: list[str] = []

@@ -76,7 +76,7 @@ class Snapshot:
         return _decode_content(self.data)
 
 
-class Store:
+class ModelDisk:
     """What is durable, what was written and not synced, and the snapshots."""
 
     def __init__(self) -> None:

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from clusterconsensus.consensus.events import Event
 from clusterconsensus.consensus.messages import Group
 from clusterconsensus.consensus.replica import Replica
-from clusterconsensus.consensus.replica_state import Local
+from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.replicated_time import ReplicatedTime
-from clusterconsensus.consensus.restart import Durable, restart
+from clusterconsensus.consensus.restart import DurableState, restart
 from clusterconsensus.consensus.sessions import encode_requests
 from clusterconsensus.consensus.types import (
     NOBODY,
@@ -26,7 +26,7 @@ from clusterconsensus.consensus.types import (
     incarnation,
 )
 from clusterconsensus.settings import Settings
-from clusterconsensus.verification.cores.disk import Snapshot, Store
+from clusterconsensus.verification.cores.disk import ModelDisk, Snapshot
 from clusterconsensus.verification.cores.machine import Machine
 
 
@@ -108,7 +108,7 @@ class Member:
         self.settings = settings
         self.clock_offset = 1_000.0 * place
         self.wall_skew = 0.5 * place
-        self.store = Store()
+        self.store = ModelDisk()
         self.inbox: deque[Event] = deque()
         self.machine = Machine()
         self.client = Client(0)
@@ -137,7 +137,7 @@ class Member:
         return self.replica
 
     @property
-    def local(self) -> Local:
+    def local(self) -> ReplicaState:
         return self.running.local
 
     @property
@@ -204,7 +204,7 @@ class Member:
             configuration = (head.configuration_seq, head.configuration)
         for entry in store.log.between(machine.applied + 1, commit):
             machine.apply(entry)
-        durable = Durable(
+        durable = DurableState(
             promised=store.promised,
             base=store.log.base,
             runs=store.log.runs,

@@ -14,7 +14,8 @@ Theory of operation
 
 The cores are those of production, and they are deterministic: what a member does is decided by its
 state and the event alone. So each step of one member is computed once, by a real core, and then
-looked up wherever it occurs again; the state of the cluster is a handful of numbers. ``member_state``
+looked up wherever it occurs again; the state of the cluster is a handful of numbers.
+``member_state``
 says what is left out (time, above all) and why that is safe to leave out.
 
 Reading order: ``bounds``, ``freezing`` (a core's state as a value), ``member_state`` (one member),

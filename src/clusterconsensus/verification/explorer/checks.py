@@ -42,7 +42,7 @@ from clusterconsensus.verification.durable_log import DurableLog
 from clusterconsensus.verification.explorer.disks import Disk
 
 if TYPE_CHECKING:
-    from clusterconsensus.verification.explorer.member_state import Moment
+    from clusterconsensus.verification.explorer.member_state import MemberState
 
 rules = Rules()
 
@@ -67,7 +67,7 @@ class View:
     def __init__(
         self,
         truth: Truth,
-        members: Sequence[Moment],
+        members: Sequence[MemberState],
         place: int,
         names: Sequence[Incarnation],
         name: str,

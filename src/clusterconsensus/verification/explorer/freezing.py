@@ -25,7 +25,7 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.consensus.acceptor import Acceptor
-from clusterconsensus.consensus.catchup import Sending, SnapshotReceiver, SnapshotSender
+from clusterconsensus.consensus.catchup import SnapshotReceiver, SnapshotSender, SnapshotTransfer
 from clusterconsensus.consensus.divergence import DivergenceDetector
 from clusterconsensus.consensus.election import Candidacy, Election
 from clusterconsensus.consensus.handover import Handover
@@ -38,7 +38,7 @@ from clusterconsensus.consensus.reads import Reads
 from clusterconsensus.consensus.recovery import Recovery
 from clusterconsensus.consensus.removal_notices import Departure, RemovalNotices
 from clusterconsensus.consensus.replica import Replica
-from clusterconsensus.consensus.replica_state import Local
+from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.replicated_time import ReplicatedTime
 from clusterconsensus.consensus.types import NOBODY
 from clusterconsensus.settings import Settings
@@ -67,7 +67,7 @@ PLACES = (
 
 _STANDING = frozenset(
     {
-        Local,
+        ReplicaState,
         Log,
         ReplicatedTime,
         Acceptor,
@@ -84,7 +84,7 @@ _STANDING = frozenset(
         Recovery,
     }
 )
-_PASSING = frozenset({Candidacy, Progress, CatchUpRound, Request, Departure, Sending})
+_PASSING = frozenset({Candidacy, Progress, CatchUpRound, Request, Departure, SnapshotTransfer})
 """Parts that come and go. They refer to no other part."""
 
 _OWN = ("_attempts_seen", "_halted", "settled")
@@ -212,7 +212,7 @@ def thaw(frozen: Frozen, into: Replica | None = None) -> Replica:
         into: A replica to refill; it shares nothing that can change with any other afterwards.
             None makes a new one.
     """
-    replica = Replica(Local(NOBODY, Settings(), Log())) if into is None else into
+    replica = Replica(ReplicaState(NOBODY, Settings(), Log())) if into is None else into
     for part, values in zip(_parts_of(replica), frozen, strict=False):
         _refill(part, values)
     for name, value in zip(_OWN, frozen[-1], strict=True):

@@ -1,6 +1,7 @@
 """One member at one moment, and what it makes of one event.
 
-A ``Moment`` is all that a member is between two events: its core, frozen, its disk, and the highest
+A ``MemberState`` is all that a member is between two events: its core, frozen, its disk, and the
+highest
 ballot that it has ever told anybody to have promised. Moments are interned: equal ones are one
 object with one number. What an event does to a member depends on the moment and the event alone, so
 the real core is stepped once for each such pair, and never again (``Members.step``).
@@ -32,9 +33,9 @@ from clusterconsensus.consensus.log import Log, LogError
 from clusterconsensus.consensus.lost_log import LostLog
 from clusterconsensus.consensus.messages import Accepted, Message, Promise, PromisePart
 from clusterconsensus.consensus.replica import Replica
-from clusterconsensus.consensus.replica_state import Local
+from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.replicated_time import ReplicatedTime
-from clusterconsensus.consensus.restart import Durable, restart
+from clusterconsensus.consensus.restart import DurableState, restart
 from clusterconsensus.consensus.types import (
     NOBODY,
     ZERO,
@@ -71,7 +72,7 @@ BEAT = events.EndOfTurn(WALL_START)
 """Stands for a turn with nothing in it, at the moment when a heartbeat is due."""
 
 
-class Moment:
+class MemberState:
     """A member between two events. ``number`` is its place among all moments."""
 
     __slots__ = (
@@ -144,11 +145,11 @@ class Members:
 
     def __init__(self, names: Sequence[Incarnation], founding: tuple[Entry, ...]) -> None:
         self.names = tuple(names)
-        self.moments: list[Moment] = []
+        self.moments: list[MemberState] = []
         self._places = {name: place for place, name in enumerate(names)}
         self._numbers: dict[tuple[Frozen, Disk, Ballot], int] = {}
         self._replicas = [
-            Replica(Local(name, LIMITS, Log(), founding[-1].ballot)) for name in names
+            Replica(ReplicaState(name, LIMITS, Log(), founding[-1].ballot)) for name in names
         ]
         first = Disk(founding[-1].ballot, DurableLog(entries=founding), len(founding))
         self.first: tuple[int, ...] = tuple(
@@ -224,7 +225,7 @@ class Members:
             self.names[place],
             "",
             LIMITS,
-            Durable(
+            DurableState(
                 promised=disk.promised,
                 base=log.base,
                 runs=log.runs,
@@ -261,14 +262,14 @@ class Members:
         number = self._numbers.get(key)
         if number is None:
             number = self._numbers[key] = len(self.moments)
-            self.moments.append(Moment(number, place, frozen, disk, said, replica))
+            self.moments.append(MemberState(number, place, frozen, disk, said, replica))
         return number
 
 
 class _Turn:
     """The turns of one member that one happening brings about."""
 
-    def __init__(self, place: int, moment: Moment, replica: Replica) -> None:
+    def __init__(self, place: int, moment: MemberState, replica: Replica) -> None:
         self.place = place
         self.who = member_id_of(replica.local.name)
         self.replica = replica

@@ -1,7 +1,8 @@
 """The proof of the journal: what a power failure leaves, and what rots.
 
 ``check_crash_states`` lives a member's life and opens every disk that a power failure could leave
-at any operation (``scenarios``). ``check_flips`` lets every byte of a small directory rot in turn. Both
+at any operation (``scenarios``). ``check_flips`` lets every byte of a small directory rot in turn.
+Both
 run the real identity and journal; they stop at the first thing that is wrong and tell it in their
 report.
 
@@ -42,7 +43,7 @@ from clusterconsensus.verification.journals.model import (
     entries,
     read_all,
 )
-from clusterconsensus.verification.journals.scenarios import DisprovedError, Life, live
+from clusterconsensus.verification.journals.scenarios import DisprovedError, JournalScenario, live
 
 Progress = Callable[[int], None]
 """Told now and then how much has been checked."""
@@ -92,7 +93,7 @@ def check_crash_states(
 
     with _quiet():
         while counts["states"] < states_at_least and not failure:
-            life = Life(every_cut, on_state)
+            life = JournalScenario(every_cut, on_state)
             try:
                 live(life, number)
             except Exception as error:

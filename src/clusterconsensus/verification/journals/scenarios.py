@@ -59,7 +59,7 @@ class DisprovedError(Exception):
 Possible = tuple[Expected, list[Deed]]
 
 
-class Life:
+class JournalScenario:
     """One member on one disk.
 
     Arguments:
@@ -285,7 +285,7 @@ class Life:
             self._open(disk, directory.identity.disk_id)
 
 
-def told(life: Life) -> None:
+def told(life: JournalScenario) -> None:
     """Creation, batches, groups, truncation, rollover, preparation, a large batch."""
     life.open()
     life.join()
@@ -317,7 +317,7 @@ def told(life: Life) -> None:
     life.before("the end", DIRECTORY)
 
 
-def told_again(life: Life) -> None:
+def told_again(life: JournalScenario) -> None:
     """An orderly end and what comes after it: cutting off, promises, several of both at once."""
     life.open()
     life.join()
@@ -341,7 +341,7 @@ def told_again(life: Life) -> None:
     life.before("the end", DIRECTORY)
 
 
-def told_at_last(life: Life) -> None:
+def told_at_last(life: JournalScenario) -> None:
     """Compaction, a log that is given up, damage and what comes after it."""
     life.open()
     life.join()
@@ -378,7 +378,7 @@ def told_at_last(life: Life) -> None:
         raise DisprovedError("the journal was damaged, and nobody has noticed")
 
 
-class Drawn:
+class RandomScenario:
     """A life that chance decides.
 
     Arguments:
@@ -386,7 +386,7 @@ class Drawn:
         steps: How many things happen.
     """
 
-    def __init__(self, life: Life, chance: Random, steps: int = 12) -> None:
+    def __init__(self, life: JournalScenario, chance: Random, steps: int = 12) -> None:
         self.life = life
         self.chance = chance
         self.steps = steps
@@ -488,7 +488,7 @@ class Drawn:
         return units
 
 
-def live(life: Life, number: int) -> None:
+def live(life: JournalScenario, number: int) -> None:
     """Live one of the lives: 0 to 2 are told, every other is drawn, always the same."""
     if number == 0:
         told(life)
@@ -497,4 +497,4 @@ def live(life: Life, number: int) -> None:
     elif number == 2:
         told_at_last(life)
     else:
-        Drawn(life, Random(number)).run()
+        RandomScenario(life, Random(number)).run()

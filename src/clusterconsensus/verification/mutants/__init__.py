@@ -3,7 +3,8 @@
 ``mutants.txt`` has them as diffs; ``MUTANTS`` is the same by name. ``apply`` puts one of them into
 the running program for a while; ``kill`` runs the cheapest check that is known to catch it,
 ``spare`` the same check without it. Reading order: ``table`` (what a mutant is), ``diffs`` (how it
-is put in), ``unit_checks``, ``runtime_checks`` and ``transport_checks`` (small checks of single parts),
+is put in), ``unit_checks``, ``runtime_checks`` and ``transport_checks`` (small checks of single
+parts),
 ``cluster_checks`` (whole clusters in one moment), ``kills``.
 """
 

@@ -19,7 +19,7 @@ from clusterconsensus.simulation.bootstrap_scenario import bootstrap
 from clusterconsensus.simulation.checkers.models import CounterState
 from clusterconsensus.simulation.checkers.quiescence import left_over
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.external_clients import Outsider
+from clusterconsensus.simulation.external_clients import ExternalClient
 from clusterconsensus.simulation.machine import Machine
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.simulation.world.network import kind_of
@@ -132,7 +132,7 @@ def unknown_outcome_and_a_later_session() -> None:
 
     async def main() -> None:
         await cluster.found("abc")
-        client = Outsider(cluster, "shop", Random(1))
+        client = ExternalClient(cluster, "shop", Random(1))
         async with client:
             answered, lost = asyncio.Event(), asyncio.Event()
             ask = client.line.ask
@@ -149,7 +149,7 @@ def unknown_outcome_and_a_later_session() -> None:
             slow = asyncio.create_task(client.submit(["add", 1]))
             await answered.wait()
             # The same name opens a session in the place of the one before.
-            async with Outsider(cluster, "shop", Random(2)) as other:
+            async with ExternalClient(cluster, "shop", Random(2)) as other:
                 await other.submit(["add", 10])
             await client.submit(["add", 100])
             lost.set()

@@ -8,18 +8,18 @@ from typing import Any, cast
 from clusterconsensus.consensus import events, messages
 from clusterconsensus.consensus.types import NOBODY, Incarnation, Member
 from clusterconsensus.errors import DiskFullError, RemovedError
-from clusterconsensus.runtime.host import Parts
+from clusterconsensus.runtime.host import MemberComponents
 from clusterconsensus.runtime.messenger import Messenger
 from clusterconsensus.runtime.status import ParticipantEvent
 from clusterconsensus.settings import Settings
 
 
-class StandIn:
+class FakeHost:
     """A ``Host``, and the ``Messenger`` of it.
 
     Arguments:
         settings: The member's.
-        parts: What the real part needs of ``Parts``, by name.
+        parts: What the real part needs of ``MemberComponents``, by name.
     """
 
     def __init__(self, settings: Settings | None = None, **parts: Any) -> None:
@@ -27,7 +27,7 @@ class StandIn:
         self.settings = settings or Settings()
         environment = SimpleNamespace(wall_seconds=lambda: 1.0, pause=lambda seconds: None)
         held = {"environment": environment, "settings": self.settings, **parts}
-        self.parts = cast(Parts, SimpleNamespace(**held))
+        self.parts = cast(MemberComponents, SimpleNamespace(**held))
         self.messenger = cast(Messenger, self)
         self.leader: Incarnation | None = None
         self.first_number = 1

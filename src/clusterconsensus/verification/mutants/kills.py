@@ -26,7 +26,7 @@ from clusterconsensus.verification.cores.fuzz import Schedule
 from clusterconsensus.verification.cores.member import Member
 from clusterconsensus.verification.cores.story import StoryError, tell
 from clusterconsensus.verification.journals.crash_states import whole_writes
-from clusterconsensus.verification.journals.scenarios import DisprovedError, Life, live
+from clusterconsensus.verification.journals.scenarios import DisprovedError, JournalScenario, live
 from clusterconsensus.verification.mutants.cluster_checks import SCENES
 from clusterconsensus.verification.mutants.runtime_checks import RUNTIME_DRILLS
 from clusterconsensus.verification.mutants.table import EXPECT, Mutant
@@ -150,7 +150,7 @@ def _schedule(seed: int) -> None:
 
 
 def _live(number: int) -> None:
-    live(Life(whole_writes), number)
+    live(JournalScenario(whole_writes), number)
 
 
 def _first(

@@ -31,13 +31,13 @@ from clusterconsensus.consensus.types import (
     Position,
 )
 from clusterconsensus.errors import BrokenInvariantError, OutcomeUnknownError
-from clusterconsensus.runtime.applier import Applier, Deaf
+from clusterconsensus.runtime.applier import Applier, NullListener
 from clusterconsensus.runtime.envelope import EnvelopeValidator, encode_message
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.journal_writer import JournalWriter
-from clusterconsensus.runtime.requests.flow_control import Window
+from clusterconsensus.runtime.requests.flow_control import SendWindow
 from clusterconsensus.runtime.requests.reads import ReadRequests
-from clusterconsensus.runtime.requests.submits import Submits
+from clusterconsensus.runtime.requests.submits import SubmitQueue
 from clusterconsensus.runtime.startup import OpenedMember, open_member
 from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.world.disk import Disk
@@ -52,7 +52,7 @@ from clusterconsensus.verification.journals.model import (
     entries,
     read_all,
 )
-from clusterconsensus.verification.mutants.fake_host import StandIn
+from clusterconsensus.verification.mutants.fake_host import FakeHost
 from clusterconsensus.verification.mutants.unit_checks import DrillError, expect
 
 A, B = Incarnation("a@d1"), Incarnation("b@d2")
@@ -109,7 +109,7 @@ def appliers() -> None:
     found: list[tuple[int, int]] = []
     for clock in (0.0, 1e9):
         state = Counter()
-        applier = Applier(state, MsgpackCodec(), Deaf(), lambda clock=clock: clock, 1.0)  # type: ignore[misc]  # mypy cannot infer a lambda with a default
+        applier = Applier(state, MsgpackCodec(), NullListener(), lambda clock=clock: clock, 1.0)  # type: ignore[misc]  # mypy cannot infer a lambda with a default
         applier.run(lambda seq: log[seq - 1], len(log))
         if not found:
             expect(state.count == 2, "I-15", f"two additions took effect {state.count} times")
@@ -123,7 +123,7 @@ def appliers() -> None:
 def _installs(applier: Applier) -> None:
     """A member that begins with a snapshot would take the very same one."""
     taken = applier.capture()
-    other = Applier(Counter(), MsgpackCodec(), Deaf(), lambda: 0.0, 1.0)
+    other = Applier(Counter(), MsgpackCodec(), NullListener(), lambda: 0.0, 1.0)
     other.begin_install()
     sessions, state = encode_saved(taken.sessions), BytesIO(whole(taken.state))
     other.end_install(
@@ -146,8 +146,8 @@ def _refuses(applier: Applier, entry: Entry, error: type[BaseException], rule: s
 
 
 async def _submits() -> None:
-    host = StandIn(Settings(submit_timeout_seconds=5.0))
-    submits = Submits(host, Window(host))
+    host = FakeHost(Settings(submit_timeout_seconds=5.0))
+    submits = SubmitQueue(host, SendWindow(host))
     host.follow(B)
     submits.on_leader()
     lost = submits.submit(b"one", 3, None)
@@ -194,7 +194,7 @@ def submits() -> None:
 async def _questions() -> None:
     applier = SimpleNamespace(applied=3)
     replica = SimpleNamespace(read_question=lambda number, lease: ReadAsk(number, lease))
-    host = StandIn(applier=applier, replica=replica)
+    host = FakeHost(applier=applier, replica=replica)
     host.follow(B)
     reads = ReadRequests(host)
     future = reads.read(None)
@@ -245,7 +245,7 @@ async def _writing() -> None:
     open_directory(disk, DIRECTORY, "shop", "a", DISK_ID)
     journal = Journal.open(disk, DIRECTORY, disk_id=DISK_ID, segment_bytes=SEGMENT_BYTES)
     durable: list[int] = []
-    host = StandIn(journal=journal, writer=worker)
+    host = FakeHost(journal=journal, writer=worker)
     writing = JournalWriter(host, durable.append)
 
     def write(number: int, size_bytes: int = 10) -> None:

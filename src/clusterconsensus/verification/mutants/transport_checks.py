@@ -24,8 +24,8 @@ from clusterconsensus.runtime.envelope import EnvelopeValidator, encode_message
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.events import EventPublisher
 from clusterconsensus.runtime.messenger import Messenger
-from clusterconsensus.runtime.requests.flow_control import Window
-from clusterconsensus.runtime.requests.submits import Submits
+from clusterconsensus.runtime.requests.flow_control import SendWindow
+from clusterconsensus.runtime.requests.submits import SubmitQueue
 from clusterconsensus.runtime.startup import OpenedMember, open_member
 from clusterconsensus.runtime.status import EventHandler
 from clusterconsensus.settings import Settings
@@ -47,7 +47,7 @@ from clusterconsensus.transport.frames import (
 )
 from clusterconsensus.transport.tcp.incoming import IncomingConnection, TcpServer
 from clusterconsensus.verification.journals.model import DIRECTORY, SEGMENT_BYTES
-from clusterconsensus.verification.mutants.fake_host import StandIn
+from clusterconsensus.verification.mutants.fake_host import FakeHost
 from clusterconsensus.verification.mutants.unit_checks import expect
 
 A, B, C = Incarnation("a@d1"), Incarnation("b@d2"), Incarnation("c@d3")
@@ -88,7 +88,7 @@ class Held:
         return
 
 
-class Posted:
+class RecordingTransport:
     """A transport that keeps what is sent: to whom, and the whole message."""
 
     max_message_bytes = 64 * 1024 * 1024
@@ -100,7 +100,9 @@ class Posted:
         self.sent.append((to.id, b"".join(parts)))
 
 
-async def _member(disk: Disk, worker: Held, posted: Posted) -> tuple[OpenedMember, Driver]:
+async def _member(
+    disk: Disk, worker: Held, posted: RecordingTransport
+) -> tuple[OpenedMember, Driver]:
     """Member b, which belongs to no cluster yet."""
     opened = await open_member(
         cluster="shop",
@@ -120,7 +122,7 @@ async def _member(disk: Disk, worker: Held, posted: Posted) -> tuple[OpenedMembe
 
 
 async def _joining() -> None:
-    disk, worker, posted = Disk(), Held(), Posted()
+    disk, worker, posted = Disk(), Held(), RecordingTransport()
     opened, driver = await _member(disk, worker, posted)
     master = EnvelopeValidator(Member("a", "a:1"), "d1", "k1")
     heartbeat = master.header("b", opened.directory.identity.disk_id) + HEARTBEAT
@@ -146,10 +148,10 @@ def joining() -> None:
 # -- asking again
 
 
-async def _unknown(end: Callable[[Submits], None]) -> BaseException | None:
+async def _unknown(end: Callable[[SubmitQueue], None]) -> BaseException | None:
     """What a caller is told that asks again for an unknown outcome while nobody leads."""
-    host = StandIn(Settings(submit_timeout_seconds=5.0))
-    submits = Submits(host, Window(host))
+    host = FakeHost(Settings(submit_timeout_seconds=5.0))
+    submits = SubmitQueue(host, SendWindow(host))
     host.follow(B)
     submits.on_leader()
     first = submits.submit(b"one", 3, None)
@@ -173,7 +175,7 @@ async def _unknown(end: Callable[[Submits], None]) -> BaseException | None:
 def asking_again() -> None:
     """Of a request whose outcome is unknown nothing more is learnt: its time is up, or it ends."""
     closed = NotAppliedError("closed")
-    ends: dict[str, Callable[[Submits], None]] = {
+    ends: dict[str, Callable[[SubmitQueue], None]] = {
         "its time is up": lambda submits: submits.on_tick(math.inf),
         "the participant is closed": lambda submits: submits.close(closed, "closed"),
     }
@@ -181,7 +183,7 @@ def asking_again() -> None:
         error = asyncio.run(_unknown(end))
         known = isinstance(error, OutcomeUnknownError)
         expect(known, "X4", f"when {when} what was sent once ends as {type(error).__name__}")
-    member, silent = Member("a", "a:1"), cast(Transport, Posted())
+    member, silent = Member("a", "a:1"), cast(Transport, RecordingTransport())
     stopped = Participant(
         cluster="shop", member=member, state=MapState(), directory=DIRECTORY, transport=silent
     )
@@ -196,7 +198,7 @@ def asking_again() -> None:
 
 
 async def _answers() -> None:
-    posted = Posted()
+    posted = RecordingTransport()
     opened, driver = await _member(Disk(), Held(), posted)
     here = opened.parts.envelopes
     here.cluster_id = "k1"
@@ -228,11 +230,11 @@ def answers() -> None:
 
 
 async def _replies() -> None:
-    posted = Posted()
+    posted = RecordingTransport()
     here = EnvelopeValidator(Member("b", "b:1"), "d2", "k1")
     friend = EnvelopeValidator(Member("a", "a:1"), "d1", "k1")
-    host = StandIn()
-    submits = Submits(host, Window(host))
+    host = FakeHost()
+    submits = SubmitQueue(host, SendWindow(host))
     host.follow(B)
     submits.on_leader()
     outcomes = [b"first", b"second", b"third"]
@@ -325,7 +327,7 @@ def _parsed(stream: bytes, size: int) -> list[tuple[int, bytes]]:
     return found
 
 
-class Heard:
+class RecordingReceiver:
     """Receives for one cluster."""
 
     def __init__(self) -> None:
@@ -366,7 +368,7 @@ class Socket:
 async def _channels() -> None:
     loop = asyncio.get_running_loop()
     endpoint = Endpoint(loop, "b:1", Settings(), Counters())
-    heard = {"shop": Heard(), "bank": Heard()}
+    heard = {"shop": RecordingReceiver(), "bank": RecordingReceiver()}
     for cluster, receiver in heard.items():
         endpoint.attachments[cluster] = Attachment(endpoint, cluster, Member("b", "b:1"), receiver)
     connection = IncomingConnection(TcpServer(endpoint))
