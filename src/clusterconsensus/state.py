@@ -15,18 +15,20 @@ class Context(msgspec.Struct, frozen=True, gc=False):
     """What ``State.apply`` is told beside the change; identical on every member.
 
     Arguments:
-        sequence: The log entry that holds the change. Grows along the log and is never reset: a
-            fencing token for whatever the change grants.
+        sequence: The log entry that holds the change. Never decreases, and jumps forward when the
+            cluster is restored. Changes in one entry share it, so use ``token`` for fencing.
         index: The change's place in that entry, from 0. ``(sequence, index)`` is unique.
         time: The replicated clock: seconds since the Unix epoch, as the master stamped the entry.
             Never goes backwards. Use it instead of any clock.
         session: Whose change it is; each running participant has a session of its own.
+        token: A fencing token: higher than that of every earlier change, even after a restore.
     """
 
     sequence: int
     index: int
     time: float
     session: int
+    token: int = 0
 
 
 class Readable(Protocol):

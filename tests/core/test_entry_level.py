@@ -89,5 +89,5 @@ def test_an_entry_without_a_level_is_what_earlier_versions_write() -> None:
     assert encode_groups([group(1)], 1) == encode_groups([group(1)])
     assert decode_groups(encode_groups([group(1)]))[0].level == UNMARKED_LEVEL
     marked = decode_groups(encode_groups([group(1), group(2)], FEATURE_LEVEL))
-    assert [(held.first, held.level) for held in marked] == [(1, 3), (2, 3)]
+    assert [(held.first, held.level) for held in marked] == [(1, FEATURE_LEVEL), (2, FEATURE_LEVEL)]
     assert marked[1].body == group(2).body

@@ -83,4 +83,5 @@ def head_of(capture: Capture) -> SnapshotHead:
         configuration=Configuration(),
         time=capture.time,
         checksum=capture.checksum,
+        tokens=capture.tokens,
     )

@@ -43,9 +43,12 @@ from clusterconsensus.consensus.types import (
 )
 from clusterconsensus.settings import Settings
 
-FEATURE_LEVEL = 3
-"""What this version knows: 2, what the oldest one does; 3, entries that name the level they are
-applied by, and secret numbers of clients' sessions. A cluster does what all its members know."""
+FEATURE_LEVEL = 4
+"""The feature level of this version. A cluster uses the lowest level among its members.
+
+Level 3 added the level to each entry, and secret session numbers for clients. Level 4 added the
+token counter (R11), and the store's atomic operations and limits.
+"""
 OLDEST_LEVEL = 2
 """What every version knows, and so every member that was not heard yet."""
 

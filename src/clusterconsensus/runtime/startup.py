@@ -254,7 +254,7 @@ async def _open(
         def install(newest: SnapshotId = snapshot) -> tuple[SnapshotHead, Installed]:
             head, sessions, content = store.load(newest)
             return head, applier.install(
-                newest.seq, head.checksum, head.time, sessions, content, head.level
+                newest.seq, head.checksum, head.time, sessions, content, head.level, head.tokens
             )
 
         head, installed = await call(reader, install)

@@ -36,6 +36,7 @@ from typing import TypeAlias
 import msgspec
 
 from clusterconsensus.checksum import crc32
+from clusterconsensus.consensus.tokens import NO_TOKENS, Tokens
 from clusterconsensus.consensus.types import Configuration, Entry, Position, SnapshotId
 from clusterconsensus.errors import DamagedError, SnapshotError, WrongDirectoryError
 from clusterconsensus.storage.files import Files
@@ -87,6 +88,7 @@ class SnapshotHead(msgspec.Struct, frozen=True, kw_only=True):
         time: The replicated time at ``position``, in seconds since the Unix epoch.
         checksum: The rolling checksum at ``position`` (R9).
         level: The cluster's feature level.
+        tokens: The state of the fencing tokens at ``position`` (R11).
     """
 
     format_version: int = FORMAT_VERSION
@@ -99,6 +101,7 @@ class SnapshotHead(msgspec.Struct, frozen=True, kw_only=True):
     time: float
     checksum: int
     level: int = 1
+    tokens: Tokens = NO_TOKENS
 
 
 class Totals(msgspec.Struct):
@@ -133,7 +136,10 @@ def encode(
         entries: For a backup: the log behind ``head.position``.
     """
     kept = msgspec.structs.replace(head.configuration, initial=None)
-    content = _encode_head(msgspec.structs.replace(head, configuration=kept))
+    fields = msgspec.structs.asdict(head) | {"configuration": kept}
+    if head.tokens == NO_TOKENS:
+        del fields["tokens"]  # the same bytes as versions without the field write
+    content = _encode_head(fields)
     if len(content) > LARGEST_HEAD_BYTES:
         raise SnapshotError(f"the head of a snapshot would have {len(content)} bytes")
     crc = crc32(content, crc32(_CHECKED.pack(FORMAT_VERSION, len(content))))

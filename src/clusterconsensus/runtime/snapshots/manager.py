@@ -172,6 +172,7 @@ class SnapshotManager:
             time=capture.time,
             checksum=capture.checksum,
             level=max(self._membership.feature_level(), capture.level),
+            tokens=capture.tokens,
         )
 
     def on_taken(self, snapshot: SnapshotId, older_seq: int) -> None:

@@ -123,7 +123,13 @@ class SnapshotTransfers:
         def install() -> Installed:
             head, sessions, state = store.load(effect.snapshot)
             return applier.install(
-                head.position.seq, head.checksum, head.time, sessions, state, head.level
+                head.position.seq,
+                head.checksum,
+                head.time,
+                sessions,
+                state,
+                head.level,
+                head.tokens,
             )
 
         def done(installed: Installed | None, error: Exception | None) -> None:

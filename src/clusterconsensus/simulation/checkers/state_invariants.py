@@ -31,6 +31,7 @@ from clusterconsensus.consensus.sessions import (
     decode_requests,
     decode_session_order,
 )
+from clusterconsensus.consensus.tokens import NO_TOKENS, decode_floor
 from clusterconsensus.consensus.types import (
     Ballot,
     Configuration,
@@ -95,7 +96,8 @@ class ClusterChecker(InvariantChecker):
         self.sometimes: Counter[str] = Counter()
         self.replay: Replay | None = None
         """What the state should be after each change; None judges no snapshots."""
-        self._contexts: list[tuple[float, int]] = []
+        self._contexts: list[Context] = []
+        self._tokens = NO_TOKENS
         self._sessions = SessionTable()
         self._done: dict[tuple[int, int], Ballot] = {}
 
@@ -123,6 +125,8 @@ class ClusterChecker(InvariantChecker):
                 self._sessions.open(entry.seq, order, entry.time)
         elif entry.kind == EntryKind.CHANGES:
             self._on_changes(entry)
+        elif entry.kind == EntryKind.RESTORE:
+            self._tokens = self._tokens.after_restore(entry.seq, decode_floor(entry.payload))
 
     def _on_chosen_configuration(self, entry: Entry) -> None:
         before, after = self.configuration, decode_configuration(entry.payload)
@@ -135,8 +139,10 @@ class ClusterChecker(InvariantChecker):
                 self.sometimes["replaced"] += 1
 
     def _on_changes(self, entry: Entry) -> None:
-        index = 0
+        index = level = token = 0
+        sequence = entry.seq + self._tokens.sequence_offset
         for group in decode_groups(entry.payload):
+            level, token = group.level, self._tokens.first(entry.seq, group.level)
             if group.acked_below > group.first:
                 text = f"request {group.first} again and has all outcomes below {group.acked_below}"
                 self.fail("X1", f"the owner of session {group.session} asks for {text}")
@@ -156,8 +162,16 @@ class ClusterChecker(InvariantChecker):
                     self._done[group.session, number] = entry.ballot
                     for data in [request] if isinstance(request, bytes) else request:
                         self._on_change(entry.seq, index, data)
-                        self._contexts.append((entry.time, group.session))
+                        self._on_context(
+                            Context(sequence, index, entry.time, group.session, token + index)
+                        )
                         index += 1
+        self._tokens = self._tokens.after_changes(token + index, level)
+
+    def _on_context(self, context: Context) -> None:
+        if self._contexts and context.token <= self._contexts[-1].token:
+            self.fail("R11", f"token {context.token} follows {self._contexts[-1].token}")
+        self._contexts.append(context)
 
     def _on_change(self, seq: int, index: int, data: bytes) -> None:
         operation = operation_of(data)
@@ -177,9 +191,7 @@ class ClusterChecker(InvariantChecker):
 
     def change(self, place: int) -> tuple[bytes, Context]:
         """The change that takes effect as the ``place``-th, encoded, and what it is told."""
-        seq, index, data = self.order[place]
-        time, session = self._contexts[place]
-        return data, Context(seq, index, time, session)
+        return self.order[place][2], self._contexts[place]
 
     def on_snapshot(self, member: str, found: ValidSnapshot) -> None:
         """A snapshot of a member is on its disk: it is what its label says, whole (I-14, S5)."""
@@ -235,20 +247,23 @@ class ClusterChecker(InvariantChecker):
         found = context.sequence, context.index, data
         if place >= len(self.order):
             self.fail("I-10", f"{member} applies sequence {found[0]} before it is chosen")
-        if found != self.order[place]:
-            expected = self.order[place]
+        logged = self._contexts[place]
+        expected = logged.sequence, logged.index, self.order[place][2]
+        if found != expected:
             self.fail(
                 "I-15",
                 f"{member} applies operation {operation_of(found[2])} at {found[:2]}; next is "
                 f"operation {operation_of(expected[2])} at {expected[:2]}",
             )
-        told, right = (context.time, context.session), self._contexts[place]
+        told, right = (context.time, context.session), (logged.time, logged.session)
         if told != right:
             self.fail(
                 "R8",
                 f"{member} tells the change at {found[:2]} the time and session {told}; the log "
                 f"has {right}",
             )
+        if context.token != logged.token:
+            self.fail("R11", f"{member} issued token {context.token}, not {logged.token}")
 
     def on_result(self, member: str, place: int, result: bytes) -> None:
         """What came of it there."""

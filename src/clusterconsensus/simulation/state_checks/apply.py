@@ -108,7 +108,7 @@ def place_in_log(changes: list[bytes], seed: int) -> list[Step]:
             time += chance.choice((0.0, 0.001, 0.25, 90.0))
             session = chance.choice((1, 2, 3))
         name = f"change {number} of seed {seed}"
-        steps.append(Step(data, Context(sequence, index, time, session), name))
+        steps.append(Step(data, Context(sequence, index, time, session, number), name))
         index, left = index + 1, left - 1
     return steps
 
