@@ -1,8 +1,8 @@
-"""What an installed clusterconsensus offers to its users, a line for each thing.
+"""Lists the public interface of the installed package, one item per line.
 
-``python -m tests.interface.offered`` prints that. ``released.txt`` is what it printed for the last
-release, and ``test_released`` holds this version to it. What can be called, from Python, from a
-shell or over HTTP, is written as a Python call; ``...`` and False are defaults.
+``python -m tests.interface.offered`` prints the list. ``released.txt`` is its output for the last
+release, and ``test_released`` compares this version with it. Functions, commands and routes are all
+written as Python calls; ``...`` and False mark defaults.
 """
 
 from __future__ import annotations
@@ -11,14 +11,16 @@ import argparse
 import asyncio
 import inspect
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import Enum
 from importlib import import_module
 from typing import Any
+from unittest.mock import MagicMock
 
 from clusterconsensus import Member, Participant, TcpTransport
 from clusterconsensus.admin import Admin
 from clusterconsensus.cli.main import build_parser
+from clusterconsensus.etcd.methods import methods
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.transport.grpc import clients_pb2
 from clusterconsensus.transport.http.paths import PREFIX, VERBS
@@ -40,13 +42,34 @@ MODULES = (
     "clusterconsensus.transport.grpc",
     "clusterconsensus.transport.http",
     "clusterconsensus.transport.http.listener",
+    "clusterconsensus.etcd.front",
+    "clusterconsensus.store",
+    "clusterconsensus.store.errors",
+    *(
+        f"clusterconsensus.store.recipes.{name}"
+        for name in ("barrier", "counter", "election", "group", "map", "queue", "turns")
+    ),
 )
-"""Those that the documentation imports from."""
+"""The modules that the documentation imports from."""
+
+INTERNAL = re.compile(
+    r"\.recipes\..*\.(Holding|Taking|Presence|\w+T|all_of_it|alone|end|holder|holding|is_held_by"
+    r"|line|place_of|token_of)\b"
+)
+"""Implementation details of the recipes that have public-looking names."""
 
 
-def python() -> Iterator[str]:
-    """Names, how each is called, what a class is besides, and its attributes."""
-    found = {f"{module}.{name}": held for module in MODULES for name, held in public(module)}
+def python(names: Iterable[str] = ()) -> Iterator[str]:
+    """List public names with their signatures, base classes and attributes.
+
+    ``names`` are looked up first, so that they are found if they have become aliases.
+    """
+    found = {}
+    for module, _, name in (each.rpartition(".") for each in names):
+        if module in MODULES and hasattr(import_module(module), name):
+            found[f"{module}.{name}"] = getattr(import_module(module), name)
+    for module in MODULES:
+        found |= {f"{module}.{name}": held for name, held in public(module)}
     first = {id(held): name for name, held in reversed(found.items())}
     for name, held in found.items():
         if first[id(held)] != name:
@@ -153,6 +176,24 @@ def routes() -> Iterator[str]:
         yield from (f"{message.name} {each.number}: {each.name}" for each in message.fields)
 
 
+def etcd() -> Iterator[str]:
+    """List the gRPC methods and JSON paths of the etcd front, and the fields of their messages."""
+    messages = []
+    for method in methods(MagicMock()):
+        request, response = method.request.DESCRIPTOR, method.response.DESCRIPTOR
+        messages += [request, response]
+        takes, gives = "stream " * method.takes_stream, "stream " * method.gives_stream
+        yield f"{method.grpc}: {takes}{request.name} -> {gives}{response.name}"
+        yield from (f"POST /v3{path}: {request.name}" for path in method.json)
+    for message in messages:  # the list grows as nested messages are found
+        for field in message.fields:
+            if field.message_type is not None and field.message_type not in messages:
+                messages.append(field.message_type)
+    yield from sorted(
+        {f"{each.name} {field.number}: {field.name}" for each in messages for field in each.fields}
+    )
+
+
 def participant() -> Participant[Any]:
     """One that never starts."""
 
@@ -174,10 +215,11 @@ def metrics() -> Iterator[str]:
         yield f"{metric.name} by {', '.join(metric._labelnames)}: {metric.type}"
 
 
-async def offered() -> dict[str, list[str]]:
-    """All of it, by what it is. The collector of metrics needs an event loop."""
-    parts = {"Python": python, "commands": command_line, "routes": routes, "metrics": metrics}
-    return {name: [*part()] for name, part in parts.items()}
+async def offered(names: Iterable[str] = ()) -> dict[str, list[str]]:
+    """Return the whole interface by section. The metrics collector needs an event loop."""
+    parts = {"commands": command_line, "routes": routes, "metrics": metrics, "etcd": etcd}
+    lines = [line for line in python(names) if not INTERNAL.search(line)]
+    return {"Python": lines} | {name: [*part()] for name, part in parts.items()}
 
 
 if __name__ == "__main__":

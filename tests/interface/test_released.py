@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from itertools import takewhile
 from pathlib import Path
 
@@ -14,7 +15,7 @@ RELEASED = Path(__file__).with_name("released.txt")
 
 
 def test_what_was_released_is_still_offered() -> None:
-    now = asyncio.run(offered())
+    now = asyncio.run(offered(re.findall(r"^[\w.]+", RELEASED.read_text(), re.MULTILINE)))
     parts = RELEASED.read_text().strip().split("\n\n")
     assert len(parts) == len(now)
     for part in parts:
