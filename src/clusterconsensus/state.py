@@ -22,6 +22,8 @@ class Context(msgspec.Struct, frozen=True, gc=False):
             Never goes backwards. Use it instead of any clock.
         session: Whose change it is; each running participant has a session of its own.
         token: A fencing token: higher than that of every earlier change, even after a restore.
+        level: The cluster's feature level when the change was logged. A replay sees the same level.
+        position: The change's position in its atomic batch, from 0; 0 for a single change.
     """
 
     sequence: int
@@ -29,6 +31,8 @@ class Context(msgspec.Struct, frozen=True, gc=False):
     time: float
     session: int
     token: int = 0
+    level: int = 4
+    position: int = 0
 
 
 class Readable(Protocol):

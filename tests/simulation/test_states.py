@@ -399,7 +399,7 @@ def test_a_live_result_is_a_warning() -> None:
 def test_a_large_result() -> None:
     finding = only(check_here(wrong_states.ReturnsMuch, changes=20))
     assert (finding.rule, finding.severity) == ("results", "error")
-    assert "MAX_RESULT_BYTES is 1048576" in finding.seen
+    assert "MAX_RESULT_BYTES is 4194304" in finding.seen
     assert "'plum'" in finding.change
 
 

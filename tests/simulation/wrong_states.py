@@ -399,7 +399,7 @@ class ReturnsLive(Map):
 
 class ReturnsMuch(Map):
     def apply(self, change: Any, context: Context) -> Any:
-        return b"x" * (1024 * 1024 + 1 if change[1] == "plum" else 1)
+        return b"x" * (4 * 1024 * 1024 + 1 if change[1] == "plum" else 1)
 
 
 class ReturnsObject(Map):

@@ -1025,6 +1025,19 @@ class Participant(Generic[StateT]):
         )
 
     @property
+    def feature_level(self) -> int:
+        """The feature level that all members are known to support; 0 before ``start``.
+
+        Unlike ``status().feature_level``, it does not fall while a member is unreachable.
+        """
+        if self._driver is None:
+            return 0
+        parts = self._driver.parts
+        if parts.replica.local.leads:
+            return parts.replica.master.rules_level()
+        return max(parts.replica.local.cluster_level, parts.applier.level)
+
+    @property
     def has_master(self) -> bool:
         """Whether a master is known here."""
         return self.current_master is not None

@@ -185,6 +185,11 @@ class Participant(Generic[StateT]):
         return self._twin.is_master
 
     @property
+    def feature_level(self) -> int:
+        self._bridge.check_process()
+        return self._twin.feature_level
+
+    @property
     def has_master(self) -> bool:
         self._bridge.check_process()
         return self._twin.has_master

@@ -160,10 +160,19 @@ class ClusterChecker(InvariantChecker):
                         self.sometimes["repeated request after a fail-over"] += 1
                 elif number >= session.acked_below:
                     self._done[group.session, number] = entry.ballot
-                    for data in [request] if isinstance(request, bytes) else request:
+                    batch = [request] if isinstance(request, bytes) else request
+                    for position, data in enumerate(batch):
                         self._on_change(entry.seq, index, data)
                         self._on_context(
-                            Context(sequence, index, entry.time, group.session, token + index)
+                            Context(
+                                sequence,
+                                index,
+                                entry.time,
+                                group.session,
+                                token + index,
+                                group.level,
+                                position,
+                            )
                         )
                         index += 1
         self._tokens = self._tokens.after_changes(token + index, level)
