@@ -28,3 +28,19 @@ def test_what_cannot_be_settled_is_refused(tmp_path: Path, monkeypatch: pytest.M
         settled("data", "it")
     assert settled("/data", "it") == "/data"
     monkeypatch.chdir(tmp_path)
+
+
+def test_tilde_is_the_home_directory_unless_the_literal_path_holds_data(
+    tmp_path, monkeypatch, caplog
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", "/home/ada")
+    assert settled("~/data", "it") == "/home/ada/data"
+    literal = tmp_path / "~" / "data"
+    literal.mkdir(parents=True)
+    assert settled(Path("~/data"), "it") == "/home/ada/data"
+    assert not caplog.text
+    (literal / "identity").touch()
+    assert settled("~/data", "it") == str(literal)
+    assert settled("~/data/identity", "it") == str(literal / "identity")
+    assert "already holds data" in caplog.text

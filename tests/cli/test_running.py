@@ -16,9 +16,9 @@ from rich.console import Console, RenderableType
 from clusterconsensus.admin import Admin
 from clusterconsensus.cli import main
 from clusterconsensus.cli.cluster_view import ClusterView
-from clusterconsensus.cli.commands import status as looking
+from clusterconsensus.cli.commands import top
+from clusterconsensus.cli.connection import admin_client
 from clusterconsensus.cli.main import build_parser
-from clusterconsensus.cli.reaching import AdminClient
 from clusterconsensus.client import Client
 from clusterconsensus.monitoring import health
 from clusterconsensus.storage import system
@@ -258,13 +258,13 @@ def test_top_shows_what_happens(
         seen[:] = [notice["event"] for notice in watched.notices]
         return picture(watched, console)
 
-    picture = looking.picture
-    monkeypatch.setattr(looking, "picture", note)
+    picture = top.picture
+    monkeypatch.setattr(top, "picture", note)
 
     async def run_all() -> None:
         async with administered(tmp_path, "ab", monkeypatch) as (held, _):
-            async with AdminClient(build_parser().parse_args(["top"])) as reach:
-                showing = asyncio.create_task(looking.top(reach))
+            async with admin_client(build_parser().parse_args(["top"])) as reach:
+                showing = asyncio.create_task(top.top(reach))
                 await held["a"].transfer_master("b")
                 await until(lambda: "BecameMaster" in seen and "LostMaster" in seen)
                 showing.cancel()  # as Ctrl-C does

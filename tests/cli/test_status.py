@@ -3,7 +3,7 @@
 import asyncio
 
 from clusterconsensus.cli.cluster_view import ClusterView
-from clusterconsensus.cli.commands import status as looking
+from clusterconsensus.cli.commands import member
 
 
 def test_a_terminal_is_sent_text(monkeypatch, capsys):
@@ -22,8 +22,8 @@ def test_a_terminal_is_sent_text(monkeypatch, capsys):
         )
         return found
 
-    monkeypatch.setattr(looking, "_look", look)
-    asyncio.run(looking.members(None, as_json=False))
+    monkeypatch.setattr(member, "fetch_view", look)
+    asyncio.run(member.members(None, as_json=False))
     shown = capsys.readouterr().out
     assert "[fd00::7]:7001" in shown
     assert "\\x1b[31mRED\\x07\\nFORGED" in shown

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
+from contextlib import aclosing
 from time import monotonic
 from typing import Any
 
+from clusterconsensus.client.admin import AdminClient
+from clusterconsensus.errors import NotAppliedError
 from clusterconsensus.runtime.logger import duration
 
+COMPLETE_SECONDS = 5.0
+"""How long others are waited for, once a member has said something."""
 KEPT_SECONDS = 300
 KEPT_NOTICES = 100
 GONE_SECONDS = 20.0
@@ -141,6 +147,14 @@ class ClusterView:
             return f"nobody has led for {since}"
         return f"{known['master']['id']} has led for {since}, with ballot " + ballot(known)
 
+    def as_dict(self) -> dict[str, object]:
+        """Return the fields that ``status --json`` prints."""
+        members = {
+            each.id: each.status if each.status is not None else {"silent": each.silent}
+            for each in self.members.values()
+        }
+        return {"cluster": self.cluster, "findings": self.findings, "members": members}
+
     def cells(self, seen: MemberView) -> dict[str, tuple[str, bool]]:
         """What a table says of a member, by column, and whether that is bad."""
         master, status = self.master, seen.status
@@ -172,6 +186,31 @@ class ClusterView:
             "running for": (duration(status["running_seconds"]), False),
             "address": (status["member"]["address"], False),
         }
+
+
+async def fetch_view(admin: AdminClient, *, all_members: bool = True) -> ClusterView:
+    """What members say now: all, as far as they say something in time, or the first.
+
+    Raises:
+        NotAppliedError: nobody says anything.
+    """
+    view = ClusterView()
+    clock = asyncio.get_running_loop().time
+    try:
+        async with asyncio.timeout(None) as limit, aclosing(admin.watch()) as events:
+            async for event, data in events:
+                if not view.members:
+                    limit.reschedule(clock() + COMPLETE_SECONDS)
+                view.take(event, data)
+                if view.is_complete or (event == "state" and not all_members):
+                    break
+    except TimeoutError:
+        pass
+    except NotAppliedError:
+        if not view.members:
+            raise
+    view.end()
+    return view
 
 
 def ballot(status: dict[str, Any]) -> str:

@@ -9,7 +9,7 @@ import os
 from contextlib import aclosing
 from pathlib import Path
 
-from clusterconsensus.cli.reaching import AdminClient
+from clusterconsensus.cli.connection import admin_client
 from clusterconsensus.errors import SnapshotError
 from clusterconsensus.storage import backup
 from clusterconsensus.storage.files import LargeFile, RealFiles
@@ -44,7 +44,7 @@ def fetch(options: argparse.Namespace) -> backup.BackupReport:
 
 async def _receive(options: argparse.Namespace, file: LargeFile) -> None:
     with contextlib.closing(file):
-        async with AdminClient(options) as reach, aclosing(reach.snapshot()) as pieces:
+        async with admin_client(options) as reach, aclosing(reach.snapshot()) as pieces:
             async for piece in pieces:
                 file.append(piece)
             file.sync()

@@ -5,6 +5,7 @@ Nothing is written and no lock is taken, so a directory in use may be looked at 
 
 from __future__ import annotations
 
+import argparse
 import sys
 
 import msgspec
@@ -32,18 +33,12 @@ LATEST = 20
 """How many ballots and configurations are shown; ``--json`` has them all."""
 
 
-def run(directory: str, as_json: bool, entries: bool) -> int:
-    """Inspect a directory and print what was found.
+def run(options: argparse.Namespace) -> int:
+    """Inspect a directory, print the report, and return the exit status.
 
-    Arguments:
-        directory: Its path.
-        as_json: Print one JSON object (and one per entry, each on a line) for programs.
-        entries: List every entry of the log as well.
-
-    Returns:
-        The exit status: 0 whole (a torn, never acknowledged write included), 1 damaged, 2 not a
-        directory of ours.
+    A torn write that was never acknowledged does not count as corruption.
     """
+    directory, as_json, entries = options.directory, options.json, options.entries
     report = inspect(directory)
     if as_json:
         sys.stdout.write(msgspec.json.encode(report).decode() + "\n")

@@ -8,6 +8,8 @@ import json
 import sys
 from base64 import b64encode
 
+from clusterconsensus.cli.connection import run_with_store
+from clusterconsensus.cli.output import print_json
 from clusterconsensus.printable import printable
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.keys import encoded, prefix_range
@@ -16,7 +18,12 @@ from clusterconsensus.store.operations import Event, KeyValue
 NO_KEY = 1
 
 
-async def do(store: StoreClient, options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> int:
+    """Run the command and return its exit status."""
+    return run_with_store(options, lambda store: _perform(store, options))
+
+
+async def _perform(store: StoreClient, options: argparse.Namespace) -> int:
     """Do what the command line asks for; returns the exit status."""
     key = encoded(options.named)
     match options.action:
@@ -24,10 +31,14 @@ async def do(store: StoreClient, options: argparse.Namespace) -> int:
             return await _get(store, key, options)
         case "put":
             value = sys.stdin.buffer.read() if options.value == "-" else encoded(options.value)
-            await store.put(key, value)
+            revision = await store.put(key, value)
+            if options.json:
+                print_json(revision=revision)
             return 0
         case "delete":
             found = await (store.delete_range(key) if options.prefix else store.delete(key))
+            if options.json:
+                print_json(deleted=int(found))
             return 0 if found else NO_KEY
         case _:
             return await _watch(store, key, options)
@@ -77,7 +88,7 @@ def _line(kv: KeyValue, kind: str, as_json: bool) -> str:
 
 def _shown(text: bytes) -> str:
     """On one line, whatever is in it."""
-    return printable(text.decode("utf-8", "backslashreplace"), limit=len(text) + 1)
+    return printable(text.decode("utf-8", "backslashreplace"), limit=sys.maxsize)
 
 
 def _write_line(line: str) -> None:
@@ -88,7 +99,7 @@ def _write_value(value: bytes) -> None:
     """Bytes as they are into a file or a pipe; fit for a terminal into one."""
     if sys.stdout.isatty():
         for line in value.decode("utf-8", "backslashreplace").split("\n"):
-            _write_line(printable(line, limit=len(value) + 1))
+            _write_line(printable(line, limit=sys.maxsize))
     else:
         sys.stdout.flush()
         sys.stdout.buffer.write(value)

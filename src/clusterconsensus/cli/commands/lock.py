@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
 import os
@@ -12,6 +13,7 @@ from asyncio.subprocess import Process
 from collections.abc import Callable
 from typing import Any
 
+from clusterconsensus.cli.connection import run_with_store
 from clusterconsensus.printable import printable
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.errors import LeaseLostError
@@ -27,6 +29,13 @@ PR_SET_PDEATHSIG = 1
 ANSWER_SECONDS = 3.0
 KILL_SECONDS = 5.0
 """What a command has to end in order when the lock is lost."""
+
+
+def run(options: argparse.Namespace) -> int:
+    """Run the command and return its exit status."""
+    return run_with_store(
+        options, lambda store: hold(store, options.lock, options.program, options.ttl, options.wait)
+    )
 
 
 async def hold(

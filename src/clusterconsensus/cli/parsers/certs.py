@@ -1,90 +1,89 @@
-"""The command lines of ``certs``; what they do is in ``certs``."""
+"""Options of ``certs``."""
 
 from __future__ import annotations
 
 import argparse
-from typing import TypeVar
 
 from clusterconsensus.calls import Permission
-from clusterconsensus.cli.parsers.connection import name
-
-ParserT = TypeVar("ParserT", bound=argparse.ArgumentParser)
+from clusterconsensus.cli.parsers import values
+from clusterconsensus.cli.parsers.common import (
+    Commands,
+    add_actions,
+    add_command,
+)
 
 MAX_DAYS = 36_500
 STATUSES = (
-    "Exit status: 0 done; 2 wrong options, or it is refused, and then nothing was written; "
+    "Exit status: 0 success; 2 invalid options or request rejected, and nothing was written; "
     "130 Ctrl-C."
 )
+CA_DIRECTORY = "directory of the CA; the new files are written there too"
 
 
-def add_certs(commands: argparse._SubParsersAction[ParserT]) -> None:
-    """``certs authority``, ``certs member``, ``certs client`` and ``certs show``."""
-    certs = commands.add_parser(
+def add_to(commands: Commands) -> None:
+    """Add ``certs`` and its actions."""
+    certs = add_command(
+        commands,
         "certs",
-        allow_abbrev=False,
-        help="certificates: an authority of your own, members, clients",
-        description="Make a private authority and the certificates by which members and clients "
-        "prove who they are.",
-        epilog=STATUSES,
+        "create and inspect TLS certificates",
+        "Create a private certificate authority (CA) and certificates for members and clients.",
+        STATUSES,
     )
-    actions = certs.add_subparsers(dest="action", metavar="ACTION", required=True)
-    authority = actions.add_parser(
+    actions = add_actions(certs)
+    authority = add_command(
+        actions,
         "authority",
-        allow_abbrev=False,
-        help="make an authority",
-        description="Make an authority in a directory: authority.pem, which everybody gets, and "
-        "authority.key, which nobody else may have: whoever has it can make members.",
-        epilog=STATUSES,
+        "create a certificate authority (CA)",
+        "Create authority.pem and authority.key. Copy authority.pem to all members and clients. "
+        "Keep authority.key secret: anyone who has it can issue member certificates.",
+        STATUSES,
     )
-    _add_directory(authority, "where to; is made if it is missing")
+    _add_issuing(authority, "output directory; created if it is missing", days=3650)
     authority.add_argument(
         "--name",
-        type=name,
+        type=values.name,
         default="clusterconsensus",
-        help="what people will read in it (default clusterconsensus)",
+        help="display name of the CA (default clusterconsensus)",
     )
-    _add_making(authority, days=3650)
 
-    member = actions.add_parser(
+    member = add_command(
+        actions,
         "member",
-        allow_abbrev=False,
-        help="make a member's certificate",
-        description="Make the certificate of one process: member-ID.pem and member-ID.key. It "
-        "speaks for the members named here, and for no others.",
-        epilog=STATUSES,
+        "issue a member certificate",
+        "Create member-ID.pem and member-ID.key for one process. The certificate authenticates "
+        "only the given member ids.",
+        STATUSES,
     )
-    _add_directory(member, "the authority's")
+    _add_issuing(member, CA_DIRECTORY, days=365)
     member.add_argument(
         "ids",
-        type=name,
+        type=values.name,
         nargs="+",
         metavar="ID",
-        help="the member's id; several if the process has several clusters",
+        help="id of the member; give several if the process belongs to several clusters",
     )
     member.add_argument(
         "--host",
         action="append",
         default=[],
         metavar="HOST",
-        help="also hold this host name or IP address, for programs that compare it, such as curl; "
+        help="host name or IP address to include, for clients that verify it, such as curl; "
         "may be repeated",
     )
-    _add_making(member, days=365)
 
-    client = actions.add_parser(
+    client = add_command(
+        actions,
         "client",
-        allow_abbrev=False,
-        help="make the certificate of a program that is no member",
-        description="Make the certificate of a program that asks members: client-NAME.pem and "
-        "client-NAME.key.",
-        epilog=STATUSES,
+        "issue a client certificate",
+        "Create client-NAME.pem and client-NAME.key, with the given permissions.",
+        STATUSES,
     )
-    _add_directory(client, "the authority's")
-    client.add_argument("name", type=name, metavar="NAME", help="of the program, for people")
+    _add_issuing(client, CA_DIRECTORY, days=365)
+    client.add_argument("name", type=values.name, metavar="NAME", help="name of the client")
     for permission, text in (
-        (Permission.SUBMIT, "it may have changes applied"),
-        (Permission.READ, "it may ask the state and the status"),
-        (Permission.ADMIN, "it may change who belongs to the cluster and who leads"),
+        (Permission.SUBMIT, "allow submitting changes"),
+        (Permission.READ, "allow reading the state and the status"),
+        (Permission.ADMIN, "allow changing the membership and the master"),
     ):
         client.add_argument(
             f"--{permission}",
@@ -93,42 +92,36 @@ def add_certs(commands: argparse._SubParsersAction[ParserT]) -> None:
             const=permission,
             help=text,
         )
-    _add_making(client, days=365)
-    client.set_defaults(refuse=client.error)
 
-    show = actions.add_parser(
+    show = add_command(
+        actions,
         "show",
-        allow_abbrev=False,
-        help="whom certificates speak for, and until when",
-        description="Say whom the certificates in a file speak for, and until when.",
-        epilog="Exit status: 0 all are good; 1 one has ended, ends within --days, or has not "
-        "begun; 2 wrong options, or the file cannot be read; 130 Ctrl-C.",
+        "show the identities and expiry dates of the certificates in a file",
+        epilog="Exit status: 0 all are valid; 1 one has expired, expires within --days or is not "
+        "valid yet; 2 invalid options or unreadable file; 130 Ctrl-C.",
     )
-    show.add_argument("file", metavar="FILE", help="in PEM")
     show.add_argument(
-        "--days", type=_days, default=0, metavar="N", help="complain so early (default 0)"
+        "file", type=values.path, metavar="FILE", help="certificate file in PEM format"
+    )
+    show.add_argument(
+        "--days",
+        type=_days,
+        default=0,
+        metavar="N",
+        help="exit with 1 if a certificate expires within N days (default 0)",
     )
 
 
 def _days(text: str) -> int:
-    """A type for argparse: a number of days."""
-    if not (text.isascii() and text.isdecimal() and int(text) <= MAX_DAYS):
+    digits = text.removesuffix("d")
+    if not (digits.isascii() and digits.isdecimal() and int(digits) <= MAX_DAYS):
         raise argparse.ArgumentTypeError(f"must be 0 to {MAX_DAYS} days, not {text!r}")
-    return int(text)
+    return int(digits)
 
 
-def _add_directory(parser: argparse.ArgumentParser, text: str) -> None:
-    parser.add_argument("directory", metavar="DIRECTORY", help=text)
-
-
-def _add_making(parser: argparse.ArgumentParser, days: int) -> None:
+def _add_issuing(parser: argparse.ArgumentParser, directory: str, days: int) -> None:
+    parser.add_argument("directory", type=values.path, metavar="DIRECTORY", help=directory)
     parser.add_argument(
-        "--days",
-        type=_days,
-        default=days,
-        metavar="N",
-        help=f"how long it is good (default {days})",
+        "--days", type=_days, default=days, metavar="N", help=f"validity in days (default {days})"
     )
-    parser.add_argument(
-        "--replace", action="store_true", help="overwrite what is there; without it that is refused"
-    )
+    parser.add_argument("--replace", action="store_true", help="overwrite existing files")

@@ -1,153 +1,155 @@
-"""The command lines of ``status``, ``top``, ``member`` and ``master``; what they do is in
-``member``."""
+"""Options of ``status``, ``top``, ``member`` and ``master``."""
 
 from __future__ import annotations
 
 import argparse
-from typing import TypeVar
 
-from clusterconsensus.cli.parsers.connection import add_reach, address, name
-
-ParserT = TypeVar("ParserT", bound=argparse.ArgumentParser)
-
-COMMANDS = ("status", "top", "member", "master")
+from clusterconsensus.cli.parsers import values
+from clusterconsensus.cli.parsers.common import (
+    Commands,
+    add_actions,
+    add_command,
+    add_json,
+)
+from clusterconsensus.cli.parsers.connection import add_connection
 
 STATUSES = (
-    "Exit status: 0 done; {one}2 wrong options; 3 not done, and the same may work later (nobody "
-    "answers, nobody leads); 4 refused; 5 not known to be done: it may still happen; 130 Ctrl-C."
+    "Exit status: 0 success; {one}2 invalid options; 3 no response or no master, try again later; "
+    "4 request rejected; 5 outcome unknown: the change may still be applied; 130 Ctrl-C."
 )
-ENVIRONMENT = (
-    "Where the options --address, --cluster, --certificate, --key and --authority are missing, the "
-    "environment is asked: CLUSTERCONSENSUS_ADDRESS (several with commas between them), "
-    "CLUSTERCONSENSUS_CLUSTER and so on."
-)
+PRIORITY = "election priority: a higher one is preferred, and 0 does not start elections by itself"
 
 
-def add_running(commands: argparse._SubParsersAction[ParserT]) -> None:
-    """All commands that ask the admin listeners of running members."""
+def add_to(commands: Commands) -> None:
+    """Add the commands that show and administer a running cluster."""
     status = _add(
         commands,
         "status",
-        "how a running cluster is",
-        "Say how a running cluster is: what is wrong first, then each member.",
-        one="1 something needs a person now; ",
+        "show the health of a running cluster",
+        "Show the problems of a running cluster, if any, and the state of each member.",
+        one="1 the cluster needs an operator's attention; ",
     )
     _add_output(status)
-    _add(commands, "top", "the same, live", "Show a running cluster live, until Ctrl-C.")
+    _add(
+        commands,
+        "top",
+        "show a live view of a running cluster until Ctrl-C",
+        json="print each update as one line of JSON",
+    )
     _add_member(commands)
     _add_master(commands)
 
 
 def _add(
-    commands: argparse._SubParsersAction[ParserT], command: str, text: str, more: str, one: str = ""
-) -> ParserT:
-    parser = commands.add_parser(
-        command,
-        allow_abbrev=False,
-        help=text,
-        description=f"{more} {ENVIRONMENT}",
-        epilog=STATUSES.format(one=one),
-    )
-    add_reach(parser)
+    commands: Commands,
+    name: str,
+    summary: str,
+    description: str = "",
+    one: str = "",
+    json: str = "print only a JSON object",
+) -> argparse.ArgumentParser:
+    parser = add_command(commands, name, summary, description, STATUSES.format(one=one))
+    add_connection(parser)
+    add_json(parser, json)
     return parser
+
+
+class _OutputFormat(argparse.Action):
+    """The ``--output`` option, which is another spelling of ``--json``."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: object,
+        option_string: str | None = None,
+    ) -> None:
+        namespace.json = values == "json"
 
 
 def _add_output(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--output",
         choices=("table", "json"),
-        default="table",
-        help="json prints nothing but one JSON object",
+        action=_OutputFormat,
+        help="output format; json is the same as --json (default table)",
     )
 
 
-def _add_member(commands: argparse._SubParsersAction[ParserT]) -> None:
-    member = commands.add_parser(
-        "member",
-        allow_abbrev=False,
-        help="who belongs to a running cluster: list and change it",
-        description="List the members of a running cluster, and change who belongs to it.",
-        epilog=STATUSES.format(one=""),
-    )
-    actions = member.add_subparsers(dest="action", metavar="ACTION", required=True)
-    _add_output(_add(actions, "list", "all members", "List all members."))
+def _add_member(commands: Commands) -> None:
+    summary = "list or change the members of a running cluster"
+    actions = add_actions(add_command(commands, "member", summary, epilog=STATUSES.format(one="")))
+    _add_output(_add(actions, "list", "list all members"))
     add = _add(
         actions,
         "add",
-        "make a running process a member",
-        "Make a process that runs on an empty directory a voter, or a learner, and wait until it "
-        "is one.",
+        "add a member",
+        "Add a member and wait until it has joined. Start it on an empty directory first.",
     )
-    _add_id(add, moves=True)
-    add.add_argument("--learner", action="store_true", help="it follows, and counts for nothing")
-    add.add_argument(
-        "--priority", type=int, default=1, metavar="N", help="who should lead (default 1; 0 never)"
-    )
-    remove = _add(actions, "remove", "remove a member for good", "Remove a member for good.")
+    _add_id(add, with_address=True)
+    add.add_argument("--learner", action="store_true", help="add it as a non-voting member")
+    add.add_argument("--priority", type=int, default=1, metavar="N", help=f"{PRIORITY} (default 1)")
+    remove = _add(actions, "remove", "remove a member permanently")
     replace = _add(
         actions,
         "replace",
-        "let an empty directory take a lost one's place",
-        "Have a member that lost its disk, and runs on an empty directory, take its own place.",
+        "readmit a member that lost its data",
+        "Readmit a member that lost its data. Start it on an empty directory first.",
     )
-    move = _add(
-        actions, "move", "tell a new address", "Tell where a member is reached from now on."
-    )
-    promote = _add(actions, "promote", "make a learner a voter", "Make a learner a voter.")
-    demote = _add(actions, "demote", "make a voter a learner", "Make a voter a learner.")
+    move = _add(actions, "move", "change the address of a member")
+    promote = _add(actions, "promote", "make a learner (a non-voting member) a voter")
+    demote = _add(actions, "demote", "make a voter a learner (a non-voting member)")
     for parser in (remove, replace, move, promote, demote):
-        _add_id(parser, moves=parser in (replace, move))
+        _add_id(parser, with_address=parser in (replace, move))
     for parser in (remove, replace, demote):
         parser.add_argument(
-            "--force", action="store_true", help="even if too few living voters are left"
+            "--force",
+            action="store_true",
+            help="proceed even if the remaining reachable voters would not form a majority",
         )
-    priority = _add(actions, "priority", "say who should lead", "Say who should lead.")
+    priority = _add(actions, "priority", "set the election priority of a member")
     _add_id(priority)
-    priority.add_argument("priority", type=int, metavar="N", help="1 is usual; 0 never leads")
+    priority.add_argument("priority", type=int, metavar="N", help=f"{PRIORITY} (normally 1)")
 
 
-def _add_id(parser: argparse.ArgumentParser, *, moves: bool = False) -> None:
-    parser.add_argument("id", type=name, metavar="ID", help="the member's id")
-    if moves:
+def _add_id(parser: argparse.ArgumentParser, *, with_address: bool = False) -> None:
+    parser.add_argument("id", type=values.name, metavar="ID", help="id of the member")
+    if with_address:
         parser.add_argument(
             "member_address",
-            type=address,
+            type=values.address,
             metavar="HOST:PORT",
-            help="where the others reach it (not its admin listener)",
+            help="address that the other members connect to (not the admin listener)",
         )
 
 
-def _add_master(commands: argparse._SubParsersAction[ParserT]) -> None:
-    master = commands.add_parser(
-        "master",
-        allow_abbrev=False,
-        help="who leads a running cluster: show and change it",
-        description="Show who leads a running cluster, and hand the mastership over.",
-        epilog=STATUSES.format(one=""),
-    )
-    actions = master.add_subparsers(dest="action", metavar="ACTION", required=True)
+def _add_master(commands: Commands) -> None:
+    summary = "show or change the master of a running cluster"
+    actions = add_actions(add_command(commands, "master", summary, epilog=STATUSES.format(one="")))
     show = _add(
         actions,
         "show",
-        "who leads, proven by a round trip",
-        "Say who leads, and how long it took to prove it: a majority is asked.",
+        "show the current master",
+        "Show the current master, and how long a majority took to confirm it.",
     )
     _add_output(show)
     _add(
         actions,
         "elect",
-        "have somebody lead where nobody does",
-        "Ask one member after the other to stand for election, until one leads. It is for a "
-        "cluster whose voters are there and do not lead by themselves, because they have the "
-        "priority 0. A healthy master stays.",
+        "start an election in a cluster that has no master",
+        "Start an election on one member after another until one becomes master. Use this when all "
+        "reachable voters have priority 0. A healthy master is not replaced.",
     )
     transfer = _add(
-        actions, "transfer", "hand over", "Hand the mastership over; nothing fails meanwhile."
+        actions,
+        "transfer",
+        "make another member the master",
+        "Make another member the master. Requests do not fail during the transfer.",
     )
     transfer.add_argument(
         "id",
-        type=name,
+        type=values.name,
         nargs="?",
         metavar="ID",
-        help="to whom; the master chooses if it is left out",
+        help="id of the new master (default: chosen by the current master)",
     )

@@ -1,96 +1,91 @@
-"""Options that say which running members are asked, and the types that they share with others."""
+"""Options for connecting to running members."""
 
 from __future__ import annotations
 
 import argparse
-import os
 import re
 
-_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
+from clusterconsensus.cli.parsers import values
+from clusterconsensus.cli.parsers.common import from_environment
+from clusterconsensus.errors import SettingsError
+
+_HTTPS = re.compile(r"^https://", re.IGNORECASE)
 
 
-def name(text: str) -> str:
-    """A type for argparse: the name of a cluster or a member."""
-    if not _NAME.fullmatch(text):
-        raise argparse.ArgumentTypeError(
-            f"must be 1 to 64 letters, digits, '.', '_' or '-', not {text!r}"
-        )
-    return text
-
-
-def address(text: str) -> str:
-    """A type for argparse: ``host:port``."""
-    from clusterconsensus.errors import TransportError
-    from clusterconsensus.transport.address import parse_address
-
-    try:
-        parse_address(text)
-    except TransportError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
-    return text
-
-
-def told(option: str, default: str | None = None) -> str | None:
-    """What the environment says where the command line says nothing. Containers are given a line of
-    a file as it stands, with its quotes and with what Windows ends lines with."""
-    text = os.environ.get(f"CLUSTERCONSENSUS_{option.upper()}", "").strip()
-    if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'":
-        text = text[1:-1].strip()
-    return text or default
-
-
-def add_reach(parser: argparse.ArgumentParser) -> None:
-    """How to reach members: addresses and certificates."""
-    reach = parser.add_argument_group("whom to ask")
-    reach.add_argument(
+def add_connection(parser: argparse.ArgumentParser) -> None:
+    """Add the options for addresses, cluster name, TLS and timeout."""
+    group = parser.add_argument_group(
+        "connection",
+        "Except for --timeout, these default to environment variables: CLUSTERCONSENSUS_ADDRESS, "
+        "CLUSTERCONSENSUS_CLUSTER and so on.",
+    )
+    group.add_argument(
         "--address",
-        type=address,
-        action="append",
+        type=_address_list,
+        action="extend",
         metavar="HOST:PORT",
-        help="the admin listener of a member; may be repeated, and the first that answers is asked",
+        help="address or URL of a member's admin listener (--client of serve); repeat the option "
+        "or use commas to give several, and the first that responds is used",
     )
-    reach.add_argument(
+    group.add_argument(
         "--cluster",
-        type=name,
-        default=told("cluster"),
+        type=values.name,
+        default=from_environment("cluster"),
         metavar="NAME",
-        help="which, if the process has several",
+        help="cluster name; needed only if the listener serves several clusters",
     )
+    add_tls(group, "client")
+    group.add_argument(
+        "--timeout",
+        type=_timeout,
+        default=10.0,
+        metavar="DURATION",
+        help="time limit for a request, including retries (default 10s)",
+    )
+
+
+def add_tls(parser: argparse._ActionsContainer, owner: str) -> None:
+    """Add the three TLS file options of a client or a member."""
     for option, text in (
-        ("certificate", "this program's certificate"),
-        ("key", "its private key"),
-        ("authority", "the certificate of the authority that is believed"),
+        ("certificate", f"TLS certificate of this {owner}"),
+        ("key", "private key of the TLS certificate"),
+        ("authority", "certificate of the trusted certificate authority (CA)"),
     ):
-        reach.add_argument(
-            f"--{option}", default=told(option), metavar="FILE", help=f"for TLS: {text}"
+        parser.add_argument(
+            f"--{option}", default=from_environment(option), metavar="FILE", help=text
         )
-    reach.add_argument(
-        "--timeout", type=_seconds, default=10.0, metavar="S", help="seconds to try (default 10)"
-    )
 
 
 def addresses(options: argparse.Namespace) -> list[str]:
-    """Those of the command line, or else those of the environment.
+    """Return the ``host:port`` addresses from the command line, or else from the environment.
 
     Raises:
-        TransportError: one of the environment is no address.
+        SettingsError: an address is invalid, or it is an HTTPS URL and TLS is not configured.
     """
-    if options.address:
-        return list(options.address)
-    found = [each.strip() for each in (told("address") or "").split(",") if each.strip()]
-    from clusterconsensus.transport.address import parse_address
+    try:
+        given = options.address or _address_list(from_environment("address") or "")
+    except argparse.ArgumentTypeError as error:
+        raise SettingsError(f"CLUSTERCONSENSUS_ADDRESS: {error}") from None
+    for each in given:
+        if _HTTPS.match(each) and not options.certificate:
+            raise SettingsError(f"{each} needs --certificate, --key and --authority")
+    return [_host_and_port(each) for each in given]
 
+
+def _host_and_port(text: str) -> str:
+    return values.address(_HTTPS.sub("http://", text))
+
+
+def _address_list(text: str) -> list[str]:
+    """Split and validate a list of addresses. URLs keep their scheme."""
+    found = text.replace(",", " ").split()
     for each in found:
-        parse_address(each)
+        _host_and_port(each)
     return found
 
 
-def _seconds(text: str) -> float:
-    """A type for argparse: seconds above 0."""
-    try:
-        number = float(text)
-    except ValueError:
-        number = 0.0
-    if not 0 < number <= 86_400:
-        raise argparse.ArgumentTypeError(f"must be seconds above 0, not {text!r}")
-    return number
+def _timeout(text: str) -> float:
+    seconds = values.duration(text)
+    if not 0 < seconds <= 86_400:
+        raise argparse.ArgumentTypeError(f"must be above 0 and at most 24h, not {text!r}")
+    return seconds

@@ -1,112 +1,127 @@
-"""The command lines of ``snapshot`` and ``recover``; what they do is in ``storage``."""
+"""Options of ``inspect``, ``snapshot`` and ``recover``."""
 
 from __future__ import annotations
 
 import argparse
-from typing import TypeVar
 
-from clusterconsensus.cli.parsers.connection import add_reach, address, name
-
-ParserT = TypeVar("ParserT", bound=argparse.ArgumentParser)
+from clusterconsensus.cli.parsers import values
+from clusterconsensus.cli.parsers.common import (
+    Commands,
+    add_actions,
+    add_command,
+    add_json,
+)
+from clusterconsensus.cli.parsers.connection import add_connection
 
 STATUSES = (
-    "Exit status: 0 done; 1 the input is damaged; 2 wrong options, or it is refused: what is to be "
-    "read is missing or not ours, what is to be written exists; {three}4 no space, or the disk "
-    "failed; 130 Ctrl-C. Unless it is 0, nothing was written."
+    "Exit status: 0 success; 1 the input is corrupt; 2 invalid options, missing or unrecognized "
+    "input, or the output exists; {three}4 the disk is full or failed; 130 Ctrl-C. After a "
+    "failure, nothing was written."
 )
+BACKUP = "backup file, or a .snap file from a data directory"
+NEW_DIRECTORY = "new data directory; must be empty or not exist"
 
 
-def add_snapshot(commands: argparse._SubParsersAction[ParserT]) -> None:
-    """``snapshot save``, ``snapshot inspect`` and ``snapshot restore``."""
-    snapshot = commands.add_parser(
-        "snapshot",
-        allow_abbrev=False,
-        help="backups: save, inspect, restore",
-        description="Save the state and the log of a member to one file, look at such a file, and "
-        "begin a new cluster with it.",
-        epilog=STATUSES.format(three=""),
+def add_to(commands: Commands) -> None:
+    """Add the commands that work on data directories and backups."""
+    inspect = add_command(
+        commands,
+        "inspect",
+        "verify and describe a member's data directory",
+        "Verify and describe a data directory without changing it. The member may be running.",
+        "Exit status: 0 intact; 1 corrupt; 2 not a data directory, or invalid options.",
     )
-    actions = snapshot.add_subparsers(dest="action", metavar="ACTION", required=True)
-    save = actions.add_parser(
+    _add_path(inspect, "directory", "data directory of a member")
+    inspect.add_argument("--entries", action="store_true", help="list every log entry")
+    add_json(inspect)
+    _add_snapshot(commands)
+    _add_recover(commands)
+
+
+def _add_snapshot(commands: Commands) -> None:
+    statuses = STATUSES.format(three="")
+    snapshot = add_command(
+        commands, "snapshot", "save, verify and restore backups", epilog=statuses
+    )
+    actions = add_actions(snapshot)
+    save = add_command(
+        actions,
         "save",
-        allow_abbrev=False,
-        help="write a backup of a member's directory",
-        description="Write everything that a member knows to be chosen to one file: its newest "
-        "snapshot and the log behind it. The member may run; its directory is only read. A running "
-        "member notes what is chosen a moment later, so the latest changes may be missing; a "
-        "linearizable read on it and then Participant.snapshot() leave none out that was "
-        "acknowledged before.",
-        epilog=STATUSES.format(three=""),
+        "write a backup",
+        "Write a backup to one file. With --address, a running member sends a fresh snapshot that "
+        "contains every change acknowledged so far. With DIRECTORY, the newest snapshot and the "
+        "committed log entries after it are copied. The directory is only read; if its member is "
+        "running, the latest changes may be missing, unless the program first makes a linearizable "
+        "read and calls Participant.snapshot().",
+        statuses,
     )
     save.add_argument(
         "directory",
+        type=values.path,
         nargs="?",
         metavar="DIRECTORY",
-        help="a member's directory; without it a running member is asked for a fresh snapshot, "
-        "which holds everything that was acknowledged before",
+        help="data directory to back up (default: download a snapshot from --address)",
     )
-    save.add_argument("file", metavar="FILE", help="the backup; must not exist")
-    add_reach(save)
-    inspect = actions.add_parser(
-        "inspect",
-        allow_abbrev=False,
-        help="verify a backup or a .snap file",
-        description="Read and verify a whole backup, or a snapshot file of a member's directory.",
-        epilog=STATUSES.format(three=""),
-    )
-    inspect.add_argument("file", metavar="FILE", help="a backup, or a .snap file")
-    restore = actions.add_parser(
+    _add_path(save, "file", "backup file to create; must not exist")
+    add_connection(save)
+    inspect = add_command(actions, "inspect", "verify a backup or a .snap file", epilog=statuses)
+    _add_path(inspect, "file", BACKUP)
+    restore = add_command(
+        actions,
         "restore",
-        allow_abbrev=False,
-        help="make the directory of a new cluster from a backup",
-        description="Make a new directory from a backup: of a new cluster, whose only voter is the "
-        "member named here. Start it, and add other members to it. The members of the old cluster "
-        "do not belong to it.",
-        epilog=STATUSES.format(three=""),
+        "create a new cluster from a backup",
+        "Create the data directory of a new one-member cluster from a backup. Start that member, "
+        "then add the others. Members of the old cluster do not belong to the new one.",
+        statuses,
     )
-    restore.add_argument("file", metavar="FILE", help="a backup, or a .snap file")
-    restore.add_argument("directory", metavar="DIRECTORY", help="to be made; or an empty one")
+    _add_path(restore, "file", BACKUP)
+    _add_path(restore, "directory", NEW_DIRECTORY)
     _add_member(restore)
     for parser in (save, inspect, restore):
-        _add_json(parser)
+        add_json(parser)
 
 
-def add_recover(commands: argparse._SubParsersAction[ParserT]) -> None:
-    """``recover``."""
-    recover = commands.add_parser(
+def _add_recover(commands: Commands) -> None:
+    recover = add_command(
+        commands,
         "recover",
-        allow_abbrev=False,
-        help="a majority is gone for good: go on with what one member has, and lose the rest",
-        description="Only for when the majority of a cluster is gone for good. Makes the directory "
-        "of a new cluster from what one stopped member has, damaged or not. Changes that were "
-        "acknowledged may be lost, and what this member has may never have been chosen. Without "
-        "--accept-loss nothing is done but to say what is known of this.",
-        epilog=STATUSES.format(three="3 --accept-loss is missing, nothing was done; "),
+        "create a new cluster from one member's data after losing the majority permanently",
+        "Create the data directory of a new cluster from one stopped member, even if its data is "
+        "corrupt. Use this only when the majority is permanently lost: acknowledged changes may be "
+        "lost, and uncommitted changes may be kept. Without --accept-loss, the command only "
+        "reports what it would do.",
+        STATUSES.format(three="3 --accept-loss is missing; "),
     )
-    recover.add_argument("directory", metavar="DIRECTORY", help="a stopped member's directory")
-    recover.add_argument("target", metavar="NEW_DIRECTORY", help="to be made; or an empty one")
+    _add_path(recover, "directory", "data directory of a stopped member")
+    recover.add_argument("target", type=values.path, metavar="NEW_DIRECTORY", help=NEW_DIRECTORY)
     _add_member(recover)
     recover.add_argument(
-        "--accept-loss", action="store_true", help="do it: what is lost by it is lost for good"
+        "--accept-loss",
+        action="store_true",
+        help="perform the recovery, accepting that changes may be lost permanently",
     )
-    _add_json(recover)
+    add_json(recover)
+
+
+def _add_path(parser: argparse.ArgumentParser, name: str, text: str) -> None:
+    parser.add_argument(name, type=values.path, metavar=name.upper(), help=text)
 
 
 def _add_member(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--cluster", type=name, required=True, metavar="NAME", help="the new cluster's name"
+        "--cluster", type=values.name, required=True, metavar="NAME", help="name of the new cluster"
     )
     parser.add_argument(
-        "--member", type=name, required=True, metavar="ID", help="the id of its only member"
+        "--member",
+        type=values.name,
+        required=True,
+        metavar="ID",
+        help="id of the new cluster's only member",
     )
     parser.add_argument(
         "--address",
-        type=address,
+        type=values.address,
         required=True,
         metavar="HOST:PORT",
-        help="where others will reach it",
+        help="address at which other members will connect to that member",
     )
-
-
-def _add_json(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--json", action="store_true", help="print nothing but one JSON object")

@@ -6,7 +6,6 @@ is asked as well.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine
@@ -18,14 +17,12 @@ import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.calls import Failure
-from clusterconsensus.cli.parsers.connection import addresses
 from clusterconsensus.client import Client
 from clusterconsensus.client.failover import ConnectError
 from clusterconsensus.client.http import session_to_members
 from clusterconsensus.client.sse import FollowError, follow, reason_of
 from clusterconsensus.errors import DeniedError, NotAppliedError, SettingsError
 from clusterconsensus.runtime.logger import duration
-from clusterconsensus.store.client import StoreClient
 from clusterconsensus.transport.http.paths import KEEP_ALIVE_SECONDS
 from clusterconsensus.transport.tls import Tls
 
@@ -47,41 +44,36 @@ class NoResponseError(Exception):
 
 
 class AdminClient:
-    """The listeners of a command line. Use it as an asynchronous context manager.
+    """A client for the admin listeners of a cluster. Use it with ``async with``.
 
     Arguments:
-        options: With what ``reach_options.add_reach`` adds.
+        addresses: Addresses of admin listeners.
+        cluster: The cluster's name; None selects the only cluster that the listener serves.
+        tls: The client's TLS files, or None for plain HTTP.
+        timeout: Seconds to wait for a response.
 
     Raises:
-        SettingsError: no address, or a part of what TLS needs.
-        TransportError: a file cannot be used.
+        TransportError: a TLS file is unusable.
     """
 
-    def __init__(self, options: argparse.Namespace) -> None:
-        self.addresses = addresses(options)
-        if not self.addresses:
-            raise SettingsError(
-                "whom to ask? Name the admin listener of a member with --address, or in "
-                "CLUSTERCONSENSUS_ADDRESS"
-            )
-        files = {name: getattr(options, name) for name in ("certificate", "key", "authority")}
-        missing = [f"--{name}" for name, file in files.items() if not file]
-        if missing and len(missing) < len(files):
-            raise SettingsError(f"TLS needs {' and '.join(missing)}, too")
-        self._tls = None if missing else Tls(**files)
-        self._context = None if self._tls is None else self._tls.client_context()
-        self._cluster: str | None = options.cluster
-        self._timeout: float = options.timeout
+    def __init__(
+        self, addresses: list[str], cluster: str | None, tls: Tls | None, timeout: float
+    ) -> None:
+        self.addresses = addresses
+        self.tls = tls
+        self._context = None if tls is None else tls.client_context()
+        self._cluster = cluster
+        self._timeout = timeout
 
     async def __aenter__(self) -> AdminClient:
-        self._session = session_to_members(self._tls, self._context)
+        self._session = session_to_members(self.tls, self._context)
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self._session.close()
 
     def _url(self, address: str, path: str) -> str:
-        return f"{'http' if self._tls is None else 'https'}://{address}/{path}"
+        return f"{'http' if self.tls is None else 'https'}://{address}/{path}"
 
     async def cluster(self) -> str:
         """The name of the cluster that is meant.
@@ -158,19 +150,14 @@ class AdminClient:
 
     def _told(self, reasons: list[str]) -> str:
         """Why nobody answers, by address."""
-        return "; ".join(reasons) + ("" if self._tls is None else self._tls.expired())
+        return "; ".join(reasons) + ("" if self.tls is None else self.tls.expired())
 
     async def client(self, *addresses: str) -> Client:
         """What can ask the cluster for anything, or only those at some addresses; to be entered."""
-        cluster, seconds = await self._cluster_in_time()
-        return Client(addresses or self.addresses, cluster, tls=self._tls, timeout=seconds)
+        cluster, seconds = await self.cluster_and_timeout()
+        return Client(addresses or self.addresses, cluster, tls=self.tls, timeout=seconds)
 
-    async def store(self) -> StoreClient:
-        """What can use the cluster's store; to be entered."""
-        cluster, seconds = await self._cluster_in_time()
-        return StoreClient(self.addresses, cluster, tls=self._tls, timeout=seconds)
-
-    async def _cluster_in_time(self) -> tuple[str, float]:
+    async def cluster_and_timeout(self) -> tuple[str, float]:
         """The name of the cluster, and how many seconds are left to ask it."""
         began = time.monotonic()
         cluster = await self.cluster()

@@ -1,0 +1,59 @@
+"""Connects a command to the members that its options name."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from clusterconsensus.cli.exit_status import explain
+from clusterconsensus.cli.parsers.connection import addresses
+from clusterconsensus.client.admin import AdminClient
+from clusterconsensus.errors import ConsensusError, SettingsError
+from clusterconsensus.store.client import StoreClient
+from clusterconsensus.transport.tls import Tls
+
+
+def admin_client(options: argparse.Namespace) -> AdminClient:
+    """Create a client from the options of ``add_connection``.
+
+    Raises:
+        SettingsError: the address is missing, or the TLS options are incomplete.
+        TransportError: a TLS file is unusable.
+    """
+    given = addresses(options)
+    if not given:
+        raise SettingsError("no address given: use --address or set CLUSTERCONSENSUS_ADDRESS")
+    files = {name: getattr(options, name) for name in ("certificate", "key", "authority")}
+    missing = [f"--{name}" for name, file in files.items() if not file]
+    if missing and len(missing) < len(files):
+        raise SettingsError(f"TLS needs {' and '.join(missing)}, too")
+    return AdminClient(given, options.cluster, None if missing else Tls(**files), options.timeout)
+
+
+def run_with_admin(
+    options: argparse.Namespace, command: Callable[[AdminClient], Awaitable[int]]
+) -> int:
+    """Run a command with an admin client, print any error, and return the exit status."""
+
+    async def main() -> int:
+        async with admin_client(options) as admin:
+            return await command(admin)
+
+    try:
+        return asyncio.run(main())
+    except ConsensusError as error:
+        return explain(error)
+
+
+def run_with_store(
+    options: argparse.Namespace, command: Callable[[StoreClient], Awaitable[int]]
+) -> int:
+    """Run a command with a store client, print any error, and return the exit status."""
+
+    async def main(admin: AdminClient) -> int:
+        cluster, timeout = await admin.cluster_and_timeout()
+        async with StoreClient(admin.addresses, cluster, tls=admin.tls, timeout=timeout) as store:
+            return await command(store)
+
+    return run_with_admin(options, main)

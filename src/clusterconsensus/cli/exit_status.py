@@ -1,0 +1,51 @@
+"""Exit statuses that commands share, and how errors map to them."""
+
+from __future__ import annotations
+
+import sys
+
+from clusterconsensus.errors import (
+    ConsensusError,
+    DeniedError,
+    MembershipPendingError,
+    NoMasterError,
+    NotAppliedError,
+    Outcome,
+    OutcomeUnknownError,
+    ReadFailedError,
+    SettingsError,
+)
+from clusterconsensus.printable import LONGEST_ERROR, printable
+
+INVALID_OPTIONS = 2
+UNAVAILABLE = 3
+REJECTED = 4
+OUTCOME_UNKNOWN = 5
+INTERRUPTED = 130
+BROKEN_PIPE = 141
+
+RUN_STATUS = "run 'status' to see which members are unreachable"
+
+HINTS: tuple[tuple[type[ConsensusError], str], ...] = (
+    (DeniedError, "use a certificate with that permission: clusterconsensus certs client"),
+    (MembershipPendingError, "run 'member list' to see whether the change has completed"),
+    (OutcomeUnknownError, "the change may still be applied: check its effect before you repeat it"),
+    (NoMasterError, RUN_STATUS),
+    (ReadFailedError, RUN_STATUS),
+    (NotAppliedError, "check that the member is running, and the address and TLS options"),
+)
+"""The remedy to print for each type of error."""
+
+
+def explain(error: ConsensusError) -> int:
+    """Print an error and its remedy; return the exit status."""
+    sys.stdout.flush()
+    sys.stderr.write(f"clusterconsensus: {printable(error, LONGEST_ERROR)}\n")
+    hint = next((text for kind, text in HINTS if isinstance(error, kind)), "")
+    if hint:
+        sys.stderr.write(f"  {hint}\n")
+    if isinstance(error, SettingsError):
+        return INVALID_OPTIONS
+    if error.outcome is Outcome.UNKNOWN or isinstance(error, MembershipPendingError):
+        return OUTCOME_UNKNOWN
+    return UNAVAILABLE if error.retryable else REJECTED

@@ -1,0 +1,63 @@
+"""Tables that describe a running cluster."""
+
+from __future__ import annotations
+
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from clusterconsensus.cli.cluster_view import COLUMNS, ClusterView
+from clusterconsensus.cli.console import make_console
+from clusterconsensus.printable import LONGEST_ERROR, printable
+
+NARROWEST_TABLE = 130
+"""Where the output is no terminal, a table may be so wide."""
+
+LEVELS = {"error": "bold red", "warning": "yellow"}
+RIGHT = ("behind", "committed", "disk p99", "loop late p99", "running for")
+
+
+def table_console() -> Console:
+    console = make_console()
+    if not console.is_terminal:
+        console.width = max(console.width, NARROWEST_TABLE)
+    return console
+
+
+def plain_text(value: object, style: str = "") -> Text:
+    """What a member has said, as text: no markup, and no command to the terminal."""
+    return Text(printable(value, LONGEST_ERROR), style)
+
+
+def headline(view: ClusterView) -> Text:
+    findings = view.findings
+    text = plain_text(f"{view.cluster}: ", "bold")
+    if findings:
+        for finding in findings:
+            text.append("\n  ").append(plain_text(finding["text"], LEVELS[finding["level"]]))
+    elif unheard := [seen.id for seen in view.members.values() if seen.silent]:
+        text.append(f"{printable(', '.join(unheard))} did not answer", LEVELS["warning"])
+    elif view.known is None:
+        text.append("not known yet", LEVELS["warning"])
+    else:
+        text.append("all is well", "green")
+    return text.append("\n  ").append(plain_text(view.summary)).append("\n")
+
+
+def plain_table(*columns: str) -> Table:
+    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="dim")
+    for name in columns:
+        table.add_column(
+            name, justify="right" if name in RIGHT else "left", no_wrap=name != "address"
+        )
+    return table
+
+
+def member_table(view: ClusterView, width: int) -> Table:
+    """Who does what. A narrow terminal shows fewer columns instead of broken ones."""
+    table = plain_table(*(name for name, needed in COLUMNS.items() if width >= needed))
+    for name in sorted(view.members):
+        cells = view.cells(view.members[name])
+        row = (cells.get(str(column.header), ("", False)) for column in table.columns)
+        table.add_row(*(plain_text(text, "bold red" if bad else "") for text, bad in row))
+    return table

@@ -1,0 +1,38 @@
+"""Options accept values as people type them."""
+
+import pytest
+
+from clusterconsensus.cli.main import build_parser
+from clusterconsensus.cli.parsers.connection import addresses
+from clusterconsensus.errors import SettingsError
+
+
+def parse(line):
+    return build_parser().parse_args(line.split())
+
+
+def test_durations_and_sizes_accept_units():
+    options = parse("lock --ttl 1m --wait 250ms --timeout 2s name -- true")
+    assert (options.ttl, options.wait, options.timeout) == (60, 0.25, 2)
+    assert parse("simulate --minutes 1h").minutes == parse("simulate --minutes 60").minutes == 60
+    serve = "serve --name a --members a=http://h:1 --directory d"
+    options = parse(f"{serve} --set retry-seconds=500ms --set chunk_bytes=1KiB --set repair=false")
+    assert options.members == {"a": "h:1"}
+    assert dict(options.set) == {"retry_seconds": "0.5", "chunk_bytes": "1024", "repair": "false"}
+
+
+def test_address_accepts_urls_and_lists():
+    options = parse("status --address http://a:1/,b:2 --address HTTP://[::1]:3")
+    assert addresses(options) == ["a:1", "b:2", "[::1]:3"]
+
+
+def test_https_address_is_never_used_without_tls():
+    with pytest.raises(SettingsError, match="https://a:1 needs --certificate"):
+        addresses(parse("status --address https://a:1"))
+    assert addresses(parse("status --address https://a:1 --certificate c")) == ["a:1"]
+
+
+@pytest.mark.parametrize("command", ["status", "member list", "master show"])
+def test_output_json_is_the_same_as_the_json_flag(command):
+    flags = ("--json", "--output json", "--output table", "")
+    assert [parse(f"{command} {each}").json for each in flags] == [True, True, False, False]

@@ -1,0 +1,68 @@
+"""Durations and sizes as people type them."""
+
+import math
+import random
+
+import pytest
+
+from clusterconsensus.units import parse_duration, parse_size
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [
+        ("10", 10),
+        ("1e-3", 0.001),
+        ("0s", 0),
+        (" 10 S\r", 10),
+        ("250ms", 0.25),
+        ("1h30m", 5400),
+        (".5 days", 43200),
+    ],
+)
+def test_duration_is_converted_to_seconds(text, seconds):
+    assert parse_duration(text) == seconds
+
+
+@pytest.mark.parametrize(
+    "text", ["", "s", "-1", "-1s", "nan", "inf", "1h30", "1,5s", "1MiB", "1s!"]
+)
+def test_invalid_duration_is_rejected(text):
+    with pytest.raises(ValueError, match="such as 10s"):
+        parse_duration(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "size"),
+    [
+        ("4_096", 4096),
+        ("64MiB", 64 << 20),
+        ("64 mi", 64 << 20),
+        ("2G", 2 << 30),
+        ("1.1GB", 1_100_000_000),
+    ],
+)
+def test_size_is_converted_to_bytes(text, size):
+    assert parse_size(text) == size
+
+
+@pytest.mark.parametrize("text", ["", "MiB", "-1", "1.000", "1,5GB", "10s", "1G1M", "9" * 50])
+def test_invalid_size_is_rejected(text):
+    with pytest.raises(ValueError, match="such as 4096"):
+        parse_size(text)
+
+
+@pytest.mark.parametrize("parse", [parse_duration, parse_size])
+def test_random_text_gives_a_finite_number_or_a_clear_error(parse):
+    rng = random.Random(1)
+    errors = set()
+    for _ in range(5000):
+        try:
+            assert (
+                0
+                <= parse("".join(rng.choices("0199.e-_ smhkMiB²\0", k=rng.randrange(7))))
+                < math.inf
+            )
+        except ValueError as error:
+            errors.add(str(error)[:9])
+    assert errors == {"must be a"}
