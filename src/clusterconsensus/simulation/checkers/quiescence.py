@@ -64,11 +64,11 @@ KEPT = frozenset(
         "SnapshotManager._begun",
         "SnapshotManager.damage",
         "Leadership.elections",
-        "Local.recent_syncs",
+        "ReplicaState.recent_syncs",
         "Master._round_sent_at",
         "Replica._attempts_seen",
         "SnapshotStore.damaged",
-        "Submits._samples",
+        "SubmitQueue._samples",
         # may be asked for again
         "UnknownOutcomes._held",
         # on its way to whoever is away; ``behind`` judges the others
