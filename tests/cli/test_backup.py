@@ -350,7 +350,7 @@ def test_the_help_tells_every_exit_status(
         main([*command, "--help"])
     assert exit_info.value.code == 0
     text = " ".join(capsys.readouterr().out.split())
-    assert "Exit status: 0 done; 1 the input is damaged; 2" in text
+    assert "Exit status: 0 success; 1 the input is corrupt; 2" in text
     assert "130 Ctrl-C." in text
     assert ("3 --accept-loss is missing" in text) == (command == ["recover"])
 

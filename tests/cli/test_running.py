@@ -158,7 +158,7 @@ def test_members_and_masters_are_changed(
             assert await command("member", "add", "c", address) == (0, "added c\n", "")
             assert await command("member", "priority", "c", "0") == (
                 0,
-                "told the priority of c\n",
+                "set the priority of c to 0\n",
                 "",
             )
             status, out, _ = await command("member", "list")
@@ -216,8 +216,12 @@ def test_a_running_member_gives_a_backup(
 @pytest.mark.parametrize(
     ("arguments", "status", "words"),
     [
-        ([], 2, "whom to ask? Name the admin listener of a member with --address"),
-        (["--address", "127.0.0.1:1"], 3, "127.0.0.1:1: Connection refused\n  does the member run"),
+        ([], 2, "no address given: use --address"),
+        (
+            ["--address", "127.0.0.1:1"],
+            3,
+            "127.0.0.1:1: Connection refused\n  check that the member",
+        ),
         (["--address", "127.0.0.1:1", "--key", "x"], 2, "TLS needs --certificate and --authority"),
     ],
 )
@@ -244,7 +248,7 @@ def test_a_change_that_is_not_decided_in_time_may_still_happen(
             status, _, err = await command("member", "add", "b", nobody, "--timeout", "1")
             assert status == 5, err
             assert f"member b ({nobody}): it has not answered, or not caught up yet" in err
-            assert "'member list' shows" in err
+            assert "run 'member list'" in err
 
     run(run_all())
 

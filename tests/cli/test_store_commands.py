@@ -37,7 +37,7 @@ def test_a_served_store_is_used_in_a_shell(tmp_path, monkeypatch, capsys):
         served.kill("b")
         nobody_knows = served.command("lock", "--wait", "0", "job", "--", "true")
         assert nobody_knows.returncode == 3, "nowhere is not elsewhere"
-        assert "'status' tells who is missing" in nobody_knows.stderr
+        assert "run 'status' to see which" in nobody_knows.stderr
 
 
 def _locks(served):
@@ -86,11 +86,11 @@ def _locks(served):
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        (["--members", "a"], "'a' is no member: write them as a=HOST:PORT"),
+        (["--members", "a"], "invalid member 'a': write the list as a=HOST:PORT"),
         (["--members", "a=127.0.0.1:1,a=127.0.0.1:2"], "'a' is named twice"),
         (["--members", "b=127.0.0.1:1"], "is not among --members: b; say with --name"),
         (["--set", "speed=9"], "there is no setting 'speed'"),
-        (["--set", "election_timeout_seconds=x"], "election_timeout_seconds=x: Expected `float`"),
+        (["--set", "election_timeout_seconds=x"], "election_timeout_seconds must be a duration"),
         (["--set", "max_connections=1e99"], "max_connections=1e99: Expected `int`"),
         (["--key", "a.key"], "TLS needs --certificate and --authority, too"),
         (["--client", "0.0.0.0:7200"], "0.0.0.0:7200"),
