@@ -46,6 +46,7 @@ from clusterconsensus.errors import (
     StoragePoisonedError,
     TransportError,
     UnsupportedError,
+    WrongClusterError,
     WrongDirectoryError,
     WrongLoopError,
 )
@@ -141,6 +142,7 @@ __all__ = [
     "TransportError",
     "Trouble",
     "UnsupportedError",
+    "WrongClusterError",
     "WrongDirectoryError",
     "WrongLoopError",
     "__version__",

@@ -11,6 +11,7 @@
     ├── OutcomeUnknownError        it may have happened, or may yet
     │   └── SessionExpiredError    and asking again can no longer tell
     ├── DeniedError                who asks may not ask for this
+    ├── WrongClusterError          a client reached another cluster than the one it was using
     ├── InvalidChangeError         cannot be encoded, or is larger than a limit; nothing was sent
     ├── ApplyError                 the state machine's own answer was an exception
     ├── ReadFailedError            a read could not be proven current in time; reads change nothing
@@ -149,6 +150,15 @@ class DeniedError(ConsensusError):
     """
 
     code = "denied"
+
+
+class WrongClusterError(ConsensusError):
+    """A client reached a cluster with another id than the one it was using, as after a restore.
+
+    Nothing was done. What the client has read or holds may not exist there: create a new client.
+    """
+
+    code = "wrong_cluster"
 
 
 class InvalidChangeError(ConsensusError):

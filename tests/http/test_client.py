@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import math
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
-from clusterconsensus import ApplyError, Context, Member, Participant, calls, client, errors
-from clusterconsensus.client import Client, failover
+from clusterconsensus import ApplyError, Context, Member, Participant, calls, errors
+from clusterconsensus.client import Client, failover, session
 from clusterconsensus.errors import (
     ConsensusError,
     NoMasterError,
@@ -223,9 +224,9 @@ def test_nobody_answers_the_second_time() -> None:
         async def die(call: calls.Call) -> object:
             raise RuntimeError("a defect")
 
-        async with Client("127.0.0.1:1", "shop", timeout=0.5) as asked:
+        async with AsyncExitStack() as stack:
             async with served(Scripted(7, *[die] * 9)) as address:
-                asked._asker._addresses = [address]
+                asked = await stack.enter_async_context(Client(address, "shop", timeout=0.5))
                 error = await error_of(asked.submit(["apple", 3]))
                 assert type(error) is OutcomeUnknownError
             assert type(await error_of(asked.retry(error, timeout=0.1))) is OutcomeUnknownError
@@ -347,8 +348,8 @@ def test_a_client_that_closes_ends_its_session() -> None:
             assert await asked.submit(["apple", 3]) == 3
         assert len(sequence.asked) == 2
         dead = Scripted(2**52, done(3))
-        async with Client("127.0.0.1:1", "shop") as asked, served(dead) as address:
-            asked._asker._addresses = [address]
+        async with AsyncExitStack() as stack, served(dead) as address:
+            asked = await stack.enter_async_context(Client(address, "shop"))
             assert await asked.submit(["apple", 3]) == 3
 
     run(main())
@@ -377,7 +378,7 @@ def test_a_client_tells_which_answers_it_has(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_so_many_submits_may_be_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "WINDOW", 2)
+    monkeypatch.setattr(session, "WINDOW", 2)
 
     async def main() -> None:
         go = asyncio.Event()
@@ -399,7 +400,7 @@ def test_so_many_submits_may_be_under_way(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_an_idle_session_is_not_trusted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "SESSION_IDLE_SECONDS", 0.0)
+    monkeypatch.setattr(session, "SESSION_IDLE_SECONDS", 0.0)
 
     async def main() -> None:
         desk = Scripted(7, done(1), 8, done(2))

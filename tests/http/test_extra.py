@@ -48,4 +48,4 @@ def test_a_missing_package_is_named_with_its_extra() -> None:
     assert len(lines) == 4
     for line in lines:
         assert "which comes with the extra 'http': pip install 'clusterconsensus[http]'" in line
-    assert "clusterconsensus.client.http needs aiohttp" in lines[0]
+    assert "clusterconsensus.client.http needs httptools" in lines[0]

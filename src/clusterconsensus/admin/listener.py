@@ -8,7 +8,7 @@
 ``/status``     ``Participant.status()`` of each participant here, as JSON
 ``/watch``      the whole cluster as a stream of events; see ``event_stream``
 ``/snapshot``   a fresh snapshot of the state, as a file; for who may change the cluster
-``/_clusterc``  the calls of clients; see ``transport.http.client_api``
+``/_clusterc``  the calls of clients; see ``transport.client_protocol``
 ==============  ====================================================================================
 
 **Browsers.** Any page that a browser shows can send requests to this host. So the page here asks
@@ -50,7 +50,7 @@ from clusterconsensus.monitoring.health import findings
 from clusterconsensus.participant import Participant
 from clusterconsensus.participant.client_handler import ParticipantClientHandler, plain
 from clusterconsensus.transport.address import format_address, parse_address
-from clusterconsensus.transport.asgi.client_api import client_routes, failed
+from clusterconsensus.transport.asgi.client_api import ClientApi, client_routes, failed
 from clusterconsensus.transport.asgi.connection import names_of
 from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.asgi.origin_check import is_loopback, only_by_own_name
@@ -148,7 +148,8 @@ class Admin:
         if address is not None:
             check_protection(address, tls, plain_text=plain_text)
             is_here = tls is None and is_loopback(parse_address(address)[0])
-            app = only_by_own_name(self.app) if is_here else self.app
+            app = ClientApi(self._desks.get, tls=tls).before(self.app)
+            app = only_by_own_name(app) if is_here else app
             self._listeners.append(Listener(app, address, tls=tls))
         if probe_address is not None:
             answer: ASGIApp = self._make_probes()

@@ -17,8 +17,7 @@ import msgspec
 
 from clusterconsensus.admin.event_stream import Put, encode
 from clusterconsensus.admin.history import History
-from clusterconsensus.client.http import session_to_members
-from clusterconsensus.client.sse import ExpiredError, FollowError, follow
+from clusterconsensus.client.sse import ExpiredError, FollowError, follow, session_to_members
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.monitoring.health import Finding
 from clusterconsensus.transport.tls import Tls

@@ -1,72 +1,57 @@
-"""``Client``: for programs that use a cluster and are no members of it.
+"""``Client``: access to a cluster for programs that are not members.
 
-It asks any member over HTTP, and another one when that fails. A submit belongs to a session and has
-a number, so that repeating it elsewhere cannot apply it twice. Needs the extra ``http`` or ``cli``.
+Needs the extra ``http`` or ``cli``. From the top down:
+
+- ``channel``: what a client holds in one process and event loop;
+- ``session``: numbers submits, so that a retry cannot apply a change twice;
+- ``failover``: chooses the member, retries, and checks the cluster id;
+- ``connector``, ``http``: the I/O. The simulator replaces only this layer.
 """
 
 from __future__ import annotations
 
-import asyncio
-import math
+import random
 from collections.abc import Sequence
-from contextlib import suppress
 from types import TracebackType
 from typing import Any, Literal, Self
-from uuid import uuid4
 
 import msgspec
 
 from clusterconsensus import calls
-from clusterconsensus.affinity import LoopAffinity
 from clusterconsensus.calls import Call
-from clusterconsensus.client.failover import Failover
-from clusterconsensus.consensus.sessions import FIRST_SECRET_NUMBER
+from clusterconsensus.client.channel import TIMEOUT_SECONDS, Channel, http_connector
+from clusterconsensus.client.connector import Connector
+from clusterconsensus.client.session import decode_results
 from clusterconsensus.consensus.types import Member
-from clusterconsensus.errors import (
-    ApplyError,
-    ConsensusError,
-    NoMasterError,
-    Outcome,
-    OutcomeUnknownError,
-    OverloadedError,
-    SessionExpiredError,
-)
+from clusterconsensus.errors import ApplyError, OutcomeUnknownError
 from clusterconsensus.shared_retry import answer_to
 from clusterconsensus.transport.tls import Tls
 
-TIMEOUT_SECONDS = 10.0
-WINDOW = 64
-"""Submits of one session that may be under way: the cluster remembers so many numbers."""
-CLOSE_SECONDS = 0.5
-"""How long a client that closes tries to end its session."""
-SESSION_IDLE_SECONDS = 60.0
-"""A session that was not used for this long is not trusted to exist any more."""
-
-_results = msgspec.json.Decoder(list[calls.Result])
-
-
-LONGEST_SECONDS = 1e8
-"""No call waits longer, whatever it is told."""
-
 
 class Client:
-    """Asks a cluster from outside; to be used as ``async with Client(...) as client``.
+    """A client of a cluster, used as ``async with Client(...) as client``.
 
-    Every call tries one address after the other until its timeout. It raises the same errors as the
-    method of ``Participant`` with the same name, and ``NotAppliedError`` when no member can be
-    reached. Changes, questions and answers are what JSON can hold.
+    Every call tries the addresses in turn until its timeout. It raises the same errors as the
+    method of ``Participant`` with the same name, and ``NotAppliedError`` if no member is reachable.
+    Changes, queries and results must be representable in JSON. In a forked child the client opens
+    its own connections and its own session.
 
     Arguments:
-        addresses: ``"host:port"`` of one or more members, where they answer HTTP.
+        addresses: The HTTP addresses of one or more members: ``"host:port"``,
+            ``"http://host:port"``, ``"https://host:port"`` or ``"unix:/path"``.
         cluster: The cluster's name.
-        tls: This program's certificate and whom it believes; None for plain HTTP.
-        timeout: Seconds that a call tries, when it is not told otherwise.
-        name: This client's own, 1 to 64 of ``A-Z a-z 0-9 . _ -``, if it should be known by one;
-            a second client under the same name ends the session of the first.
+        tls: This program's certificate and the CA that it trusts; None for plain HTTP.
+        timeout: The default timeout of a call, in seconds.
+        name: A name for the session, 1 to 64 of ``A-Z a-z 0-9 . _ -``. A later client with the same
+            name ends this client's session, and this client continues in a new one.
+        cluster_id: The id that the cluster must have; by default the first one seen. Calls raise
+            ``WrongClusterError`` if only members of another cluster respond.
 
     Raises:
         TransportError: an address or a file of ``tls`` cannot be used.
     """
+
+    _rng: random.Random = random.SystemRandom()
 
     def __init__(
         self,
@@ -76,33 +61,23 @@ class Client:
         tls: Tls | None = None,
         timeout: float = TIMEOUT_SECONDS,
         name: str | None = None,
+        cluster_id: str | None = None,
     ) -> None:
-        held = [addresses] if isinstance(addresses, str) else list(addresses)
-        self._asker = self._make_asker(held, cluster, tls)
-        self._timeout = timeout
-        self._name = name or f"client-{uuid4().hex}"
-        self._session = 0
-        self._session_used_at = 0.0
-        self._affinity: LoopAffinity | None = None
-        self._opening = asyncio.Lock()
-        self._last_number = 0
-        self._under_way: set[int] = set()
-        """Numbers of submits that somebody waits for."""
-        self._has_room = asyncio.Event()
-        self._unknown: dict[int, tuple[int, list[Any]]] = {}
-        """Session and changes of those that ended without an outcome, by number."""
-        self._run = object()
-        """Stands for this client, whose numbers mean nothing to others."""
+        self._channel = Channel(
+            addresses,
+            cluster,
+            lambda listed: self._make_connector(listed, cluster, tls),
+            lambda bits: self._rng.getrandbits(bits),
+            timeout=timeout,
+            name=name,
+            cluster_id=cluster_id,
+        )
 
-    def _make_asker(self, addresses: Sequence[str], cluster: str, tls: Tls | None) -> Failover:
-        """What leads to the members."""
-        from clusterconsensus.client.http import HttpClient  # which needs an extra
-
-        return HttpClient(addresses, cluster, tls)
+    def _make_connector(self, addresses: Sequence[str], cluster: str, tls: Tls | None) -> Connector:
+        return http_connector(addresses, cluster, tls)
 
     async def __aenter__(self) -> Self:
-        self._affinity = LoopAffinity("this client", "one client for each event loop")
-        self._asker.open()
+        self._channel.open()
         return self
 
     async def __aexit__(
@@ -118,12 +93,7 @@ class Client:
 
         Calls under way end with an error, and their changes may be applied.
         """
-        session, self._session = self._session, 0
-        if session >= FIRST_SECRET_NUMBER:  # others are of clusters that know no end of them
-            closing = calls.CloseSession(session=session)
-            with suppress(ConsensusError):  # then it ends by itself, later
-                await self._asker.ask(closing, self._deadline(CLOSE_SECONDS))
-        await self._asker.aclose()
+        await self._channel.aclose()
 
     # -- changes
 
@@ -153,22 +123,8 @@ class Client:
         held = list(changes)
         if not held:
             return []
-        deadline = self._deadline(timeout)
-        number = await self._next_number(deadline)
-        try:
-            while True:
-                session = await self._standing_session(deadline)
-                try:
-                    return await self._submit(session, number, held, deadline)
-                except SessionExpiredError as error:
-                    if error.refusal is None:
-                        raise
-                    # It was sent once and met no session, so it may go again in another one.
-                    if asyncio.get_running_loop().time() >= deadline:
-                        raise error.refusal from error
-        finally:
-            self._under_way.discard(number)
-            self._has_room.set()
+        deadline = self._channel.deadline(timeout)
+        return decode_results(await self._channel.session.submit(held, deadline))
 
     async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> list[Any]:
         """Ask again for the outcome of a submit; it is applied now if it was not.
@@ -184,99 +140,8 @@ class Client:
         return found
 
     async def _retry(self, error: OutcomeUnknownError, timeout: float | None) -> list[Any]:
-        number = error.request or 0
-        is_own = error.asked is None or error.asked is self._run
-        if number not in self._unknown or not is_own:
-            raise SessionExpiredError("this client does not remember the changes of that request")
-        session, changes = self._unknown[number]
-        try:
-            return await self._submit(session, number, changes, self._deadline(timeout))
-        except SessionExpiredError as error:
-            raise SessionExpiredError(str(error), number) from error
-        except ConsensusError as refusal:
-            if refusal.outcome is not Outcome.NOT_APPLIED:
-                raise
-            # Only this asking came to nothing; the one before may have been heard.
-            text = f"whether it was applied is still not known: {refusal}"
-            raise OutcomeUnknownError(text, number) from refusal
-
-    def _deadline(self, timeout: float | None) -> float:
-        if self._affinity is not None:
-            self._affinity.check()
-        seconds = self._timeout if timeout is None else timeout
-        if math.isnan(seconds):
-            raise ValueError("the timeout is not a number")
-        seconds = min(seconds, LONGEST_SECONDS)
-        return asyncio.get_running_loop().time() + seconds
-
-    async def _next_number(self, deadline: float) -> int:
-        """A new number, as soon as that makes no request under way too old to be repeated."""
-        try:
-            async with asyncio.timeout_at(deadline):
-                while self._under_way and self._last_number + 1 - min(self._under_way) >= WINDOW:
-                    self._has_room.clear()
-                    await self._has_room.wait()
-        except TimeoutError:
-            raise OverloadedError(
-                f"{WINDOW} submits of this client are under way, which is the limit: submit "
-                "several changes at once, or by several clients"
-            ) from None
-        self._last_number += 1
-        self._under_way.add(self._last_number)
-        return self._last_number
-
-    async def _standing_session(self, deadline: float) -> int:
-        """The number of this client's session, which is opened if it may have ended."""
-        try:
-            async with asyncio.timeout_at(deadline):
-                await self._opening.acquire()
-        except TimeoutError:
-            raise NoMasterError("no session was opened for this client in time") from None
-        try:
-            now = asyncio.get_running_loop().time()
-            alone = len(self._under_way) == 1 and not self._unknown
-            if alone and now - self._session_used_at > SESSION_IDLE_SECONDS:
-                self._session = 0
-            if not self._session:
-                opening = calls.OpenSession(client=self._name)
-                try:
-                    answer = await self._asker.ask(opening, deadline)
-                except OutcomeUnknownError as error:  # of the session, not of any change
-                    raise NoMasterError(f"no session was opened: {error}") from error
-                self._session = msgspec.json.decode(answer, type=int)
-            self._session_used_at = now
-            return self._session
-        finally:
-            self._opening.release()
-
-    async def _submit(
-        self, session: int, number: int, changes: list[Any], deadline: float
-    ) -> list[Any]:
-        needed = [held for held, (old, _) in self._unknown.items() if old == session]
-        acked_below = min([number, *self._under_way, *needed])
-        call = calls.Submit(
-            changes=changes, session=session, number=number, acked_below=acked_below
-        )
-        try:
-            found = await self._asker.ask(call, deadline)
-        except SessionExpiredError:
-            for held in [held for held, (old, _) in self._unknown.items() if old == session]:
-                del self._unknown[held]
-            if session == self._session:
-                self._session = 0
-            raise
-        except OutcomeUnknownError as error:
-            error.request = number
-            error.asked = self._run
-            self._unknown[number] = (session, changes)
-            while len(self._unknown) > WINDOW:
-                del self._unknown[next(iter(self._unknown))]
-            raise
-        self._unknown.pop(number, None)
-        return [
-            result.value if result.error is None else calls.error(result.error)
-            for result in _results.decode(found)
-        ]
+        deadline = self._channel.deadline(timeout)
+        return decode_results(await self._channel.session.retry(error, deadline))
 
     # -- questions
 
@@ -381,4 +246,5 @@ class Client:
         Raises:
             ConsensusError: as the method of ``Participant`` that does the same.
         """
-        return msgspec.json.decode(await self._asker.ask(call, self._deadline(timeout)))
+        deadline = self._channel.deadline(timeout)
+        return msgspec.json.decode((await self._channel.call(call, deadline)).body)

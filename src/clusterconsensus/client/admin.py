@@ -18,9 +18,8 @@ import msgspec
 from clusterconsensus import calls
 from clusterconsensus.calls import Failure
 from clusterconsensus.client import Client
-from clusterconsensus.client.failover import ConnectError
-from clusterconsensus.client.http import session_to_members
-from clusterconsensus.client.sse import FollowError, follow, reason_of
+from clusterconsensus.client.connector import ConnectError
+from clusterconsensus.client.sse import FollowError, follow, reason_of, session_to_members
 from clusterconsensus.errors import DeniedError, NotAppliedError, SettingsError
 from clusterconsensus.runtime.logger import duration
 from clusterconsensus.transport.http.paths import KEEP_ALIVE_SECONDS

@@ -1,19 +1,22 @@
-"""Asks the members of a cluster, one after the other until one answers, over whatever leads there.
+"""Sends a call to one member after another until one responds.
 
-What a request that got no answer has done is not known. So only what bears it is repeated then:
-not a submit without a session, and no call that means the very member that is asked.
+A request without a response may have been executed, so it is repeated only if that is safe: not a
+submit without a session, and not a call that is meant for one particular member.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from functools import partial
+import math
+from collections.abc import Callable, Mapping, Sequence
+from http import HTTPStatus
+from typing import NamedTuple
 
 import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.calls import Call, Permission
+from clusterconsensus.client.connector import ConnectError, Connector, Response, ResponseLostError
 from clusterconsensus.errors import (
     ConsensusError,
     DivergedError,
@@ -24,150 +27,274 @@ from clusterconsensus.errors import (
     ParticipantClosedError,
     RemovedError,
     SessionExpiredError,
-    SettingsError,
+    WrongClusterError,
 )
-from clusterconsensus.transport.http.paths import VERB_OF
+from clusterconsensus.printable import printable
+from clusterconsensus.transport.http import paths
+from clusterconsensus.transport.http.paths import ClusterInfo
 
 PAUSE_SECONDS = 0.05
-MAX_PAUSE_SECONDS = 1.0
-"""Between two rounds over all addresses; doubles from the one to the other."""
+MAX_PAUSE_SECONDS = 0.25
+"""The pause between two rounds over all addresses doubles from the first value to the second."""
+MEMBER_PART = 0.9
+"""The fraction of an attempt's time that the member may use, so that its error still arrives."""
+PATIENCE = 2.0
+"""Election timeouts after which a silent member is left."""
+MIN_ELECTION_SECONDS = 0.25
+"""Clients assume no shorter election timeout: they may be further away than the members."""
+UPLOAD_BYTES_PER_SECOND = 1024 * 1024
+"""A large request extends the patience at this rate."""
 
-STAYING = (calls.Elect, calls.Snapshot)
-"""Calls that mean the very member that is asked."""
-ELSEWHERE = (ParticipantClosedError, RemovedError, DivergedError)
-"""One member cannot do it, another can."""
+MEMBER_CALLS = (calls.Elect, calls.Snapshot)
+"""Calls that act on the member that receives them."""
+MEMBER_ERRORS = (ParticipantClosedError, RemovedError, DivergedError, WrongClusterError)
+"""Errors that are permanent for one member, while another may succeed."""
+
+_decode_failure = msgspec.json.Decoder(calls.Failure).decode
 
 
-class ResponseLostError(Exception):
-    """A request was sent, and no answer came that says what became of it."""
+class Answer(NamedTuple):
+    """A successful response."""
 
-
-class ConnectError(Exception):
-    """A request was not sent."""
-
-
-def _of_this_call(failure: ConsensusError, was_lost: bool) -> ConsensusError:
-    """What an answer says of the request that it answers. The member knows nothing of those before;
-    whoever asks does."""
-    if not isinstance(failure, OutcomeUnknownError) or failure.refusal is None:
-        return failure
-    if isinstance(failure, SessionExpiredError):
-        return SessionExpiredError(str(failure)) if was_lost else failure
-    return failure.refusal
+    body: bytes
+    is_frames: bool
+    """Whether it has a store's binary format instead of JSON."""
+    is_legacy: bool
+    """Whether the member is below feature level 4."""
 
 
 class Failover:
-    """Knows some members of a cluster, and asks whichever answers; ``_post`` says how.
+    """The members that a client knows, and what it has learned from their responses.
 
     Arguments:
-        addresses: Of each.
-        cluster: The cluster's name.
-
-    Raises:
-        SettingsError: there is no address.
+        cluster: The cluster's name, for errors.
+        cluster_id: The id that members must have; empty to adopt the first one seen.
+        accept: The preferred media type of responses.
     """
 
-    def __init__(self, addresses: Sequence[str], cluster: str) -> None:
-        if not addresses:
-            raise SettingsError("a client needs the address of at least one member")
-        self._addresses = addresses
+    def __init__(
+        self,
+        connector: Connector,
+        addresses: Sequence[str],
+        cluster: str,
+        cluster_id: str,
+        accept: str,
+    ) -> None:
+        self.connector = connector
+        self.addresses = addresses
+        self.cluster_id = cluster_id
+        self.is_open = False
+        self.info: ClusterInfo | None = None
+        """From the latest successful response."""
+        self._info_header: str | None = None
         self._cluster = cluster
+        self._accept = accept
         self._current = 0
-        """The address that answered last."""
 
     @property
-    def is_open(self) -> bool:
-        """Whether anything can be asked."""
-        return True
+    def address(self) -> str:
+        """The member that gets the next request."""
+        return self.addresses[self._current]
 
-    def open(self) -> None:
-        """Be ready to ask; in the event loop that will be used."""
+    @property
+    def election_seconds(self) -> float:
+        """The cluster's election timeout, on which the client bases its own timeouts."""
+        return max(MIN_ELECTION_SECONDS, (self.info or ClusterInfo()).election_seconds)
 
-    async def aclose(self) -> None:
-        """Ask no more; what is under way fails."""
+    def leave(self, address: str) -> None:
+        """Move on from a member that failed, unless another request has done so."""
+        if self.address == address:
+            self._current = (self._current + 1) % len(self.addresses)
 
-    async def ask(self, call: Call, deadline: float) -> bytes:
-        """Ask one member after the other, until one answers or the deadline has passed; at least
-        each of them once. Returns the answer as JSON. An error tells of all that was asked here.
+    def check_open(self) -> None:
+        """Raise ``ParticipantClosedError`` before the client is opened and after it is closed."""
+        if not self.is_open:
+            raise ParticipantClosedError("the client is not open: use it in 'async with'")
+
+    async def ask(
+        self,
+        call: Call,
+        deadline: float,
+        *,
+        patience: float = math.inf,
+        idempotent: bool = False,
+        after_loss: Callable[[], Call] | None = None,
+    ) -> Answer:
+        """Try the members until one responds or the deadline passes. Errors cover all attempts.
+
+        Arguments:
+            patience: Election timeouts that one attempt may take. It doubles after a slow round, so
+                that a slow cluster still makes progress.
+            idempotent: Whether a submit without a session may be repeated.
+            after_loss: Returns the call to send in place of one whose response was lost.
 
         Raises:
-            ConsensusError: as the method of ``Participant`` that does the same.
-            NotAppliedError: no member can be reached.
-            OutcomeUnknownError: it was asked for, and no answer came.
+            ConsensusError: as the corresponding method of ``Participant``.
+            NotAppliedError: no member is reachable.
+            OutcomeUnknownError: the call was sent, and no response arrived.
         """
-        if not self.is_open:
-            raise ParticipantClosedError("the client is not open: use 'async with Client(...)'")
-        verb = VERB_OF[type(call)]
-        acked_below = 0
-        if isinstance(call, calls.Submit):
-            # Members of an earlier version refuse a field that they do not know.
-            acked_below, call = call.acked_below, msgspec.structs.replace(call, acked_below=0)
-        post = partial(self._post, acked_below=acked_below) if acked_below > 1 else self._post
-        try:
-            body = msgspec.json.encode(call)
-        except (TypeError, ValueError, RecursionError) as error:
-            raise InvalidChangeError(f"JSON cannot hold this {verb}: {error}") from error
-        loop = asyncio.get_running_loop()
-        stays = isinstance(call, STAYING)
-        is_once = stays or (isinstance(call, calls.Submit) and not call.number)
-        changes = calls.permission(call) is not Permission.READ
-        failures: dict[str, Exception] = {}
-        """By address: what its member said last, or else why it says nothing."""
+        self.check_open()
+        verb = paths.VERB_OF[type(call)]
+        headers, body = _encode(call)
+        clock = asyncio.get_running_loop().time
+        stays = isinstance(call, MEMBER_CALLS)
+        is_once = stays or (isinstance(call, calls.Submit) and not (call.number or idempotent))
+        has_effect = calls.permission(call) is not Permission.READ
+        limit = patience * self.election_seconds + len(body) / UPLOAD_BYTES_PER_SECOND
+        failures: dict[str, Exception] = {}  # each member's last error, or why it sent none
         last: Exception
         was_lost = False
         pause = PAUSE_SECONDS
         while True:
-            for untried in range(len(self._addresses), 0, -1):
-                place = self._current
-                address = self._addresses[place]
-                seconds = max(0.001, deadline - loop.time()) / (1 if is_once else untried)
+            began = clock()
+            for untried in range(len(self.addresses), 0, -1):
+                address = self.address
+                seconds = max(0.001, deadline - clock()) / (1 if is_once else untried)
+                if seconds > 1.25 * limit:  # else the remainder would be too short for an attempt
+                    seconds = limit
                 is_final = False
                 try:
-                    return await post(address, verb, body, seconds)
-                except (ConnectError, ResponseLostError) as failure:
+                    return await self.post(address, verb, headers, body, seconds, deadline)
+                except ConnectError as failure:
                     last = failure
-                    was_lost = was_lost or (changes and isinstance(failure, ResponseLostError))
+                except ResponseLostError as failure:
+                    last, was_lost = failure, has_effect
+                    if after_loss is not None:
+                        headers, body = _encode(after_loss())
                 except ConsensusError as failure:
                     last = _of_this_call(failure, was_lost)
-                    is_final = stays or not (last.retryable or isinstance(last, ELSEWHERE))
+                    is_final = stays or not (last.retryable or isinstance(last, MEMBER_ERRORS))
                     if is_final and not (was_lost and last.outcome is Outcome.NOT_APPLIED):
                         raise last from None
                     was_lost = was_lost or last.outcome is Outcome.UNKNOWN
                 if isinstance(last, ConsensusError) or address not in failures:
                     failures.pop(address, None)
-                    failures[address] = last  # behind what others said before
+                    failures[address] = last  # the newest goes last
                 if not self.is_open:
-                    raise ParticipantClosedError("the client was closed meanwhile")
-                if self._current == place:
-                    self._current = (place + 1) % len(self._addresses)
-                if is_final or loop.time() >= deadline or (is_once and was_lost):
-                    raise self._given_up(verb, failures, was_lost)
-            if loop.time() + pause >= deadline:
-                raise self._given_up(verb, failures, was_lost)
+                    kind = OutcomeUnknownError if was_lost else ParticipantClosedError
+                    raise kind("the client was closed during the call")
+                self.leave(address)
+                if is_final or clock() >= deadline or (is_once and was_lost):
+                    raise self.summarize(verb, failures, was_lost)
+            if clock() + pause >= deadline or self.are_all_foreign(failures):
+                raise self.summarize(verb, failures, was_lost)
+            if clock() - began >= limit * MEMBER_PART:
+                limit *= 2
             await asyncio.sleep(pause)
             pause = min(2 * pause, MAX_PAUSE_SECONDS)
 
-    def _given_up(
-        self, verb: str, failures: dict[str, Exception], was_lost: bool
+    def are_all_foreign(self, failures: Mapping[str, Exception]) -> bool:
+        """Return whether every address has turned out to belong to another cluster."""
+        return all(isinstance(failures.get(each), WrongClusterError) for each in self.addresses)
+
+    def summarize(
+        self, verb: str, failures: Mapping[str, Exception], was_lost: bool
     ) -> ConsensusError:
-        """The error that says most of what is known."""
-        said = [failure for failure in failures.values() if isinstance(failure, ConsensusError)]
-        if said and (said[-1].outcome is Outcome.UNKNOWN or not was_lost):
-            return said[-1]
+        """Return the most informative error for the failures at each address."""
+        errors = [failure for failure in failures.values() if isinstance(failure, ConsensusError)]
+        errors.sort(key=lambda error: not isinstance(error, WrongClusterError))
+        if errors and (errors[-1].outcome is Outcome.UNKNOWN or not was_lost):
+            return errors[-1]
         reasons = "; ".join(f"{address}: {failure}" for address, failure in failures.items())
         if was_lost:
-            return OutcomeUnknownError(f"no answer to {verb!r} came in time: {reasons}")
+            return OutcomeUnknownError(f"{verb!r} was sent, but no result arrived: {reasons}")
         return NotAppliedError(f"no member of {self._cluster!r} answers: {reasons}")
 
-    async def _post(
-        self, address: str, verb: str, body: bytes, seconds: float, acked_below: int = 0
-    ) -> bytes:
-        """Ask one member, with the call as JSON, and return its answer. ``acked_below`` is that of
-        a submit, and goes beside the JSON.
+    # -- one attempt
+
+    async def post(
+        self,
+        address: str,
+        verb: str,
+        headers: Mapping[str, str],
+        body: bytes,
+        seconds: float,
+        deadline: float,
+    ) -> Answer:
+        """Send a request to one member, which may be silent for ``seconds`` at a time.
 
         Raises:
-            ConsensusError: what it answered.
-            UnreachedError: the call was not sent.
-            LostError: it was sent, and there is no answer.
+            ConsensusError: the member's error.
+            ConnectError: the request was not sent.
+            ResponseLostError: it was sent, and no complete response arrived.
         """
-        raise NotImplementedError
+        response = None
+        chunks: list[bytes] = []
+        try:
+            async with asyncio.timeout(seconds) as timeout:
+                response = await self.send(address, verb, headers, body, seconds)
+                while chunk := await response.read():
+                    if chunks:
+                        now = asyncio.get_running_loop().time()
+                        timeout.reschedule(min(deadline, now + seconds))
+                    chunks.append(chunk)
+            return self.check(address, response, b"".join(chunks))
+        except TimeoutError:
+            kind = ConnectError if response is None else ResponseLostError
+            raise kind(f"timed out after {seconds:.3g} s") from None
+        finally:
+            if response is not None:
+                response.close()
+
+    async def send(
+        self, address: str, verb: str, headers: Mapping[str, str], body: bytes, seconds: float
+    ) -> Response:
+        """Send a request with the common headers. The caller must ``check`` the response."""
+        if not self.is_open:
+            raise ConnectError("the client was closed")
+        common = {"Accept": self._accept, paths.TIMEOUT_HEADER: f"{seconds * MEMBER_PART:.4f}"}
+        if self.cluster_id:
+            common[paths.CLUSTER_ID_HEADER] = self.cluster_id
+        return await self.connector.request(address, verb, {**common, **headers}, body)
+
+    def check(self, address: str, response: Response, body: bytes) -> Answer:
+        """Raise the error that a response reports, or else record its cluster information."""
+        if response.status != HTTPStatus.OK:
+            raise _error_of(address, response.status, body)
+        header = response.headers.get(paths.INFO_HEADER.lower(), "")
+        if header != self._info_header:
+            try:
+                info = ClusterInfo.parse(header) if header else ClusterInfo()
+            except ValueError as error:
+                raise ResponseLostError(f"invalid header {paths.INFO_HEADER}: {error}") from None
+            self.cluster_id = self.cluster_id or info.cluster_id
+            if info.cluster_id not in ("", self.cluster_id):  # sent before the id was known
+                raise ResponseLostError("the response came from another cluster")
+            self.info, self._info_header = info, header
+        return Answer(body, response.headers.get("content-type") == paths.FRAMES_TYPE, not header)
+
+
+def _encode(call: Call) -> tuple[dict[str, str], bytes]:
+    headers = {}
+    if isinstance(call, calls.Submit):
+        # Members of earlier versions refuse an unknown field, but ignore an unknown header.
+        if call.acked_below > 1:
+            headers[paths.ACKED_HEADER] = str(call.acked_below)
+        call = msgspec.structs.replace(call, acked_below=0)
+    try:
+        return headers, msgspec.json.encode(call)
+    except (TypeError, ValueError, RecursionError) as error:
+        verb = paths.VERB_OF[type(call)]
+        raise InvalidChangeError(f"JSON cannot hold this {verb}: {error}") from error
+
+
+def _error_of(address: str, status: int, body: bytes) -> Exception:
+    is_too_large = status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+    try:
+        failure = _decode_failure(body)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        text = f"answered {status}: {printable(body[:200].decode(errors='replace').strip())}"
+        if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            return ResponseLostError(text)
+        return (InvalidChangeError if is_too_large else ConsensusError)(f"{address} {text}")
+    return InvalidChangeError(failure.detail) if is_too_large else calls.error(failure)
+
+
+def _of_this_call(failure: ConsensusError, was_lost: bool) -> ConsensusError:
+    """Narrow a member's error to the attempt that it answers. The member must assume that there
+    were earlier attempts; the client knows."""
+    if not isinstance(failure, OutcomeUnknownError) or failure.refusal is None:
+        return failure
+    if isinstance(failure, SessionExpiredError):
+        return SessionExpiredError(str(failure)) if was_lost else failure
+    return failure.refusal

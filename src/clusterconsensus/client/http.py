@@ -1,142 +1,259 @@
-"""Asks members over HTTP; ``failover`` tells whom, and what the answers amount to."""
+"""The HTTP/1.1 connections of a client: a keep-alive pool around the httptools parser.
+
+The pool has no limit, so a request never waits for another. The layers above limit each kind of
+request separately, which keeps lease renewals independent of other work.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import socket
 import ssl
-from collections.abc import Sequence
-from http import HTTPStatus
-from io import BytesIO
-from typing import Any
+from asyncio.trsock import TransportSocket
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, cast
 
-import msgspec
-
-from clusterconsensus import calls
-from clusterconsensus.calls import Failure
-from clusterconsensus.client.failover import ConnectError, Failover
-from clusterconsensus.client.failover import ResponseLostError as _LostError
-from clusterconsensus.errors import ConsensusError, InvalidChangeError
-from clusterconsensus.transport.address import parse_address
-from clusterconsensus.transport.http import needs_extra
-from clusterconsensus.transport.http.paths import ACKED_HEADER, TIMEOUT_HEADER, path_of
+from clusterconsensus.client.connector import ConnectError, Response, ResponseLostError
+from clusterconsensus.errors import TransportError
+from clusterconsensus.transport.address import connect, parse_address, reason_to_fail
+from clusterconsensus.transport.extras import needs_extra
+from clusterconsensus.transport.http.paths import JSON_TYPE, UNIX_PREFIX, path_of
 from clusterconsensus.transport.tls import Tls, names_in
 
 try:
-    import aiohttp
+    import httptools
 except ModuleNotFoundError as missing:
     raise needs_extra(__name__, missing) from None
 
 CONNECT_SECONDS = 2.0
-MEMBER_PART = 0.9
-"""Of the time that is left for an answer, the member may use so much to find it."""
-LARGE_BYTES = 1024 * 1024
-"""A longer body is sent piece by piece, so that the event loop is not held up."""
-
-_failure = msgspec.json.Decoder(Failure)
-
-
-class _MemberConnector(aiohttp.TCPConnector):
-    """Connects to members only: a client of the cluster has a good certificate, too."""
-
-    def __init__(self, tls: Tls, context: ssl.SSLContext) -> None:
-        context.check_hostname = False  # a member is who it is wherever it runs (I5)
-        super().__init__(ssl=context)
-        self._tls = tls
-
-    async def connect(
-        self, req: aiohttp.ClientRequest, traces: list[Any], timeout: aiohttp.ClientTimeout
-    ) -> aiohttp.connector.Connection:
-        connection = await super().connect(req, traces, timeout)
-        transport = connection.transport
-        names = names_in(transport.get_extra_info("peercert") if transport else None)
-        if self._tls.name_shown(names, "") is None:
-            connection.close()
-            raise ConnectError("its certificate speaks for no member")
-        return connection
+IDLE_SECONDS = 30.0
+"""A connection that was idle for longer is not reused: the server may be about to close it."""
+MAX_HEAD_BYTES = 64 * 1024
+BUFFER_BYTES = 1024 * 1024
+"""A connection stops reading while this much of a response waits for its reader."""
 
 
-def session_to_members(tls: Tls | None, context: ssl.SSLContext | None) -> aiohttp.ClientSession:
-    """A session in the running loop; with TLS it speaks to nobody but members.
-
-    Arguments:
-        tls: Certificates; None for plain HTTP.
-        context: What ``tls.client_context()`` gave, when the files were first looked at.
-    """
-    if tls is None or context is None:
-        return aiohttp.ClientSession()
-    return aiohttp.ClientSession(connector=_MemberConnector(tls, context))
-
-
-class HttpClient(Failover):
-    """Knows some members of a cluster, and asks whichever answers over HTTP.
-
-    Arguments:
-        addresses: ``"host:port"`` of each.
-        cluster: The cluster's name.
-        tls: Certificates; None for plain HTTP.
+class HttpConnector:
+    """Implements ``Connector``. It connects on first use.
 
     Raises:
-        SettingsError: there is no address.
         TransportError: an address or a file of ``tls`` cannot be used.
     """
 
     def __init__(self, addresses: Sequence[str], cluster: str, tls: Tls | None) -> None:
-        super().__init__(addresses, cluster)
-        for address in addresses:
-            parse_address(address)
+        self._pools = {address: _Pool(address, tls) for address in addresses}
+        self._prefix = path_of(cluster, "")
         self._tls = tls
-        self._context = None if tls is None else tls.client_context()
-        self._http: aiohttp.ClientSession | None = None
+        self._options: dict[str, Any] = {}
+        self._closings = 0
+        if tls is not None:
+            context = tls.client_context()
+            context.check_hostname = False  # a member's identity does not depend on its host (I5)
+            self._options = {"ssl": context}
 
-    @property
-    def is_open(self) -> bool:
-        return self._http is not None
-
-    def open(self) -> None:
-        self._http = session_to_members(self._tls, self._context)
+    async def request(
+        self, address: str, verb: str, headers: Mapping[str, str], body: bytes
+    ) -> Response:
+        pool = self._pools[address]
+        connection = pool.take_idle() or await self._connect(pool)
+        lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
+        head = (
+            f"POST {self._prefix}{verb} HTTP/1.1\r\nHost: {pool.host}\r\n{lines}"
+            f"Content-Type: {JSON_TYPE}\r\nContent-Length: {len(body)}\r\n\r\n"
+        )
+        connection.send(head.encode() + body)
+        return connection
 
     async def aclose(self) -> None:
-        http, self._http = self._http, None
-        if http is not None:
-            await http.close()
+        self._closings += 1
+        connections = [each for pool in self._pools.values() for each in pool.connections]
+        for connection in connections:
+            connection.abort()
+        if connections:
+            await asyncio.wait([connection.closed for connection in connections])
 
-    def _expired(self) -> str:
-        return "" if self._tls is None else self._tls.expired()
+    async def _connect(self, pool: _Pool) -> _Connection:
+        loop, closings = asyncio.get_running_loop(), self._closings
+        connection, options = _Connection(pool), self._options
+        host, port = ("", 0) if pool.path else parse_address(pool.host)
+        if options:
+            options = {**options, "server_hostname": host}
+        try:
+            if pool.path:
+                await loop.create_unix_connection(lambda: connection, pool.path, **options)
+            else:
+                async with asyncio.timeout(CONNECT_SECONDS):
+                    sock = await connect(loop, host, port)
+                with suppress(OSError):
+                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                await loop.create_connection(lambda: connection, sock=sock, **options)
+        except (OSError, UnicodeError) as error:
+            reason = str(error) if isinstance(error, ssl.SSLError) else reason_to_fail(error)
+            raise ConnectError(pool.explain(f"cannot connect: {reason}")) from error
+        if closings != self._closings or connection.closed.done():
+            connection.abort()
+            raise ConnectError(pool.explain("the connection was closed"))
+        # Other clients of the cluster have valid certificates too.
+        if self._tls is not None and self._tls.name_shown(connection.peer_names, "") is None:
+            connection.abort()
+            raise ConnectError("its certificate is not issued to a member")
+        return connection
 
-    async def _post(
-        self, address: str, verb: str, body: bytes, seconds: float, acked_below: int = 0
-    ) -> bytes:
-        if self._http is None:
-            raise ConnectError("the client was closed")
-        scheme = "http" if self._tls is None else "https"
+
+class _Pool:
+    """The connections to one address."""
+
+    def __init__(self, address: str, tls: Tls | None) -> None:
+        self.path, self.host = "", "localhost"
+        if address.startswith(f"{UNIX_PREFIX}/"):
+            self.path = address.removeprefix(UNIX_PREFIX)
+        else:
+            self.host = _without_scheme(address, tls)
+            parse_address(self.host)
+        self._tls = tls
+        self.connections: set[_Connection] = set()
+        self.idle: dict[_Connection, float] = {}
+        """With the time of last use, the most recent last."""
+
+    def take_idle(self) -> _Connection | None:
+        while self.idle:
+            connection, used_at = self.idle.popitem()
+            if connection.loop.time() - used_at < IDLE_SECONDS:
+                return connection
+            connection.abort()
+        return None
+
+    def explain(self, reason: str) -> str:
+        """Add a note to the reason for a failure if the local certificate has expired."""
+        return reason if self._tls is None else f"{reason}{self._tls.expired()}"
+
+
+def _without_scheme(address: str, tls: Tls | None) -> str:
+    scheme, separator, rest = address.partition("://")
+    if not separator:
+        return address
+    expected = "http" if tls is None else "https"
+    if scheme.lower() != expected:
+        raise TransportError(
+            f"the address {address!r} must be host:port or begin with {expected}://, because the "
+            f"client has {'no' if tls is None else 'a'} TLS certificate"
+        )
+    return rest.removesuffix("/")
+
+
+class _Connection(asyncio.Protocol):
+    """One connection. Between ``send`` and ``close`` it is the ``Response`` to that request."""
+
+    _transport: asyncio.Transport
+
+    def __init__(self, pool: _Pool) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.closed: asyncio.Future[None] = self.loop.create_future()
+        self.peer_names: frozenset[str] = frozenset()
+        self.status = 0
+        self.headers: dict[str, str] = {}
+        self._pool = pool
+        self._parser = httptools.HttpResponseParser(self)
+        self._chunks: list[bytes] = []
+        self._buffered = 0
+        self._is_complete = True
+        self._keep_alive = False
+        self._failure = ""
+        self._waiter: asyncio.Future[None] | None = None
+
+    def send(self, request: bytes) -> None:
+        self.status, self.headers = 0, {}
+        self._buffered, self._is_complete = 0, False
+        self._transport.write(request)
+
+    async def read(self) -> bytes:
+        while not (self._chunks or self._is_complete):
+            if self._failure:
+                raise ResponseLostError(self._pool.explain(self._failure))
+            self._waiter = self.loop.create_future()
+            await self._waiter
+        chunks, self._chunks = self._chunks, []
+        if self._buffered > BUFFER_BYTES and not self._failure:
+            self._transport.resume_reading()
+        self._buffered = 0
+        return b"".join(chunks)
+
+    def close(self) -> None:
+        if self._is_complete and self._keep_alive and not (self._failure or self._chunks):
+            self._pool.idle[self] = self.loop.time()
+            return
+        self.abort()
+        if not self.status:
+            # Whatever silenced this connection has probably silenced the idle ones too.
+            for other in tuple(self._pool.idle):
+                other.abort()
+
+    def abort(self, reason: str = "the connection was closed") -> None:
+        if self._failure:
+            return
+        self._failure = reason
+        self._pool.idle.pop(self, None)
+        if isinstance(sock := self._transport.get_extra_info("socket"), TransportSocket):
+            with suppress(OSError):  # a forked child may hold a copy of the descriptor
+                sock.shutdown(socket.SHUT_RDWR)
+        self._transport.abort()
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    # -- asyncio's callbacks
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self.peer_names = names_in(transport.get_extra_info("peercert"))
+        self._pool.connections.add(self)
+
+    def data_received(self, data: bytes) -> None:
         try:
-            async with self._http.post(
-                f"{scheme}://{address}{path_of(self._cluster, verb)}",
-                data=BytesIO(body) if len(body) > LARGE_BYTES else body,
-                headers={
-                    "Content-Type": "application/json",
-                    TIMEOUT_HEADER: f"{seconds * MEMBER_PART:.4f}",
-                    **({ACKED_HEADER: str(acked_below)} if acked_below > 1 else {}),
-                },
-                timeout=aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT_SECONDS),
-                allow_redirects=False,
-            ) as response:
-                content = await response.read()
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-            raise ConnectError(f"{error}{self._expired()}") from error
-        except (aiohttp.ClientError, OSError) as error:
-            reason = str(error) or type(error).__name__
-            raise _LostError(f"{reason}{self._expired()}") from error
-        if response.status == 200:
-            return content
-        try:
-            told = _failure.decode(content)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
-            said = f"answered {response.status}: {content[:200].decode(errors='replace').strip()}"
-            if response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
-                raise InvalidChangeError(f"{address} {said}") from None
-            if response.status < 500:
-                raise ConsensusError(f"{address} {said}") from None
-            raise _LostError(said) from None
-        if response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
-            raise InvalidChangeError(told.detail)
-        raise calls.error(told)
+            self._parser.feed_data(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+            self.abort(f"the response is not HTTP ({error}); is this a port for clients?")
+            return
+        self._buffered += len(data)
+        if not self.status and self._buffered > MAX_HEAD_BYTES:
+            self.abort(f"the response has more than {MAX_HEAD_BYTES} bytes of headers")
+        elif self._buffered > BUFFER_BYTES:
+            self._transport.pause_reading()
+        if self._chunks or self._is_complete:
+            self._wake()
+
+    def eof_received(self) -> None:
+        self._keep_alive = False
+        self._pool.idle.pop(self, None)
+        if self.status and not self.headers.keys() & {"content-length", "transfer-encoding"}:
+            self._is_complete = True  # a proxy may end a body by closing the connection
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._failure = self._failure or str(exc or "") or "the server closed the connection"
+        self._pool.idle.pop(self, None)
+        self._pool.connections.discard(self)
+        if not self.closed.done():
+            self.closed.set_result(None)
+        self._wake()
+
+    # -- the parser's callbacks
+
+    def on_message_begin(self) -> None:
+        if self._is_complete:  # it must not be taken for the response to the next request
+            raise ValueError("a response without a request")
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self.headers[name.decode("latin-1").lower()] = value.decode("latin-1")
+
+    def on_headers_complete(self) -> None:
+        self.status = self._parser.get_status_code()
+        self._keep_alive = self._parser.should_keep_alive()
+
+    def on_body(self, body: bytes) -> None:
+        if body:
+            self._chunks.append(body)
+
+    def on_message_complete(self) -> None:
+        self._is_complete = self.status >= 200  # else it is informational, and another follows

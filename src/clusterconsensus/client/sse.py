@@ -6,16 +6,17 @@ import errno
 import os
 import ssl
 from collections.abc import AsyncIterator, Mapping
+from typing import Any
 
 import msgspec
 
 from clusterconsensus import calls
-from clusterconsensus.client.failover import ConnectError
-from clusterconsensus.client.http import CONNECT_SECONDS
+from clusterconsensus.client.connector import ConnectError
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.transport import tls
-from clusterconsensus.transport.http import needs_extra
+from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.http.paths import KEEP_ALIVE_SECONDS
+from clusterconsensus.transport.tls import Tls, names_in
 
 try:
     import aiohttp
@@ -23,9 +24,42 @@ try:
 except ModuleNotFoundError as missing:
     raise needs_extra(__name__, missing) from None
 
+CONNECT_SECONDS = 2.0
 MAX_REFUSAL_BYTES = 4096
 MAX_EVENT_BYTES = 4 * 1024 * 1024
 """The longest event that is taken."""
+
+
+class _MemberConnector(aiohttp.TCPConnector):
+    """Connects to members only: a client of the cluster has a good certificate, too."""
+
+    def __init__(self, tls: Tls, context: ssl.SSLContext) -> None:
+        context.check_hostname = False  # a member is who it is wherever it runs (I5)
+        super().__init__(ssl=context)
+        self._tls = tls
+
+    async def connect(
+        self, req: aiohttp.ClientRequest, traces: list[Any], timeout: aiohttp.ClientTimeout
+    ) -> aiohttp.connector.Connection:
+        connection = await super().connect(req, traces, timeout)
+        transport = connection.transport
+        names = names_in(transport.get_extra_info("peercert") if transport else None)
+        if self._tls.name_shown(names, "") is None:
+            connection.close()
+            raise ConnectError("its certificate speaks for no member")
+        return connection
+
+
+def session_to_members(tls: Tls | None, context: ssl.SSLContext | None) -> aiohttp.ClientSession:
+    """A session in the running loop; with TLS it speaks to nobody but members.
+
+    Arguments:
+        tls: Certificates; None for plain HTTP.
+        context: What ``tls.client_context()`` gave, when the files were first looked at.
+    """
+    if tls is None or context is None:
+        return aiohttp.ClientSession()
+    return aiohttp.ClientSession(connector=_MemberConnector(tls, context))
 
 
 class FollowError(Exception):

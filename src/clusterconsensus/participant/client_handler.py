@@ -1,40 +1,65 @@
-"""Answers the calls of clients that are no members, by the participant's own methods."""
+"""Executes the calls of external clients on a participant."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from inspect import isawaitable
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.consensus.types import Member
-from clusterconsensus.errors import (
-    ApplyError,
-    ConsensusError,
-    InvalidChangeError,
-    QueryError,
-    SettingsError,
-)
-
-if TYPE_CHECKING:
-    from clusterconsensus.participant.participant import Participant
+from clusterconsensus.errors import ApplyError, ConsensusError, QueryError, SettingsError
+from clusterconsensus.participant.client_access import ClientAccess
+from clusterconsensus.transport.http.paths import ClusterInfo
+from clusterconsensus.transport.responder import Body, Caller, Responder
 
 
-class ParticipantClientHandler:
-    """Implements ``transport.base.ClientHandler`` for one participant."""
+class ServedParticipant(Protocol):
+    """The part of ``Participant`` that external clients can reach."""
 
-    def __init__(self, participant: Participant[Any]) -> None:
+    client_access: ClientAccess
+
+    @property
+    def state(self) -> Any: ...
+    def status(self) -> object: ...
+    async def snapshot(self) -> object: ...
+    async def read(
+        self,
+        query: Callable[[Any], Any],
+        *,
+        consistency: Any,
+        max_staleness_seconds: float | None,
+        timeout: float | None,
+    ) -> Any: ...
+    async def ping_master(self, timeout: float | None) -> float: ...
+    async def start_election(self, timeout: float | None) -> None: ...
+    async def transfer_master(self, to: str | None, *, timeout: float | None) -> None: ...
+    async def add_participant(
+        self, member: Member, *, learner: bool, priority: int, timeout: float | None
+    ) -> None: ...
+    async def replace_participant(
+        self, member: Member, *, force: bool, timeout: float | None
+    ) -> None: ...
+    async def remove_participant(
+        self, id: str, /, *, force: bool, timeout: float | None
+    ) -> None: ...
+    async def demote_participant(
+        self, id: str, /, *, force: bool, timeout: float | None
+    ) -> None: ...
+    async def promote_participant(self, id: str, /, *, timeout: float | None) -> None: ...
+    async def move_participant(self, id: str, to: str, /, *, timeout: float | None) -> None: ...
+    async def set_priority(self, id: str, priority: int, /, *, timeout: float | None) -> None: ...
+
+
+class ParticipantClientHandler(Responder):
+    """The ``ClientHandler`` and ``Responder`` of one participant."""
+
+    def __init__(self, participant: ServedParticipant) -> None:
+        super().__init__(self)
         self._participant = participant
-        self._answers_to: dict[type[Any], Callable[[Any, str], Awaitable[object]]] = {
-            calls.Submit: self._submit,
-            calls.OpenSession: lambda call, caller: participant._open_session(
-                call.client, caller, call.timeout_seconds
-            ),
-            calls.CloseSession: self._close_session,
-        }
-        """Of those to whom it matters who asks."""
+        self._access = participant.client_access
         self._answers: dict[type[Any], Callable[[Any], Awaitable[object]]] = {
             calls.Read: self._read,
             calls.Status: self._status,
@@ -70,43 +95,40 @@ class ParticipantClientHandler:
             calls.Snapshot: self._snapshot,
         }
 
+    def info(self) -> ClusterInfo:
+        return self._access.info()
+
+    def admit(self, kind: type[calls.Call], caller: Caller) -> None:
+        may_read = calls.Permission.READ in caller.permissions
+        if kind is calls.Submit and may_read and self._access.service is not None:
+            return  # it may only read; the service decides by the content
+        super().admit(kind, caller)
+
+    async def respond(self, call: calls.Call, caller: Caller) -> Body:
+        service = self._access.service
+        if service is None or not isinstance(call, calls.Submit | calls.Read):
+            return await super().respond(call, caller)
+        _check_timeout(call)
+        if isinstance(call, calls.Submit):
+            return await service.submit(call, caller)
+        return await service.read(call, caller)
+
+    async def watch(self, request: bytes, caller: Caller) -> Body:
+        if self._access.service is None:
+            return await super().watch(request, caller)
+        return await self._access.service.watch(request, caller)
+
     async def answer(self, call: calls.Call, caller: str = "") -> object:
-        """Do what a call asks for; see ``transport.base.ClientHandler``."""
-        seconds = call.timeout_seconds
-        if seconds is not None and not 0 < seconds < float("inf"):
-            raise SettingsError(f"timeout_seconds is a number above 0, not {seconds}")
-        if type(call) in self._answers_to:
-            return await self._answers_to[type(call)](call, caller)
+        """Execute a call and return plain data; see ``transport.base.ClientHandler``."""
+        _check_timeout(call)
+        if isinstance(call, calls.Submit):
+            return [_result(result) for result in await self._access.submit(call, caller)]
+        if isinstance(call, calls.OpenSession):
+            return await self._access.open_session(call.client, caller, call.timeout_seconds)
+        if isinstance(call, calls.CloseSession):
+            self._access.close_session(call.session, caller)
+            return None
         return await self._answers[type(call)](call)
-
-    async def _close_session(self, call: calls.CloseSession, caller: str) -> None:
-        self._participant._close_session(call.session, caller)
-
-    async def _submit(self, call: calls.Submit, caller: str) -> object:
-        participant = self._participant
-        if not call.changes:
-            raise InvalidChangeError("a submit needs at least one change")
-        # Programs in this process may know better; what others send must not hold it up.
-        most = participant._settings.max_pending_changes
-        if len(call.changes) > most:
-            raise InvalidChangeError(
-                f"the batch has {len(call.changes)} changes, and a client may send {most} at once "
-                "(max_pending_changes)"
-            )
-        if bool(call.session) != bool(call.number):
-            raise InvalidChangeError("a submit has both a session and a number in it, or none")
-        if call.session:
-            found = await participant._submit_in_session(
-                call.session,
-                call.number,
-                call.changes,
-                caller=caller,
-                acked_below=call.acked_below,
-                timeout=call.timeout_seconds,
-            )
-        else:
-            found = await participant.submit_all(call.changes, timeout=call.timeout_seconds)
-        return [_result(result) for result in found]
 
     async def _read(self, call: calls.Read) -> object:
         query = getattr(self._participant.state, "query", None)
@@ -138,6 +160,12 @@ class ParticipantClientHandler:
 
     async def _snapshot(self, call: calls.Snapshot) -> object:
         return plain(await self._participant.snapshot())
+
+
+def _check_timeout(call: calls.Call) -> None:
+    seconds = call.timeout_seconds
+    if seconds is not None and not 0 < seconds < float("inf"):
+        raise SettingsError(f"timeout_seconds must be a number above 0, not {seconds}")
 
 
 def _result(found: object) -> calls.Result:

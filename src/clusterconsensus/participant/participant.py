@@ -19,27 +19,25 @@ from clusterconsensus.consensus.membership_changes import (
     MembershipChange,
 )
 from clusterconsensus.consensus.messages import Action
-from clusterconsensus.consensus.sessions import MAX_NUMBER, Request
+from clusterconsensus.consensus.sessions import Request
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import (
     ConsensusError,
-    DeniedError,
     DirectoryInUseError,
     DivergedError,
     ElectionError,
     InvalidChangeError,
     NoMasterError,
     NotReadyError,
-    Outcome,
     OutcomeUnknownError,
     ParticipantClosedError,
     RemovedError,
     SessionExpiredError,
     SettingsError,
 )
+from clusterconsensus.participant.client_access import ClientAccess
 from clusterconsensus.participant.client_handler import ParticipantClientHandler
 from clusterconsensus.participant.validation import (
-    NAME,
     check_address,
     check_member,
     check_name,
@@ -51,7 +49,6 @@ from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.events import EventPublisher, EventStream
 from clusterconsensus.runtime.monitors.signal_monitor import look_for_handler
-from clusterconsensus.runtime.requests.client_sessions import unknown
 from clusterconsensus.runtime.startup import OpenedMember, open_member
 from clusterconsensus.runtime.status import EventHandler, SnapshotTaken, Status
 from clusterconsensus.runtime.status_report import report
@@ -171,6 +168,9 @@ class Participant(Generic[StateT]):
         self._ended: asyncio.Future[None] | None = None
         self._error: Exception | None = None
         self._error_raised = False
+        self.client_access = ClientAccess(
+            self._serving, lambda: self._driver, self._encode_batch, self._codec, self._settings
+        )
 
     # -- life
 
@@ -451,13 +451,7 @@ class Participant(Generic[StateT]):
             NotAppliedError: no session was opened: nobody led in time, or whoever leads runs an
                 older version that does not know sessions of clients.
         """
-        return await self._open_session(client, "", timeout)
-
-    async def _open_session(self, client: str, caller: str, timeout: float | None) -> int:
-        """As ``open_session``, for whom a certificate proves to be the caller."""
-        if not NAME.fullmatch(client):
-            raise SettingsError(f"client {client!r} is not 1 to 64 of A-Z a-z 0-9 . _ -")
-        return await self._serving().client_sessions.open(client, caller, timeout)
+        return await self.client_access.open_session(client, "", timeout)
 
     async def close_session(self, session: int) -> None:
         """End the session of a client that no longer needs it.
@@ -467,11 +461,7 @@ class Participant(Generic[StateT]):
         Raises:
             NotAppliedError: this participant does not run.
         """
-        self._close_session(session, None)
-
-    def _close_session(self, session: int, caller: str | None) -> None:
-        """As ``close_session``, for whom a certificate proves to be the caller."""
-        self._serving().client_sessions.close(session, caller)
+        self.client_access.close_session(session, None)
 
     async def submit_in_session(
         self, session: int, number: int, changes: Sequence[Any], *, timeout: float | None = None
@@ -499,46 +489,7 @@ class Participant(Generic[StateT]):
             SessionExpiredError: the same, but to call it again can no longer tell: the session has
                 ended, or has gone on too far.
         """
-        return await self._submit_in_session(session, number, changes, timeout=timeout)
-
-    async def _submit_in_session(
-        self,
-        session: int,
-        number: int,
-        changes: Sequence[Any],
-        *,
-        caller: str | None = None,
-        acked_below: int = 0,
-        timeout: float | None,
-    ) -> list[Any]:
-        """As ``submit_in_session``, for whom a certificate proves to be the caller (None: for this
-        process itself), and who has the outcomes of all numbers below one."""
-        for what, given in (("session", session), ("number", number)):
-            if not 0 < given < MAX_NUMBER:
-                shown = given if abs(given) < 2**70 else "of more digits than can be"
-                raise InvalidChangeError(
-                    f"{what} {shown} of a client must be above 0 and below {MAX_NUMBER}"
-                )
-        if not changes:
-            raise InvalidChangeError(f"request {number} of session {session} has no change")
-        request, size = self._encode_batch(changes)
-        try:
-            outcome = await self._serving().client_sessions.submit(
-                session,
-                number,
-                request,
-                size,
-                caller=caller,
-                acked_below=acked_below,
-                timeout=timeout,
-            )
-        except (DeniedError, InvalidChangeError):
-            raise
-        except ConsensusError as refusal:
-            if refusal.outcome is not Outcome.NOT_APPLIED:
-                raise
-            raise unknown(number, refusal) from refusal
-        return outcomes.unpack_batch(outcome, self._codec.decode_result)
+        return await self.client_access.submit_in_session(session, number, changes, timeout=timeout)
 
     def _encode_batch(self, changes: Sequence[Any]) -> tuple[Request, int]:
         data = [

@@ -172,7 +172,7 @@ class Clients:
         asks_again = chance.random() < self.habits.asks_again
         lease = chance.random() < 0.5 and self.cluster.uses_leases
         shown = name if place == 0 else f"{name}/{place}"
-        operation = self.begin(shown, self.cluster.machines[client.line.machine_id], call)
+        operation = self.begin(shown, self.cluster.machines[client.failover.address], call)
         if self.workload.is_read(call):
             consistency: Mode = "lease" if lease else "linearizable"
             answer = client.read(call, consistency=consistency, timeout=patience)

@@ -126,6 +126,14 @@ class ClientRequests:
     def __len__(self) -> int:
         return len(self._waiting)
 
+    def is_opening(self, client: str) -> bool:
+        """Return whether a session is being opened under this name."""
+        return client_owner(client) in self._waiting
+
+    def is_pending(self, session: int, number: int) -> bool:
+        """Return whether a request is waiting for its outcome here."""
+        return (session, number) in self._waiting
+
     def open(self, client: str, timeout: float | None, secret: int = 0) -> asyncio.Future[bytes]:
         """Open a session for a client, in place of its earlier one. The future gets the session's
         number in the table, as text.
@@ -136,6 +144,7 @@ class ClientRequests:
         Raises:
             OverloadedError: too much waits already.
         """
+        assert not self.is_opening(client), "two clients would share a session"
 
         def send(to: Incarnation, nonce: int) -> None:
             if to == ITSELF:

@@ -16,6 +16,7 @@ call did nothing (``OutcomeUnknownError.refusal``).
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from hashlib import blake2b
 
 from clusterconsensus.consensus.master import SECRETS_LEVEL
@@ -45,6 +46,8 @@ from clusterconsensus.runtime.requests.reads import ReadRequests
 
 MAX_NAME_BEFORE = 64
 """A master of an earlier version takes no longer name of a client."""
+MAX_FINGERPRINTS = 16_384
+"""How many relayed requests a member remembers, to detect a number used for other changes."""
 
 
 def _digest(data: bytes, key: bytes = b"") -> int:
@@ -84,6 +87,7 @@ class ClientSessions:
         self._apply_loop = apply_loop
         self._key = b""
         self._drawn = 0
+        self._fingerprints: OrderedDict[tuple[int, int], int] = OrderedDict()
 
     async def open(self, client: str, caller: str, timeout: float | None) -> int:
         """Open a session, in place of the client's earlier one; returns the client's number of it.
@@ -91,14 +95,26 @@ class ClientSessions:
         Raises:
             NotAppliedError: none was opened.
         """
+        seconds = self._settings.submit_timeout_seconds if timeout is None else timeout
+        deadline = self._clock() + seconds
+        secret = self._draw()
+        # Opens that overlap come from different clients with the same name. They must not share a
+        # session, and replacing each other's could starve both, so the loser gets a unique name.
+        for name in (client, f"{client[:48]}~{self._draw():x}"):
+            owner = self._owner(name, caller)
+            if self._requests.is_opening(owner):
+                continue
+            number = int(await self._requests.open(owner, deadline - self._clock(), secret))
+            held = self._applier.sessions.get(number)
+            if held is not None and held.secret in (0, secret):  # else two opens had equal nonces
+                return FIRST_SECRET_NUMBER + (held.secret ^ self._mask) if held.secret else number
+        raise NotAppliedError(f"the new session of client {client!r} was closed before its use")
+
+    def _owner(self, client: str, caller: str) -> str:
         name = f"{client}@{_proof(caller)}" if caller else client
         if len(name) > MAX_NAME_BEFORE and self._membership.feature_level() < SECRETS_LEVEL:
-            name = client
-        number = int(await self._requests.open(name, timeout, self._draw()))
-        held = self._applier.sessions.get(number)
-        if held is None:
-            raise NotAppliedError(f"client {client!r} has opened another session meanwhile")
-        return FIRST_SECRET_NUMBER + (held.secret ^ self._mask) if held.secret else number
+            return client
+        return name
 
     async def submit(
         self,
@@ -139,11 +155,29 @@ class ClientSessions:
             )
             raise SessionExpiredError(text, refusal=NotAppliedError(text))
         _demand(held, session, caller)
+        self._check_repetition(held, number, request)
         outcome = held.outcomes.get(number)
         if outcome is not None:
             return outcome  # it was applied here, so it is chosen, whoever leads now
         left = max(0.0, deadline - self._clock())
         return await self._requests.submit(held.number, number, request, size, left, acked_below)
+
+    def _check_repetition(self, session: Session, number: int, request: Request) -> None:
+        """Refuse a request that would get the result of a different one with the same number.
+
+        Only requests relayed here are compared: another member may encode equal changes differently.
+        """
+        key = (session.number, number)
+        fingerprint = hash(request if isinstance(request, bytes) else tuple(request))
+        if number not in session.outcomes and not self._requests.is_pending(*key):
+            self._fingerprints[key] = fingerprint
+            if len(self._fingerprints) > MAX_FINGERPRINTS:
+                self._fingerprints.popitem(last=False)
+        elif self._fingerprints.get(key, fingerprint) != fingerprint:
+            raise SessionExpiredError(
+                f"request number {number} was already used for different changes; a session must "
+                "be used by one client only: open a new session"
+            )
 
     def close(self, session: int, caller: str | None) -> None:
         """Let a session end, as its client needs it no more. What is lost of this does no harm: the

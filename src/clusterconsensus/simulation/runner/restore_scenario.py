@@ -130,6 +130,7 @@ class Restoring:
         calls: list[Awaitable[object]] = []
         for client in clients.left:
             client.line.simulated = new
+            client.failover.cluster_id = ""  # like a client that does not check it
             if client.unknown is not None:
                 calls.append(self._ask_again(client))
         everybody = [*clients.left, *self._visitors(new, "w")]
@@ -149,7 +150,7 @@ class Restoring:
         (machine, *_) = self._new.masters
         driver = machine.participant and machine.participant._driver
         for client in self._clients.left:
-            number = client._session
+            number = client.session.id
             if driver and number >= FIRST_SECRET_NUMBER and driver.client_sessions._find(number):
                 text = f"{machine} takes session {number}, which was opened in another cluster"
                 self._new.ghost.fail("X6", text)

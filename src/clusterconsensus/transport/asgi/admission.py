@@ -27,6 +27,8 @@ REST_SECONDS = 5.0
 """A client that is idle for so long, or whose request has been arriving for so long, makes room."""
 LOOK_SECONDS = 0.1
 """Where nobody could make room, nobody is looked for again before this."""
+MAX_UNREAD_BYTES = 128 * 1024 * 1024
+"""Responses that all clients together may leave unread."""
 
 
 class Admission:
@@ -53,6 +55,29 @@ class Admission:
         self._clients: dict[HttpConnection, None] = {}
         """Those that have a client's place."""
         self._look_at = 0.0
+        self._blocked: dict[HttpConnection, int] = {}
+        """The buffered bytes of connections whose clients are not reading, longest blocked first."""
+        self.unread_bytes = 0
+
+    def on_blocked(self, connection: HttpConnection, size: int) -> None:
+        """Count a full write buffer. Above the budget, drop the clients that stalled first."""
+        self.on_drained(connection)
+        while self._blocked and self.unread_bytes + size > MAX_UNREAD_BYTES:
+            stalled = next(iter(self._blocked))
+            self.on_drained(stalled)
+            stalled.transport.abort()
+            self.log.warn(
+                self.address,
+                "unread",
+                f"dropped a client that is not reading: unread responses exceed {MAX_UNREAD_BYTES} "
+                "bytes",
+            )
+        self._blocked[connection] = size
+        self.unread_bytes += size
+
+    def on_drained(self, connection: HttpConnection) -> None:
+        """Stop counting a connection's write buffer."""
+        self.unread_bytes -= self._blocked.pop(connection, 0)
 
     def enter(self, newest: HttpConnection) -> None:
         """A connection is made. Where there are too many another ends for it, or it for them."""
@@ -70,6 +95,7 @@ class Admission:
 
     def leave(self, connection: HttpConnection) -> None:
         """A connection has ended."""
+        self.on_drained(connection)
         for where in (self.connections, self._newcomers, self._clients):
             where.pop(connection, None)
         if not self.connections:

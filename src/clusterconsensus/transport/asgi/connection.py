@@ -20,7 +20,7 @@ import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.transport.asgi.admission import Admission
-from clusterconsensus.transport.http import needs_extra
+from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.tls import (
     CONNECTION_SECONDS,
     caller_in,
@@ -82,6 +82,16 @@ def on_next_request(scope: Mapping[str, Any], call: Callable[[], None] | None) -
         told["on_next_request"](call)
 
 
+def mark_endless(scope: Mapping[str, Any]) -> bool:
+    """Tell the listener not to wait for this response when it stops. Returns False under another
+    ASGI server, which cannot be told."""
+    extension = (scope.get("extensions") or {}).get(EXTENSION) or {}
+    if "mark_endless" not in extension:
+        return False
+    extension["mark_endless"]()
+    return True
+
+
 class HttpConnection(HttpToolsProtocol):
     """A connection that a client made.
 
@@ -123,6 +133,7 @@ class HttpConnection(HttpToolsProtocol):
         self._is_given = False
         """Whether the application has been given the request that is arriving."""
         self._refused = False
+        self._endless: RequestResponseCycle | None = None
         self._unread_since = math.inf
 
     @property
@@ -150,9 +161,10 @@ class HttpConnection(HttpToolsProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        if (option := getattr(socket, "TCP_USER_TIMEOUT", None)) is not None:
+        sock = transport.get_extra_info("socket")
+        option = getattr(socket, "TCP_USER_TIMEOUT", None)
+        if option is not None and sock.family != socket.AF_UNIX:
             # Below TLS an answer can wait of which the writing side hears nothing.
-            sock = transport.get_extra_info("socket")
             sock.setsockopt(socket.IPPROTO_TCP, option, int(UNREAD_SECONDS * 1000))
         certificate = transport.get_extra_info("peercert")
         names = names_in(certificate)
@@ -160,6 +172,7 @@ class HttpConnection(HttpToolsProtocol):
             "names": names,
             "caller": caller_in(common_names_in(certificate), names),
             "on_next_request": self._call_on_next,
+            "mark_endless": self._mark_endless,
         }
         self._extensions = {EXTENSION: told}
         self._admission.enter(self)
@@ -167,6 +180,9 @@ class HttpConnection(HttpToolsProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._admission.leave(self)
+
+    def _mark_endless(self) -> None:
+        self._endless = self.cycle
 
     def _call_on_next(self, call: Callable[[], None] | None) -> None:
         self._on_next = call
@@ -246,7 +262,9 @@ class HttpConnection(HttpToolsProtocol):
 
     def shutdown(self) -> None:
         """End when the request that is being answered has its answer; now, if there is none."""
-        if self.is_busy and not self.cycle.response_started:
+        if self.is_busy and self.cycle is self._endless:
+            self.transport.abort()
+        elif self.is_busy and not self.cycle.response_started:
             self._answer_last()
         else:
             super().shutdown()
@@ -276,9 +294,12 @@ class HttpConnection(HttpToolsProtocol):
     def pause_writing(self) -> None:
         super().pause_writing()
         self._unread_since = self.loop.time()
+        if not self.is_member:
+            self._admission.on_blocked(self, self.transport.get_write_buffer_size())
 
     def resume_writing(self) -> None:
         super().resume_writing()
+        self._admission.on_drained(self)
         self._unread_since = math.inf
 
     def _too_long(self) -> None:

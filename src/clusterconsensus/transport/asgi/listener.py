@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import socket
 import ssl
 from collections.abc import Callable, Collection, Mapping
@@ -22,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from clusterconsensus.errors import TransportError
 from clusterconsensus.transport.address import (
+    cannot_listen,
     format_address,
     listen,
     parse_address,
@@ -29,7 +31,8 @@ from clusterconsensus.transport.address import (
 )
 from clusterconsensus.transport.asgi.admission import Admission
 from clusterconsensus.transport.asgi.connection import HttpConnection
-from clusterconsensus.transport.http import needs_extra
+from clusterconsensus.transport.extras import needs_extra
+from clusterconsensus.transport.http.paths import UNIX_PREFIX
 from clusterconsensus.transport.tls import CONNECTION_SECONDS, Tls
 
 try:
@@ -68,7 +71,8 @@ class Listener:
 
     Arguments:
         app: An ASGI application.
-        address: ``"host:port"``; port 0 takes a free one.
+        address: ``"host:port"``; port 0 takes a free one. Or ``"unix:/path"`` for a Unix socket
+            that only this user can open; the caller removes the file before and afterwards.
         tls: Certificates; None for plain HTTP.
         max_body_bytes: The longest body of a request.
         max_connections: How many clients may be connected; by default ``MAX_CONNECTIONS``, or as
@@ -95,7 +99,9 @@ class Listener:
         is_member: Callable[[Mapping[str, Any]], bool] = lambda _: False,
         lifespan: bool = True,
     ) -> None:
-        parse_address(address)
+        self._is_unix = address.startswith(f"{UNIX_PREFIX}/")
+        if not self._is_unix:
+            parse_address(address)
         self._address = address
         self._tls = tls
         self._max_body_bytes = max_body_bytes
@@ -141,7 +147,11 @@ class Listener:
         if not self._config.loaded:
             self._config.load()
         self._lifespan = self._config.lifespan_class(self._config)
-        sockets = await listen(asyncio.get_running_loop(), self._address, BACKLOG)
+        if self._is_unix:
+            sockets, address = [_listen_unix(self._address)], self._address
+        else:
+            sockets = await listen(loop, self._address, BACKLOG)
+            address = format_address(parse_address(self._address)[0], sockets[0].getsockname()[1])
         try:
             await self._lifespan.startup()
             if self._lifespan.should_exit:
@@ -151,9 +161,7 @@ class Listener:
                 bound.close()
             raise
         self._sockets = sockets
-        host, _ = parse_address(self._address)
-        self._listening = format_address(host, sockets[0].getsockname()[1])
-        self._admission.address = self._listening
+        self._listening = self._admission.address = address
         self._accepting = [
             loop.create_task(self._accept(bound, context), name=f"accept at {self._listening}")
             for bound in sockets
@@ -226,7 +234,7 @@ class Listener:
             }
         host = "?"
         try:
-            host = accepted.getpeername()[0]
+            host = self._address if self._is_unix else accepted.getpeername()[0]
             await asyncio.get_running_loop().connect_accepted_socket(
                 self._connection, accepted, **options
             )
@@ -252,6 +260,20 @@ class Listener:
             connection.expire(now)
         self._state.default_headers = [(b"date", formatdate(usegmt=True).encode())]
         self._sweep = loop.call_later(TICK_SECONDS, self._tick)
+
+
+def _listen_unix(address: str) -> socket.socket:
+    path = address.removeprefix(UNIX_PREFIX)
+    sock = socket.socket(socket.AF_UNIX)
+    try:
+        sock.setblocking(False)
+        sock.bind(path)
+        os.chmod(path, 0o600)  # no client can connect before listen()
+        sock.listen(BACKLOG)
+    except OSError as error:
+        sock.close()
+        raise cannot_listen(address, error) from error
+    return sock
 
 
 async def _cancelled(tasks: list[asyncio.Task[None]]) -> None:

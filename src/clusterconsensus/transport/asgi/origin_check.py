@@ -23,7 +23,7 @@ import msgspec
 from clusterconsensus import calls
 from clusterconsensus.errors import DeniedError
 from clusterconsensus.printable import printable
-from clusterconsensus.transport.http import needs_extra
+from clusterconsensus.transport.extras import needs_extra
 
 try:
     from starlette.responses import Response

@@ -21,8 +21,8 @@ from collections.abc import Sequence
 from http import HTTPStatus
 from typing import cast
 
+from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.frames import Fault, FrameError
-from clusterconsensus.transport.http import needs_extra
 from clusterconsensus.transport.http.bodies import (
     CHECKSUM_HEADER,
     SEVERAL,

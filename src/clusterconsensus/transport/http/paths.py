@@ -6,7 +6,7 @@ a JSON object. Those that the headers below tell may be left out of it.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from clusterconsensus import calls
@@ -43,10 +43,44 @@ REQUEST_HEADER = "Clusterconsensus-Request"
 """``number`` of a submit."""
 ACKED_HEADER = "Clusterconsensus-Acked-Below"
 """``acked_below`` of a submit. Members of an earlier version pass over it."""
+CLUSTER_ID_HEADER = "Clusterconsensus-Cluster-Id"
+"""The id of the cluster that a request is meant for. A member of another cluster refuses it."""
+INFO_HEADER = "Clusterconsensus-Cluster"
+"""``ClusterInfo``, in a successful response. Members below feature level 4 do not send it."""
+
+WATCH_VERB = "watch"
+"""Opens or updates a store's watch stream."""
+
+JSON_TYPE = "application/json"
+FRAMES_TYPE = "application/vnd.clusterconsensus.frames"
+"""A store's binary responses (``store.wire``), for clients that name it in ``Accept``."""
+
+UNIX_PREFIX = "unix:"
+"""Marks an address as the path of a Unix socket."""
 
 KEEP_ALIVE_SECONDS = 5.0
 """Whoever tells a stream of events says something at least this often, so that both sides notice a
 broken connection."""
+
+
+class ClusterInfo(NamedTuple):
+    """What a member reports about its cluster. The defaults stand for "unknown"."""
+
+    cluster_id: str = ""
+    feature_level: int = 0
+    election_seconds: float = 1.0
+
+    def header(self) -> str:
+        """Return the value of ``INFO_HEADER``."""
+        return f"{self.cluster_id};{self.feature_level};{self.election_seconds}"
+
+    @classmethod
+    def parse(cls, header: str) -> ClusterInfo:
+        """Parse ``INFO_HEADER``, ignoring fields of later versions; raises ``ValueError``."""
+        cluster_id, level, seconds, *_ = header.split(";")
+        if not 0 < float(seconds) < float("inf"):
+            raise ValueError(f"invalid election timeout {seconds!r}")
+        return cls(cluster_id, int(level), float(seconds))
 
 
 def path_of(cluster: str, verb: str) -> str:

@@ -27,17 +27,11 @@ from clusterconsensus.transport.base import ClientHandler
 from clusterconsensus.transport.connections import ConnectionManager
 from clusterconsensus.transport.endpoint import Endpoint, logger
 from clusterconsensus.transport.envelope import EnvelopeError
-from clusterconsensus.transport.http import needs_extra
 from clusterconsensus.transport.http.bodies import GROWTH, Packer, Reader, max_body_bytes
 from clusterconsensus.transport.http.incoming import PATHS, HttpServer, respond
 from clusterconsensus.transport.http.outgoing import OutgoingConnection
 from clusterconsensus.transport.peer import Peer
 from clusterconsensus.transport.tls import Tls
-
-try:
-    from starlette.requests import Request
-except ModuleNotFoundError as missing:
-    raise needs_extra(__name__, missing) from None
 
 if TYPE_CHECKING:
     from starlette.types import Receive, Scope, Send
@@ -91,8 +85,7 @@ class HttpTransport(ConnectionManager):
         cluster, _, word = path.rpartition("/")
         cluster = cluster.rpartition("/")[2]
         if word not in PATHS or scope["method"] != "POST":
-            response = await self._clients.answer(Request(scope, receive), cluster, word)
-            await response(scope, receive, send)
+            await self._clients(scope, receive, send)
         elif self._members is not None:
             await self._members.handle(scope, receive, send, cluster, word)
         else:

@@ -135,17 +135,17 @@ def unknown_outcome_and_a_later_session() -> None:
         client = ExternalClient(cluster, "shop", Random(1))
         async with client:
             answered, lost = asyncio.Event(), asyncio.Event()
-            ask = client.line.ask
+            ask = client.failover.ask
 
-            async def hold(call: calls.Call, deadline: float) -> bytes:
-                found = await ask(call, deadline)
+            async def hold(call: calls.Call, deadline: float, **options: Any) -> Any:
+                found = await ask(call, deadline, **options)
                 if not isinstance(call, calls.Submit) or answered.is_set():
                     return found
                 answered.set()
                 await lost.wait()
                 raise OutcomeUnknownError("the answer is lost")
 
-            client.line.ask = hold  # type: ignore[method-assign]
+            client.failover.ask = hold  # type: ignore[method-assign]
             slow = asyncio.create_task(client.submit(["add", 1]))
             await answered.wait()
             # The same name opens a session in the place of the one before.

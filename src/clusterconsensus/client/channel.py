@@ -1,0 +1,145 @@
+"""The connections and the session of a client, which belong to one process and one event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+from collections.abc import Callable, Sequence
+
+from clusterconsensus.affinity import LoopAffinity
+from clusterconsensus.calls import Call
+from clusterconsensus.client.connector import Connector
+from clusterconsensus.client.failover import Answer, Failover
+from clusterconsensus.client.session import ClientSession
+from clusterconsensus.consensus.types import NAME
+from clusterconsensus.errors import OverloadedError, SettingsError
+from clusterconsensus.transport.http.paths import JSON_TYPE
+from clusterconsensus.transport.tls import Tls
+
+TIMEOUT_SECONDS = 10.0
+LONGEST_SECONDS = 1e8
+"""The upper bound of any timeout."""
+MAX_CALLS = 100
+"""Calls outside the session that may be in flight; each takes a connection."""
+
+inherited: list[object] = []
+"""What a forked child has replaced. It is never finalized: its sockets are registered with a
+selector that the parent still uses."""
+
+
+class Channel:
+    """The part that ``Client`` and ``StoreClient`` share; most arguments are theirs.
+
+    Arguments:
+        connect: Returns a connector for the addresses.
+        random_bits: The source of session names.
+        accept: The preferred media type of responses.
+        on_fork: Called on first use in a forked child, after the channel has been replaced.
+    """
+
+    def __init__(
+        self,
+        addresses: str | Sequence[str],
+        cluster: str,
+        connect: Callable[[Sequence[str]], Connector],
+        random_bits: Callable[[int], int],
+        *,
+        timeout: float,
+        name: str | None,
+        cluster_id: str | None,
+        accept: str = JSON_TYPE,
+        on_fork: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._addresses = [addresses] if isinstance(addresses, str) else [*dict.fromkeys(addresses)]
+        if not self._addresses:
+            raise SettingsError("a client needs the address of at least one member")
+        if cluster_id and not NAME.fullmatch(cluster_id):
+            raise SettingsError(f"cluster_id {cluster_id!r:.80} is not the id that 'status' shows")
+        self.timeout = timeout
+        self._cluster = cluster
+        self._connect = connect
+        self._random_bits = random_bits
+        self._name = name
+        self._accept = accept
+        self._on_fork = on_fork
+        self._affinity: LoopAffinity | None = None
+        self._reset(cluster_id or "")
+
+    def _reset(self, cluster_id: str) -> None:
+        self._pid = os.getpid()
+        connector = self._connect(self._addresses)
+        self.failover = Failover(
+            connector, self._addresses, self._cluster, cluster_id, self._accept
+        )
+        self.session = ClientSession(self.failover, self._name, self._random_bits)
+        self._slots = asyncio.Semaphore(MAX_CALLS)
+
+    def open(self) -> None:
+        """Bind the channel to the running event loop. Connections are made on first use."""
+        self.check_process()
+        if self._affinity is not None and not self.failover.is_open:
+            self._reset(self.failover.cluster_id)  # it is reopened, perhaps in another loop
+        self._affinity = LoopAffinity("this client", "one client for each event loop")
+        self.failover.is_open = True
+
+    async def aclose(self) -> None:
+        """End the session and close the connections."""
+        self.check_process()
+        if not self.failover.is_open:
+            return
+        self.check()
+        try:
+            await self.session.close()
+        finally:
+            self.failover.is_open = False
+            await self.failover.connector.aclose()
+
+    def check_process(self) -> None:
+        """In a forked child, replace the parent's connections and session."""
+        if self._pid == os.getpid():
+            return
+        parents = self.failover
+        inherited.append(self.session)
+        self._affinity = None
+        self._reset(parents.cluster_id)
+        self.session.rename()
+        self._on_fork()
+        if parents.is_open:
+            self.open()
+
+    def check(self) -> None:
+        """Prepare for a call; raises ``WrongLoopError`` in another event loop."""
+        self.check_process()
+        if self._affinity is not None:
+            self._affinity.check()
+
+    def deadline(self, timeout: float | None) -> float:
+        """Begin a call, and return its deadline on the event loop's clock."""
+        self.check()
+        seconds = self.timeout if timeout is None else timeout
+        if math.isnan(seconds):
+            raise ValueError("the timeout is not a number")
+        return asyncio.get_running_loop().time() + min(seconds, LONGEST_SECONDS)
+
+    async def call(self, call: Call, deadline: float) -> Answer:
+        """Make a call outside the session."""
+        slots = self._slots
+        try:
+            async with asyncio.timeout_at(deadline):
+                await slots.acquire()
+        except TimeoutError:
+            raise OverloadedError(
+                f"timed out: this client has reached its limit of {MAX_CALLS} calls in flight"
+            ) from None
+        try:
+            return await self.failover.ask(call, deadline)
+        finally:
+            slots.release()
+
+
+def http_connector(addresses: Sequence[str], cluster: str, tls: Tls | None) -> Connector:
+    """Return the real connector, which is imported late because it needs an extra."""
+    from clusterconsensus.client.http import HttpConnector
+
+    return HttpConnector(addresses, cluster, tls)

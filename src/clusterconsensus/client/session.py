@@ -1,0 +1,207 @@
+"""A client's session: each submit has a number, so a retry cannot apply it twice (X1, X6).
+
+Opening a session ends the previous one with the same name. A client therefore keeps its configured
+name only while nothing suggests that the name is contested, and adds a random suffix otherwise.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from clusterconsensus import calls
+from clusterconsensus.client.failover import PATIENCE, Answer, Failover
+from clusterconsensus.consensus.sessions import FIRST_SECRET_NUMBER
+from clusterconsensus.errors import (
+    ConsensusError,
+    NoMasterError,
+    Outcome,
+    OutcomeUnknownError,
+    OverloadedError,
+    SessionExpiredError,
+    WrongClusterError,
+)
+
+WINDOW = 64
+"""The submits of one session that may be in flight; the cluster remembers this many numbers."""
+CLOSE_SECONDS = 0.5
+"""How long a closing client tries to end its session."""
+SESSION_IDLE_SECONDS = 60.0
+"""A session that was idle for this long is replaced, because it may have been closed."""
+
+_decode_results = msgspec.json.Decoder(list[calls.Result]).decode
+
+
+def decode_results(answer: Answer) -> list[Any]:
+    """Return the value or the ``ApplyError`` of each change in the JSON response to a submit."""
+    return [
+        result.value if result.error is None else calls.error(result.error)
+        for result in _decode_results(answer.body)
+    ]
+
+
+class ClientSession:
+    """The session of one client instance in one process. It is opened on first use.
+
+    Arguments:
+        name: The configured name, which other clients may have too.
+        random_bits: The source of suffixes.
+    """
+
+    def __init__(
+        self, failover: Failover, name: str | None, random_bits: Callable[[int], int]
+    ) -> None:
+        self.id = 0
+        """0 while no session is open."""
+        self._failover = failover
+        self._given_name = self._name = name
+        self._random_bits = random_bits
+        self._used_at = 0.0
+        self._opening = asyncio.Lock()
+        self._last_number = 0
+        self._in_flight: set[int] = set()
+        self._queue = asyncio.Lock()
+        self._has_room = asyncio.Event()
+        self._unknown: dict[int, tuple[int, list[Any]]] = {}
+        """The session and changes of submits with an unknown outcome, by number."""
+        self._identity = object()
+        """Marks this session's errors, whose numbers mean nothing to another session."""
+
+    def rename(self) -> None:
+        """Open the next session under a new, unique name."""
+        self._name = None
+
+    async def close(self) -> None:
+        """End the session. If that fails, it expires later."""
+        session, self.id = self.id, 0
+        if session >= FIRST_SECRET_NUMBER:  # clusters that issue lower numbers cannot close them
+            deadline = asyncio.get_running_loop().time() + CLOSE_SECONDS
+            with suppress(ConsensusError):
+                await self._failover.ask(calls.CloseSession(session=session), deadline)
+
+    async def submit(self, changes: list[Any], deadline: float) -> Answer:
+        """Apply a batch at most once; see ``Client.submit``."""
+        number = await self._next_number(deadline)
+        try:
+            while True:
+                session = await self.ensure_open(deadline)
+                try:
+                    return await self._send(session, number, changes, deadline)
+                except SessionExpiredError as error:
+                    if error.refusal is None:
+                        raise
+                    # Its only attempt found no session, so it is safe to send in a new one.
+                    if asyncio.get_running_loop().time() >= deadline:
+                        raise error.refusal from error
+        finally:
+            self._in_flight.discard(number)
+            self._has_room.set()
+
+    async def retry(self, error: OutcomeUnknownError, deadline: float) -> Answer:
+        """Repeat a submit in its original session; see ``Client.retry``."""
+        number = error.request or 0
+        if number not in self._unknown or error.asked not in (None, self._identity):
+            raise SessionExpiredError("this client does not remember the changes of that request")
+        session, changes = self._unknown[number]
+        try:
+            return await self._send(session, number, changes, deadline)
+        except SessionExpiredError as expired:
+            raise SessionExpiredError(str(expired), number) from expired
+        except WrongClusterError as foreign:
+            raise SessionExpiredError(str(foreign), number) from foreign
+        except ConsensusError as refusal:
+            if refusal.outcome is not Outcome.NOT_APPLIED:
+                raise
+            # This attempt had no effect, but the earlier one may have.
+            text = f"whether it was applied is still not known: {refusal}"
+            raise OutcomeUnknownError(text, number) from refusal
+
+    async def ensure_open(self, deadline: float) -> int:
+        """Return the session's number, after opening a session if necessary."""
+        now = asyncio.get_running_loop().time()
+        is_alone = len(self._in_flight) <= 1 and not self._unknown
+        if is_alone and now - self._used_at > SESSION_IDLE_SECONDS:
+            self.id = 0
+        self._used_at = now
+        if self.id:
+            return self.id
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self._opening.acquire()
+        except TimeoutError:
+            raise NoMasterError("timed out waiting for this client's session to open") from None
+        try:
+            self.id = self.id or await self._open(deadline)
+            return self.id
+        finally:
+            self._opening.release()
+
+    async def _open(self, deadline: float) -> int:
+        # A frozen member may execute an abandoned request much later. Under the same name that
+        # would end the session that is in use by then.
+        def renamed() -> calls.OpenSession:
+            self._name = f"{(self._given_name or 'client')[:39]}-{self._random_bits(96):024x}"
+            return calls.OpenSession(client=self._name)
+
+        call = calls.OpenSession(client=self._name) if self._name else renamed()
+        try:
+            answer = await self._failover.ask(call, deadline, patience=PATIENCE, after_loss=renamed)
+        except asyncio.CancelledError:
+            self.rename()
+            raise
+        except OutcomeUnknownError as error:  # of the session, not of any change
+            raise NoMasterError(f"no session was opened: {error}") from error
+        if answer.is_legacy and self._name == self._given_name:
+            self.rename()  # such a member gives one session to all who open that name at once
+            return await self._open(deadline)
+        return msgspec.json.decode(answer.body, type=int)
+
+    def _is_full(self) -> bool:
+        return bool(self._in_flight) and self._last_number + 1 - min(self._in_flight) >= WINDOW
+
+    async def _next_number(self, deadline: float) -> int:
+        """Return a new number, once that leaves every request in flight young enough to repeat."""
+        if self._queue.locked() or self._is_full():
+            try:
+                async with asyncio.timeout_at(deadline), self._queue:
+                    while self._is_full():
+                        self._has_room.clear()
+                        await self._has_room.wait()
+            except TimeoutError:
+                raise OverloadedError(
+                    f"timed out: this client has reached its limit of {WINDOW} submits in flight; "
+                    "submit several changes at once, or use several clients"
+                ) from None
+        self._last_number += 1
+        self._in_flight.add(self._last_number)
+        return self._last_number
+
+    def _unknown_in(self, session: int) -> list[int]:
+        return [number for number, (its, _) in self._unknown.items() if its == session]
+
+    async def _send(self, session: int, number: int, changes: list[Any], deadline: float) -> Answer:
+        acked_below = min([number, *self._in_flight, *self._unknown_in(session)])
+        call = calls.Submit(
+            changes=changes, session=session, number=number, acked_below=acked_below
+        )
+        try:
+            answer = await self._failover.ask(call, deadline, patience=PATIENCE)
+        except SessionExpiredError:
+            for lost in self._unknown_in(session):
+                del self._unknown[lost]
+            if session == self.id:
+                self.id = 0
+                self.rename()  # another client may have taken the name
+            raise
+        except OutcomeUnknownError as error:
+            error.request, error.asked = number, self._identity
+            self._unknown[number] = (session, changes)
+            while len(self._unknown) > WINDOW:
+                del self._unknown[next(iter(self._unknown))]
+            raise
+        self._unknown.pop(number, None)
+        return answer

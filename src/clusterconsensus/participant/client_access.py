@@ -1,0 +1,146 @@
+"""The entry of external clients into a member's runtime: sessions and submits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+from clusterconsensus import calls
+from clusterconsensus.consensus.sessions import MAX_NUMBER, Request
+from clusterconsensus.consensus.types import NAME
+from clusterconsensus.errors import (
+    ConsensusError,
+    DeniedError,
+    InvalidChangeError,
+    Outcome,
+    SettingsError,
+)
+from clusterconsensus.runtime import outcomes
+from clusterconsensus.runtime.driver import Driver
+from clusterconsensus.runtime.requests.client_sessions import unknown
+from clusterconsensus.settings import Settings
+from clusterconsensus.state import Codec
+from clusterconsensus.transport.http.paths import ClusterInfo
+from clusterconsensus.transport.responder import Body, Caller
+
+
+class StateService(Protocol):
+    """Serves the requests to a state machine whose operations it understands, such as a store."""
+
+    async def submit(self, call: calls.Submit, caller: Caller) -> Body:
+        """Check the caller's permissions against the changes, and apply them."""
+
+    async def read(self, call: calls.Read, caller: Caller) -> Body:
+        """Execute a query."""
+
+    async def watch(self, request: bytes, caller: Caller) -> Body:
+        """Open or update a watch stream."""
+
+
+class ClientAccess:
+    """The operations of one participant that act on behalf of an external client.
+
+    Arguments:
+        serving: Returns the driver, or raises if the member cannot serve.
+        driver: Returns the driver in any state, or None before the start.
+        encode_batch: Validates changes, and returns them encoded with their size in bytes.
+    """
+
+    def __init__(
+        self,
+        serving: Callable[[], Driver],
+        driver: Callable[[], Driver | None],
+        encode_batch: Callable[[Sequence[Any]], tuple[Request, int]],
+        codec: Codec,
+        settings: Settings,
+    ) -> None:
+        self._serving = serving
+        self._driver = driver
+        self._encode_batch = encode_batch
+        self._codec = codec
+        self._settings = settings
+        self.service: StateService | None = None
+
+    def info(self) -> ClusterInfo:
+        """Return what clients are told about the cluster."""
+        driver, seconds = self._driver(), self._settings.election_timeout_seconds
+        if driver is None:
+            return ClusterInfo(election_seconds=seconds)
+        level = driver.membership.feature_level()
+        return ClusterInfo(driver.parts.envelopes.cluster_id, level, seconds)
+
+    async def open_session(self, client: str, caller: str, timeout: float | None) -> int:
+        """Open a session and return its number."""
+        if not NAME.fullmatch(client):
+            raise SettingsError(f"client {client!r:.100} is not 1 to 64 of A-Z a-z 0-9 . _ -")
+        return await self._serving().client_sessions.open(client, caller, timeout)
+
+    def close_session(self, session: int, caller: str | None) -> None:
+        """Request the end of a session."""
+        self._serving().client_sessions.close(session, caller)
+
+    async def submit(self, call: calls.Submit, caller: str) -> list[Any]:
+        """Apply a client's batch, and return a result or an ``ApplyError`` for each change."""
+        if not call.changes:
+            raise InvalidChangeError("a submit needs at least one change")
+        # Local callers are trusted with larger batches; a remote one must not stall the member.
+        limit = self._settings.max_pending_changes
+        if len(call.changes) > limit:
+            raise InvalidChangeError(
+                f"the batch has {len(call.changes)} changes, and a client may send {limit} at once "
+                "(max_pending_changes)"
+            )
+        if bool(call.session) != bool(call.number):
+            raise InvalidChangeError("'session' and 'number' must be given together")
+        if call.session:
+            return await self.submit_in_session(
+                call.session,
+                call.number,
+                call.changes,
+                caller=caller,
+                acked_below=call.acked_below,
+                timeout=call.timeout_seconds,
+            )
+        submits = self._serving().submits
+        outcome = await submits.submit(*self._encode_batch(call.changes), call.timeout_seconds)
+        return outcomes.unpack_batch(outcome, self._codec.decode_result)
+
+    async def submit_in_session(
+        self,
+        session: int,
+        number: int,
+        changes: Sequence[Any],
+        *,
+        caller: str | None = None,
+        acked_below: int = 0,
+        timeout: float | None,
+    ) -> list[Any]:
+        """Apply a numbered batch at most once; see ``Participant.submit_in_session``."""
+        """As ``submit_in_session``, for whom a certificate proves to be the caller (None: for this
+        process itself), and who has the outcomes of all numbers below one."""
+        for what, given in (("session", session), ("number", number)):
+            if not 0 < given < MAX_NUMBER:
+                shown = given if abs(given) < 2**70 else "with too many digits"
+                raise InvalidChangeError(
+                    f"{what} {shown} of a client must be above 0 and below {MAX_NUMBER}"
+                )
+        if not changes:
+            raise InvalidChangeError(f"request {number} of session {session} has no change")
+        request, size = self._encode_batch(changes)
+        try:
+            outcome = await self._serving().client_sessions.submit(
+                session,
+                number,
+                request,
+                size,
+                caller=caller,
+                acked_below=acked_below,
+                timeout=timeout,
+            )
+        except (DeniedError, InvalidChangeError):
+            raise
+        except ConsensusError as refusal:
+            if refusal.outcome is not Outcome.NOT_APPLIED:
+                raise
+            raise unknown(number, refusal) from refusal
+        return outcomes.unpack_batch(outcome, self._codec.decode_result)

@@ -1,0 +1,189 @@
+"""The server side of the HTTP client protocol, without I/O.
+
+``POST /_clusterc/<cluster>/<verb>`` executes one of ``calls``. The body is a JSON object with the
+fields of the call. A failure is a ``calls.Failure`` with a matching status, and with
+``Retry-After`` if the same call may succeed later. Header names are in lower case here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from clusterconsensus import calls
+from clusterconsensus.calls import Call
+from clusterconsensus.errors import (
+    ConsensusError,
+    DeniedError,
+    ElectionError,
+    InvalidChangeError,
+    MembershipError,
+    MembershipPendingError,
+    NotAppliedError,
+    OutcomeUnknownError,
+    OverloadedError,
+    QueryError,
+    ReadFailedError,
+    RemovedError,
+    SettingsError,
+    SnapshotError,
+    WrongClusterError,
+)
+from clusterconsensus.printable import printable
+from clusterconsensus.transport.base import ClientHandler
+from clusterconsensus.transport.http import paths
+from clusterconsensus.transport.responder import (
+    BadRequestError,
+    Caller,
+    Content,
+    Responder,
+    responder_of,
+)
+
+logger = logging.getLogger("clusterconsensus.http")
+
+RETRY_SECONDS = 1
+"""The value of ``Retry-After``."""
+LONG_BYTES = 256 * 1024
+"""The event loop runs between the steps of decoding a longer body."""
+
+_FIELD_HEADERS: tuple[tuple[str, str, Callable[[str], object]], ...] = (
+    (paths.TIMEOUT_HEADER, "timeout_seconds", float),
+    (paths.SESSION_HEADER, "session", int),
+    (paths.REQUEST_HEADER, "number", int),
+    (paths.ACKED_HEADER, "acked_below", int),
+)
+
+
+class TooLargeError(BadRequestError):
+    """The body of a request exceeds the limit."""
+
+
+class _UnknownClusterError(NotAppliedError):
+    """The cluster is not served here, or not yet."""
+
+
+_STATUS: dict[type[ConsensusError], int] = {
+    BadRequestError: 400,
+    TooLargeError: 413,
+    DeniedError: 403,
+    _UnknownClusterError: 404,
+    MembershipPendingError: 504,
+    MembershipError: 409,
+    ElectionError: 409,
+    RemovedError: 410,
+    WrongClusterError: 421,
+    InvalidChangeError: 422,
+    SettingsError: 422,
+    OverloadedError: 429,
+    NotAppliedError: 503,
+    QueryError: 422,
+    ReadFailedError: 503,
+    SnapshotError: 503,
+    OutcomeUnknownError: 504,
+    **dict.fromkeys(calls.TROUBLE, 500),
+    ConsensusError: 422,  # such as what a state's ``query`` refuses
+}
+"""A subclass that is not listed has the status of its base."""
+
+
+class Reply(NamedTuple):
+    """An HTTP response."""
+
+    status: int
+    headers: dict[str, str]
+    content: Content
+
+
+def admit(handler: ClientHandler | None, cluster: str, verb: str, caller: Caller) -> Responder:
+    """Check a request before its body is read, and return the responder for it.
+
+    Raises:
+        ConsensusError: the verb or the cluster is unknown, or the caller lacks the permission.
+    """
+    kind = calls.Read if verb == paths.WATCH_VERB else paths.VERBS.get(verb)
+    if kind is None:
+        raise BadRequestError(f"{printable(verb, 100)!r} is none of {', '.join(paths.VERBS)}")
+    if handler is None:
+        calls.demand(kind, caller.permissions)
+        raise _UnknownClusterError(f"the cluster {cluster!r} is not served here")
+    responder = responder_of(handler)
+    responder.admit(kind, caller)
+    return responder
+
+
+async def respond(
+    responder: Responder, verb: str, headers: Mapping[str, str], body: bytes, caller: Caller
+) -> Reply:
+    """Execute an admitted request.
+
+    Raises:
+        ConsensusError: it failed; ``error_reply`` makes the response.
+    """
+    check_cluster_id(responder, headers.get(paths.CLUSTER_ID_HEADER.lower(), ""))
+    if paths.FRAMES_TYPE in headers.get("accept", ""):
+        caller = Caller(caller.name, caller.permissions, accepts_frames=True)
+    calls.demand_few(body)
+    if verb == paths.WATCH_VERB:
+        result = await responder.watch(body, caller)
+    else:
+        call = await _decode(verb, headers, body)
+        logger.debug("%s %.2000r", verb, call)
+        result = await responder.respond(call, caller)
+    info = responder.info().header()
+    return Reply(
+        200, {"content-type": result.media_type, paths.INFO_HEADER.lower(): info}, result.content
+    )
+
+
+def check_cluster_id(responder: Responder, expected: str) -> None:
+    """Refuse a request that is meant for another cluster; an empty id matches any.
+
+    Raises:
+        WrongClusterError: this member belongs to another cluster.
+        NotAppliedError: it belongs to none yet, and might join another while the request waits.
+    """
+    if not expected or (actual := responder.info().cluster_id) == expected:
+        return
+    if not actual:
+        raise NotAppliedError("this member has not joined a cluster yet")
+    raise WrongClusterError(
+        f"the client uses the cluster with id {printable(expected, 100)}, but this member belongs "
+        f"to {actual}: the cluster was restored or created again, or the address is wrong. If the "
+        "change is intended, create a new client"
+    )
+
+
+def error_reply(error: ConsensusError) -> Reply:
+    """Return the response that reports an error."""
+    reason = calls.reason(error)
+    status = next(_STATUS[kind] for kind in type(reason).__mro__ if kind in _STATUS)
+    headers = {"content-type": paths.JSON_TYPE}
+    if reason.retryable:
+        headers["retry-after"] = str(RETRY_SECONDS)
+    return Reply(status, headers, msgspec.json.encode(calls.failure(error)))
+
+
+async def _decode(verb: str, headers: Mapping[str, str], body: bytes) -> Call:
+    kind = paths.VERBS[verb]
+    if len(body) > LONG_BYTES:
+        await asyncio.sleep(0)
+    try:
+        call: Call = msgspec.json.decode(body or b"{}", type=kind)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise BadRequestError(f"the body does not fit {verb!r}: {error}") from None
+    if len(body) > LONG_BYTES:
+        await asyncio.sleep(0)
+    fields: dict[str, Any] = {}
+    for header, field, parse in _FIELD_HEADERS:
+        text = headers.get(header.lower())
+        if text is not None and field in kind.__struct_fields__:
+            try:
+                fields[field] = parse(text)
+            except ValueError:
+                raise BadRequestError(f"the header {header} is not a number: {text!r}") from None
+    return msgspec.structs.replace(call, **fields) if fields else call

@@ -1,0 +1,72 @@
+"""The interface between the client ports (HTTP and gRPC) and a participant.
+
+``ClientHandler`` returns plain data. A ``Responder`` returns an encoded body instead, so that it
+can produce a large one in slices, and it checks permissions against the content of a request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from typing import NamedTuple
+
+import msgspec
+
+from clusterconsensus import calls
+from clusterconsensus.calls import Call, Permission
+from clusterconsensus.errors import ConsensusError
+from clusterconsensus.transport.base import ClientHandler
+from clusterconsensus.transport.http.paths import JSON_TYPE, ClusterInfo
+
+ALL_PERMISSIONS = frozenset(Permission)
+
+Content = bytes | AsyncGenerator[bytes, None]
+"""A whole body, or its chunks. The consumer must close a generator."""
+
+
+class BadRequestError(ConsensusError):
+    """A request is malformed."""
+
+
+class Caller(NamedTuple):
+    """The client that sent a request."""
+
+    name: str = ""
+    """The identity that its certificate proves; empty without one."""
+    permissions: frozenset[Permission] = ALL_PERMISSIONS
+    accepts_frames: bool = False
+    """Whether it can decode a store's binary responses."""
+
+
+class Body(NamedTuple):
+    """The body of a successful response."""
+
+    content: Content
+    media_type: str = JSON_TYPE
+
+
+class Responder:
+    """Encodes the results of any ``ClientHandler`` as JSON."""
+
+    def __init__(self, handler: ClientHandler) -> None:
+        self._handler = handler
+
+    def info(self) -> ClusterInfo:
+        """Return what clients are told about the cluster with each response."""
+        return ClusterInfo()
+
+    def admit(self, kind: type[Call], caller: Caller) -> None:
+        """Raise ``DeniedError`` if the caller may make no call of this kind, whatever its body."""
+        calls.demand(kind, caller.permissions)
+
+    async def respond(self, call: Call, caller: Caller) -> Body:
+        """Execute an admitted call."""
+        return Body(msgspec.json.encode(await self._handler.answer(call, caller.name)))
+
+    async def watch(self, request: bytes, caller: Caller) -> Body:
+        """Open or update a watch stream."""
+        raise BadRequestError("'watch' is only available for a store")
+
+
+def responder_of(handler: ClientHandler) -> Responder:
+    """Return the handler itself if it is a responder, or else wrap it."""
+    return handler if isinstance(handler, Responder) else Responder(handler)
