@@ -95,7 +95,7 @@ def test_the_status_is_got_and_nothing_else() -> None:
             assert answer == {"role": "master"}
             status, _, said = await ask(address, "elect", method="GET")
             assert status == 400
-            assert "'elect' is asked by POST" in said["detail"]
+            assert "'elect' must be requested by POST" in said["detail"]
 
     run(main())
 

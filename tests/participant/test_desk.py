@@ -54,7 +54,7 @@ def test_submits_are_answered_change_by_change(tmp_path: Path) -> None:
             nothing = await error_of(desk(held["a"]).answer(calls.Submit(changes=[])))
             assert "at least one change" in str(nothing)
             alone = await error_of(desk(held["a"]).answer(calls.Submit(changes=["x"], number=2)))
-            assert "both a session and a number" in str(alone)
+            assert "must be given together" in str(alone)
 
     run(main())
 

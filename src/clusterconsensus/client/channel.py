@@ -12,7 +12,6 @@ from clusterconsensus.calls import Call
 from clusterconsensus.client.connector import Connector
 from clusterconsensus.client.failover import Answer, Failover
 from clusterconsensus.client.session import ClientSession
-from clusterconsensus.consensus.types import NAME
 from clusterconsensus.errors import OverloadedError, SettingsError
 from clusterconsensus.transport.http.paths import JSON_TYPE
 from clusterconsensus.transport.tls import Tls
@@ -54,7 +53,7 @@ class Channel:
         self._addresses = [addresses] if isinstance(addresses, str) else [*dict.fromkeys(addresses)]
         if not self._addresses:
             raise SettingsError("a client needs the address of at least one member")
-        if cluster_id and not NAME.fullmatch(cluster_id):
+        if cluster_id and not (cluster_id.isascii() and cluster_id.isprintable()):
             raise SettingsError(f"cluster_id {cluster_id!r:.80} is not the id that 'status' shows")
         self.timeout = timeout
         self._cluster = cluster

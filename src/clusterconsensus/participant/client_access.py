@@ -7,7 +7,6 @@ from typing import Any, Protocol
 
 from clusterconsensus import calls
 from clusterconsensus.consensus.sessions import MAX_NUMBER, Request
-from clusterconsensus.consensus.types import NAME
 from clusterconsensus.errors import (
     ConsensusError,
     DeniedError,
@@ -15,6 +14,7 @@ from clusterconsensus.errors import (
     Outcome,
     SettingsError,
 )
+from clusterconsensus.participant.validation import NAME
 from clusterconsensus.runtime import outcomes
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.requests.client_sessions import unknown

@@ -165,7 +165,7 @@ class ClientSessions:
     def _check_repetition(self, session: Session, number: int, request: Request) -> None:
         """Refuse a request that would get the result of a different one with the same number.
 
-        Only requests relayed here are compared: another member may encode equal changes differently.
+        Only requests relayed here are compared: other members may encode changes differently.
         """
         key = (session.number, number)
         fingerprint = hash(request if isinstance(request, bytes) else tuple(request))

@@ -56,7 +56,7 @@ class Admission:
         """Those that have a client's place."""
         self._look_at = 0.0
         self._blocked: dict[HttpConnection, int] = {}
-        """The buffered bytes of connections whose clients are not reading, longest blocked first."""
+        """Buffered bytes of connections whose clients are not reading, longest blocked first."""
         self.unread_bytes = 0
 
     def on_blocked(self, connection: HttpConnection, size: int) -> None:
