@@ -1,9 +1,8 @@
 """``python -m bench.threads``: what a submit costs from threads, beside one from the event loop.
 
-One member in one process. In each round the same participant is given the same load in three ways:
-by tasks of its own event loop, by as many threads through the blocking twin, and by as many threads
-through anyio's ``BlockingPortal.call``, the plain way into an event loop. The processor time of the
-whole process is told too: it depends less on what else the machine does.
+One member runs in one process. Each round gives it the same load twice: from tasks in its own event
+loop, and from as many threads through the blocking wrapper. The CPU time of the process is reported
+too, because it depends less on the machine's other load.
 
 Then one thread submits while others compute and never wait for anything, which is the worst that an
 application can do to the loop's thread.
@@ -71,8 +70,8 @@ def measure(directory: Path, rounds: int, seconds: float) -> None:
         transport=TcpTransport("127.0.0.1:0"),
         loop_thread=loop_thread,
     )
-    asynchronous = participant._twin
-    with participant, loop_thread as portal:
+    asynchronous = participant._async
+    with participant, loop_thread as calls:
 
         async def tasks() -> int:
             load = await closed_loop(
@@ -87,19 +86,12 @@ def measure(directory: Path, rounds: int, seconds: float) -> None:
                 count, seconds, lambda number: participant.submit((key_of(number), VALUE))
             )
 
-        def plainly() -> int:
-            return from_threads(
-                count,
-                seconds,
-                lambda number: portal.call(asynchronous.submit, (key_of(number), VALUE)),
-            )
-
         participant.init_master()
         for count in (1, 8, 64):
-            ways = (lambda: portal.call(tasks), threads, plainly)
+            ways = (lambda: calls.call(tasks), threads)
             found = [[cost_of(way) for way in ways] for _ in range(rounds)]
             print(f"{count} outstanding")
-            for place, name in enumerate(("tasks", "threads", "portal.call")):
+            for place, name in enumerate(("tasks", "threads")):
                 costs = [costs[place] for costs in found]
                 ratio = median(costs[place].processor_us / costs[0].processor_us for costs in found)
                 print(

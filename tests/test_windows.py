@@ -6,7 +6,7 @@ from tests.processes.surroundings import BEGINNING, run
 
 WINDOWS = """
 import asyncio.subprocess, logging, multiprocessing, os, signal, socket, subprocess, sys, time
-import aiohttp, anyio  # which know Windows, but would see that this is none
+import aiohttp  # which knows Windows, but would see that this is none
 for name in ("fcntl", "grp", "pwd", "resource", "termios"):
     sys.modules[name] = None
 LACKING = {

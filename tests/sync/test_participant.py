@@ -146,7 +146,7 @@ def test_a_reader_that_breaks_off_is_forgotten(tmp_path: Path) -> None:
             for _ in participant.events(commits=True):
                 break
 
-        streams = participant._twin._publisher._streams
+        streams = participant._async._publisher._streams
         readers = [Background(read_one) for _ in range(3)]
         until(lambda: len(streams) == 3)
         participant.submit(["x", 1])
@@ -287,7 +287,7 @@ def test_an_interrupted_reader_loses_no_event(
 ) -> None:
     with founded(tmp_path) as participant:
         events = participant.events(commits=True)
-        interrupt(lambda: events._next is not None)
+        interrupt(lambda: events._reading.locked())
         with pytest.raises(Interruption):
             next(events)
         participant.submit(["x", 1])
@@ -318,5 +318,5 @@ def test_an_interrupted_start_leaves_nothing_behind(
 def test_a_call_that_cannot_even_begin_ends_with_its_error(tmp_path: Path) -> None:
     with founded(tmp_path) as participant:
         with pytest.raises(TypeError):
-            participant._bridge.call(participant._twin.submit)  # type: ignore[arg-type]
+            participant._bridge.call(participant._async.submit)  # type: ignore[arg-type]
         assert participant.submit(["x", 1]) == 1

@@ -16,7 +16,6 @@ from clusterconsensus.store import BaseStore, LeaseLostError, StoreClient, clien
 from clusterconsensus.store.operations import RevokeLease
 from clusterconsensus.store.recipes import barrier, counter, election, group, map, queue
 from clusterconsensus.sync import recipes
-from clusterconsensus.sync.store import BlockingVerbs
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.sync.helpers import until
@@ -26,7 +25,7 @@ ASYNCHRONOUS_ONLY = {"ask", "ask_all", "change", "watch_range", "now", "spawn", 
 
 
 def test_it_has_all_verbs_and_recipes():
-    here, there = public(BlockingVerbs), public(BaseStore)
+    here, there = public(sync.BaseStore), public(BaseStore)
     assert {"aclose" if name == "close" else name for name in here} == {*there} - ASYNCHRONOUS_ONLY
     for name in {*here} - {"close", "start"}:
         assert parameters(here[name]) == parameters(there[name]), name
@@ -48,7 +47,7 @@ def served(base):
     ports = Ports()
     address = ports.take()
     store = sync.Store("a", members={"a": ports.take()}, directory=base / "a")
-    with store, store._bridge.entered(Admin(store.participant, address=address)):
+    with store, sync.beside(store, lambda member: Admin(member, address=address)):
         yield store, address
     ports.close()
 
@@ -121,13 +120,13 @@ def test_a_lost_lock_is_told_at_its_end(tmp_path):
     def lose(store):
         with store.lock("L") as lock:
             [lease] = store.participant.state.leases
-            store._call(lambda: store._twin.change(RevokeLease(lease)))
+            store._call(lambda: store._async.change(RevokeLease(lease)))
             until(lambda: not lock.held)  # after its next renewal
 
     with served(tmp_path) as (store, _):
         with pytest.raises(LeaseLostError):
             lose(store)
-        with pytest.raises(RuntimeError, match="is held by who asks"), store.lock("L"):
+        with pytest.raises(RuntimeError, match="not reentrant"), store.lock("L"):
             store.lock("L").acquire()
 
 
@@ -211,7 +210,7 @@ def test_a_client_closes_though_a_thread_waits(tmp_path):
         with outside:
             thread = threading.Thread(target=wait)
             thread.start()
-            until(lambda: len(store._twin.state.watches))
+            until(lambda: len(store._async.state.watches))
             began = time.monotonic()
         assert time.monotonic() - began < 5
         thread.join(PATIENCE)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,7 +12,7 @@ import pytest
 
 import clusterconsensus
 from clusterconsensus import sync
-from clusterconsensus.sync.described import TWINS
+from clusterconsensus.sync.bridge import ASYNC_NAMES
 from tests.participant.helpers import Ports
 from tests.sync.helpers import make
 
@@ -37,14 +35,14 @@ def parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
 
 
 def test_both_have_the_same_names() -> None:
-    assert {TWINS.get(name, name) for name in BLOCKING} == set(ASYNCHRONOUS)
+    assert {ASYNC_NAMES.get(name, name) for name in BLOCKING} == set(ASYNCHRONOUS)
     for name, found in BLOCKING.items():
-        assert type(found) is type(ASYNCHRONOUS[TWINS.get(name, name)]), name
+        assert type(found) is type(ASYNCHRONOUS[ASYNC_NAMES.get(name, name)]), name
 
 
 @pytest.mark.parametrize("name", METHODS)
 def test_both_take_the_same_arguments(name: str) -> None:
-    assert parameters(BLOCKING[name]) == parameters(ASYNCHRONOUS[TWINS.get(name, name)])
+    assert parameters(BLOCKING[name]) == parameters(ASYNCHRONOUS[ASYNC_NAMES.get(name, name)])
 
 
 def test_both_are_made_with_the_same_arguments() -> None:
@@ -58,7 +56,7 @@ def test_all_of_it_is_described(name: str) -> None:
     text = inspect.getdoc(BLOCKING[name])
     assert text
     if name not in ("events", "state"):
-        assert text == inspect.getdoc(ASYNCHRONOUS[TWINS.get(name, name)])
+        assert text == inspect.getdoc(ASYNCHRONOUS[ASYNC_NAMES.get(name, name)])
 
 
 class Recorder:
@@ -93,7 +91,7 @@ def test_each_argument_is_passed_on(
     participant = make(tmp_path, ports)
     ports.close()
     recorder = Recorder()
-    monkeypatch.setattr(participant, "_twin", recorder)
+    monkeypatch.setattr(participant, "_async", recorder)
     monkeypatch.setattr(participant, "_bridge", recorder)
     given = {each.name: f"the {each.name}" for each in parameters(BLOCKING[name])[1:]}
     by_place = [
@@ -106,10 +104,3 @@ def test_each_argument_is_passed_on(
     assert recorder.calls == [(name, given)]
     if "None" not in str(inspect.signature(BLOCKING[name]).return_annotation):
         assert isinstance(result, sync.EventStream) or result == f"of {name}"
-
-
-def test_without_anyio_the_extra_is_named() -> None:
-    code = "import sys; sys.modules['anyio'] = None; import clusterconsensus.sync"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert done.returncode == 1
-    assert done.stderr.strip().endswith("pip install 'clusterconsensus[sync]'")

@@ -1,16 +1,13 @@
-"""The blocking twin: a participant for threads, Flask and Django.
+"""Blocking participants, stores and clients, for threads, Flask and Django.
 
-Theory. The asynchronous participant runs unchanged in an event loop, and the loop in a thread of
-its own (``loop_thread``). What any other thread asks is posted there in batches, and the thread
-sleeps until it has its answer (``call_queue``). So there is one implementation of everything, and
-the
-changes of many threads share log entries and syncs as those of many tasks do.
+The async object runs unchanged in an event loop in a background thread (``loop_thread``). Other
+threads post their calls there in batches and sleep until the result arrives (``call_queue``).
+Everything is therefore implemented once, and the changes of many threads share log entries and
+fsyncs as those of many tasks do.
 
-``Store`` is a store's member for threads; ``Client`` and ``StoreClient``, with the extra ``http``
-or ``cli``, use a cluster from outside. The recipes of both are in ``recipes``.
-
-``bridge`` says who may call and what an end does, ``participant`` is the public face, ``events``
-the way back, ``beside`` for what is asynchronous and has to be there too. Needs the extra ``sync``.
+``bridge`` and ``lazy_bridge`` start and close the async object. ``block`` turns ``async with`` into
+``with``, and ``stream`` turns ``async for`` into ``for``. The other modules wrap public classes.
+``Client`` and ``StoreClient`` need the extra ``http`` or ``cli``.
 """
 
 from __future__ import annotations
@@ -19,26 +16,31 @@ from typing import TYPE_CHECKING, Any
 
 from clusterconsensus.sync.beside import beside
 from clusterconsensus.sync.events import EventStream
+from clusterconsensus.sync.lock import Lock
 from clusterconsensus.sync.loop_thread import LoopThread
 from clusterconsensus.sync.participant import Participant
-from clusterconsensus.sync.store import Store
+from clusterconsensus.sync.store import BaseStore, Store
+from clusterconsensus.sync.stream import Stream
 
 if TYPE_CHECKING:
     from clusterconsensus.sync.client import Client, StoreClient
 
 __all__ = [
+    "BaseStore",
     "Client",
     "EventStream",
+    "Lock",
     "LoopThread",
     "Participant",
     "Store",
     "StoreClient",
+    "Stream",
     "beside",
 ]
 
 
 def __getattr__(name: str) -> Any:
-    """Clients need an extra, so they are imported when they are asked for."""
+    """Import the clients on first use, because they need an extra."""
     if name in ("Client", "StoreClient"):
         from clusterconsensus.sync import client
 

@@ -1,37 +1,46 @@
-"""Something asynchronous beside a blocking participant or store."""
+"""Runs an async service next to a blocking participant or store."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
-from clusterconsensus.sync.bridge import Bridge
+from clusterconsensus.sync.block import Block
+from clusterconsensus.sync.wrapper import AnyBridge
 
 MadeT = TypeVar("MadeT")
-TwinT = TypeVar("TwinT")
+AsyncT_co = TypeVar("AsyncT_co", covariant=True)
 
 
-class Blocking(Protocol[TwinT]):
-    """A blocking participant or store, and its asynchronous twin."""
+class Blocking(Protocol[AsyncT_co]):
+    """A blocking participant or store."""
 
-    _bridge: Bridge
-    _twin: TwinT
+    @property
+    def _bridge(self) -> AnyBridge[Any]: ...
+
+    @property
+    def _async(self) -> AsyncT_co: ...
 
 
 @contextmanager
 def beside(
-    participant: Blocking[TwinT], make: Callable[[TwinT], AbstractAsyncContextManager[MadeT]]
+    participant: Blocking[AsyncT_co],
+    make: Callable[[AsyncT_co], AbstractAsyncContextManager[MadeT]],
 ) -> Iterator[MadeT]:
-    """Run what needs the asynchronous participant, such as an admin listener, in the event loop of
-    this one, as long as the context lasts::
+    """Run an async service, such as an admin listener, in the event loop of a participant.
 
-        with participant, beside(participant, lambda twin: Admin(twin, address="127.0.0.1:7200")):
+    ::
+
+        with participant, beside(participant, lambda each: Admin(each, address="127.0.0.1:7200")):
             ...
 
     Arguments:
-        participant: Whose loop it is; a store will do, too.
-        make: Gets its asynchronous twin, and returns an asynchronous context manager.
+        participant: A blocking participant or store.
+        make: Receives the async participant or store, and returns an async context manager.
     """
-    with participant._bridge.entered(make(participant._twin)) as made:
+    bridge = participant._bridge.current()
+    bridge.check_caller()
+    manager = make(participant._async)
+    with bridge.loop_thread as calls, Block(calls.post, lambda: manager) as made:
         yield made

@@ -1,228 +1,206 @@
-"""From many threads to the event loop of one participant: who may call, and what an end does."""
+"""Connects a blocking wrapper to its async object: starting, calling and closing."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import os
-import threading
-from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import wait
-from types import TracebackType
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Generic, Protocol, TypeVar
 
 from clusterconsensus.errors import BlockingCallError, ParticipantClosedError
-from clusterconsensus.sync.call_queue import Call, Calls, NotBegunError
-from clusterconsensus.sync.loop_thread import LoopThread
+from clusterconsensus.sync.call_queue import Call, CallQueue, NotStartedError
+from clusterconsensus.sync.loop_thread import DEFAULT, LoopThread
 
+
+class Service(Protocol):
+    """An async participant, store or client."""
+
+    async def __aenter__(self) -> object: ...
+
+    async def aclose(self) -> None: ...
+
+
+ClassT = TypeVar("ClassT", bound=type)
 ResultT = TypeVar("ResultT")
+ServiceT = TypeVar("ServiceT", bound=Service)
+
+ASYNC_NAMES = {"close": "aclose"}
+"""Methods that have a different name in the async class."""
 
 
-class _Entering(contextlib.AbstractAsyncContextManager[ResultT]):
-    """A context that may be given up while it is being entered."""
+def described_by(original: type) -> Callable[[ClassT], ClassT]:
+    """Copy the docstrings of an async class to the undocumented methods of its wrapper."""
 
-    def __init__(self, manager: contextlib.AbstractAsyncContextManager[ResultT]) -> None:
-        self._manager = manager
-        self._task: asyncio.Task[Any] | None = None
-        self._is_given_up = False
+    def describe(blocking: ClassT) -> ClassT:
+        for name, found in vars(blocking).items():
+            if not name.startswith("_") and not inspect.getdoc(found):
+                found.__doc__ = getattr(original, ASYNC_NAMES.get(name, name), None).__doc__
+        return blocking
 
-    async def __aenter__(self) -> ResultT:
-        self._task = asyncio.current_task()
-        return await self._manager.__aenter__()
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> bool | None:
-        if self._is_given_up:  # nothing was done in it
-            kind, error = asyncio.CancelledError, asyncio.CancelledError()
-        return await self._manager.__aexit__(kind, error, traceback)
-
-    async def give_up(self) -> None:
-        """Leave it, now or as soon as it is entered."""
-        self._is_given_up = True
-        if self._task is not None:
-            self._task.cancel()
+    return describe
 
 
-class Bridge:
-    """Runs coroutine functions in a loop thread and waits for them.
+class Bridge(Generic[ServiceT]):
+    """Runs an async object in a loop thread of one process, from ``open`` to ``close``.
 
     Arguments:
-        name: Of the participant, for errors.
-        loop_thread: In use from ``open`` to ``close``.
+        service: The async object.
+        name: Its name in error messages, such as ``"participant 'a'"``.
+        loop_thread: The thread to run in, or None for the default.
     """
 
-    def __init__(self, name: str, loop_thread: LoopThread) -> None:
+    def __init__(self, service: ServiceT, name: str, loop_thread: LoopThread | None) -> None:
+        self.service = service
+        self.loop_thread = loop_thread or DEFAULT
         self._name = name
-        self._loop_thread = loop_thread
-        self._lock = threading.Lock()
-        self._use: contextlib.ExitStack | None = None
-        self._calls: Calls | None = None
-        self._process = 0
-        """In which it was opened."""
+        self._calls: CallQueue | None = None
+        self._pid = 0
+        """The process that opened the bridge."""
+        self._running: dict[asyncio.Task[Any], Call[Any] | None] = {}
+        """The tasks of all running calls, each with its call if ``close`` must cancel it."""
+        self._is_finished = False
+
+    def current(self) -> Bridge[ServiceT]:
+        """Return the bridge for this process; see ``LazyBridge``."""
+        return self
 
     @property
     def is_inherited(self) -> bool:
-        """Whether this is the copy that a fork made of one that was open."""
-        return self._process != 0 and self._process != os.getpid()
+        """Whether the parent of this forked process opened the bridge."""
+        return self._pid != 0 and self._pid != os.getpid()
 
     def check_process(self) -> None:
-        """Refuse to serve a forked child.
-
-        Raises:
-            ParticipantClosedError: it was opened in another process.
-        """
+        """Raise ``ParticipantClosedError`` if another process opened the bridge."""
         if self.is_inherited:
             raise ParticipantClosedError(
-                f"participant {self._name!r} was started in process {self._process} and lives only "
-                f"there, not in its forked child {os.getpid()}: start one after the fork"
+                f"{self._name} was started in process {self._pid} and cannot be used in its "
+                f"forked child {os.getpid()}: start one after the fork"
             )
 
-    def _check(self) -> None:
-        if asyncio._get_running_loop() is not None:
-            raise BlockingCallError(
-                f"a blocking call on participant {self._name!r} would stop the event loop that "
-                "runs in this thread: use clusterconsensus.Participant and await it there"
-            )
-        self.check_process()
-
-    def begin(self, function: Callable[[], Coroutine[Any, Any, ResultT]]) -> Call[ResultT]:
-        """Have a coroutine function called in the event loop; ``wait`` gets its result.
+    def check_caller(self) -> None:
+        """Check that this thread may block on the bridge.
 
         Raises:
             BlockingCallError: an event loop runs in this thread.
             ParticipantClosedError: this is a forked child.
         """
-        self._check()
-        call = Call(function)
-        calls = self._calls  # another thread may close it
-        if calls is None:
-            call.refuse()
-        else:
-            calls.post(call)
-        return call
+        if asyncio._get_running_loop() is not None:
+            raise BlockingCallError(
+                f"a blocking call on {self._name} would block the event loop of this thread: use "
+                "clusterconsensus.Participant, or the async store or client, and await the call"
+            )
+        self.check_process()
 
-    def wait(self, call: Call[ResultT]) -> ResultT:
-        """Wait for a call. An interrupted one goes on, and may be waited for again."""
-        with contextlib.suppress(NotBegunError):
-            return call.wait()
-        # Not open yet, or closed. What a participant answers then it answers at once, and in any
-        # loop: so any loop will do.
-        with self._loop_thread as portal:
-            result: ResultT = portal.call(call.function)
-            return result
+    # -- calls
 
-    def call(self, function: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
-        """Call a coroutine function in the event loop and wait for its result."""
-        return self.wait(self.begin(function))
+    def call(self, function: Callable[[], Awaitable[ResultT]]) -> ResultT:
+        """Run a coroutine function in the event loop and return its result.
 
-    def get(self, function: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
-        """As ``call``, for what nobody else could give back: if a signal interrupts this thread,
-        the call is cancelled."""
-        tasks: list[asyncio.Task[Any] | None] = []
-
-        async def noted() -> ResultT:
-            tasks.append(asyncio.current_task())
-            return await function()
-
-        async def cancel() -> None:
-            for task in filter(None, tasks):
-                task.cancel()
-
-        call = self.begin(noted)
-        try:
-            return self.wait(call)
-        except Exception:
-            raise
-        except BaseException:  # a signal's
-            self.begin(cancel)
-            raise
-
-    @contextlib.contextmanager
-    def entered(
-        self, manager: contextlib.AbstractAsyncContextManager[ResultT]
-    ) -> Iterator[ResultT]:
-        """Enter an asynchronous context in the event loop, and leave it there."""
-        self._check()
-        entering = _Entering(manager)
-        with self._loop_thread as portal, contextlib.ExitStack() as entered:
-            context = portal.wrap_async_context_manager(entering)
-            try:
-                held = context.__enter__()
-            except Exception:
-                raise
-            except BaseException:  # a signal's: nobody would leave what is entered later
-                portal.start_task_soon(entering.give_up)
-                raise
-            entered.push(context)
-            yield held
-
-    def open(
-        self,
-        start: Callable[[], Coroutine[Any, Any, None]],
-        end: Callable[[], Coroutine[Any, Any, None]],
-    ) -> None:
-        """Take the loop thread into use and start what shall run in it.
-
-        Arguments:
-            start: Leaves nothing behind if it fails.
-            end: Has a start that was interrupted give up, or ends what it has started.
+        If a signal handler raises, the call continues in the background.
         """
-        self._check()
+        self.check_caller()
+        calls = self._connect()
+        if calls is not None:
+            with contextlib.suppress(NotStartedError):
+                return calls.call(self._run, function, None)
+        return self._call_unopened(function)
 
-        async def begin() -> Calls:
-            await start()
-            return Calls()
+    def _call_unopened(self, function: Callable[[], Awaitable[ResultT]]) -> ResultT:
+        # Before its start and after its close, a participant responds at once and in any loop.
+        with self.loop_thread as calls:
+            return calls.call(function)
 
-        with contextlib.ExitStack() as use:
-            portal = use.enter_context(self._loop_thread)
-            beginning = portal.start_task_soon(begin)
+    def begin(self, call: Call[Any]) -> None:
+        """Start a call that may run indefinitely. ``close`` cancels it."""
+        self.check_caller()
+        calls = self._connect()
+        if calls is None:
+            raise self._not_open()
+        call.function = partial(self._run, call.function, call)
+        calls.post(call)
+
+    def wait_for(self, function: Callable[[], Awaitable[ResultT]]) -> ResultT:
+        """Like ``call``, but ``close`` or an exception from a signal handler cancels the call."""
+        call = Call(function)
+        try:
+            self.begin(call)
+            return call.wait()
+        except BaseException:
+            call.cancel()
+            raise
+
+    def _connect(self) -> CallQueue | None:
+        return self._calls
+
+    def _not_open(self) -> NotStartedError:
+        state = "closed" if self._is_finished else "not started: use 'with', or call start() first"
+        return NotStartedError(f"{self._name} is {state}")
+
+    async def _run(
+        self, function: Callable[[], Awaitable[ResultT]], cancellable: Call[Any] | None
+    ) -> ResultT:
+        if self._is_finished:
+            raise self._not_open()
+        task = asyncio.current_task()
+        assert task is not None
+        self._running[task] = cancellable
+        try:
+            await self._prepare()
+            return await function()
+        finally:
+            del self._running[task]
+
+    async def _prepare(self) -> None:
+        """Run before each call; a hook for bridges that start on demand."""
+
+    # -- lifecycle
+
+    def open(self) -> None:
+        """Start the async object. A failed or interrupted start leaves nothing running."""
+        self.check_caller()
+        with self.loop_thread as calls:
+            start = Call(partial(self._run, self.service.__aenter__, None))
             try:
-                calls = beginning.result()
-                with self._lock:
-                    self._process = os.getpid()
-                    self._calls = calls
-                    self._use = use.pop_all()
-            except Exception:
-                raise
-            except BaseException:  # interrupted
-                portal.call(end)
-                wait([beginning])
+                calls.post(start)
+                start.wait()
+                self._pid = os.getpid()
+                self._calls = self.loop_thread._acquire(self)
+            except BaseException as error:
+                if error is not start.error:  # from a signal handler
+                    start.cancel()
+                    self.close()
                 raise
 
-    def close(self, end: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """End what runs in the loop and give the loop thread back. Safe to repeat, in several
-        threads too; in a forked child there is nothing to do.
+    def close(self, end: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Close the async object and release the loop thread.
+
+        Idempotent and thread-safe. Does nothing in a forked child.
 
         Arguments:
-            end: Ends it; when it returns, every call that was begun has its answer or soon gets it.
+            end: Called instead of the object's ``aclose``.
         """
         if self.is_inherited:
             return
-        self._check()
-        calls = self._calls
-
-        async def finish() -> None:
-            try:
-                await end()
-            finally:
-                if calls is not None:
-                    await calls.finish()
-
+        self.check_caller()
+        finish = Call(partial(self._finish, end or self.service.aclose))
         try:
-            with self._loop_thread as portal:
-                portal.call(finish)
-        except Exception:
-            self._give_back()
-            raise
-        self._give_back()
+            self.loop_thread._acquire(finish).post(finish)
+            finish.wait()
+        finally:
+            if finish.done.is_set:  # otherwise interrupted: the loop must finish the close
+                self.loop_thread._release(self)
+            self.loop_thread._release(finish)
 
-    def _give_back(self) -> None:
-        with self._lock:
-            use, self._use = self._use, None
+    async def _finish(self, end: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await end()
+        finally:
+            self._is_finished = True
             self._calls = None
-        if use is not None:
-            use.close()
+            for call in filter(None, self._running.values()):
+                call.cancel()
+            if self._running:
+                await asyncio.wait(self._running)

@@ -1,114 +1,179 @@
-"""Calls of many threads into one event loop, in batches.
+"""Passes calls from many threads into one event loop, in batches.
 
-A thread posts a call and sleeps on a lock that the loop releases. Whoever posts first wakes the
-loop; what others post before it has begun to look comes along. So a call costs its thread one sleep
-and the loop one task, and the loop is woken once per batch. (A call through ``BlockingPortal.call``
-makes its thread sleep twice and wakes the loop each time.)
+A thread posts a call and sleeps until the loop has finished it. The first post wakes the loop, and
+calls posted before the loop drains the queue join that batch. A call therefore costs its thread one
+sleep and the loop one task, and the loop wakes once per batch.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
-import threading
+import os
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from typing import Any, Generic, TypeVar
+
+from clusterconsensus.errors import ParticipantClosedError
+from clusterconsensus.sync.threads import Latch
 
 ResultT = TypeVar("ResultT")
 
 
-class NotBegunError(Exception):
-    """The loop had taken its last call before this one, and has done nothing for it."""
+class NotStartedError(ParticipantClosedError):
+    """The event loop stopped before it started the call."""
 
 
 class Call(Generic[ResultT]):
-    """One call, for which a thread may wait.
+    """A coroutine function that runs as a task in the event loop while a thread waits for it.
 
     Arguments:
-        function: Called in the event loop; what it returns is awaited there.
+        function: Called and awaited in the event loop.
+        on_done: Called when the call has ended, even if it never started.
     """
 
-    __slots__ = ("_ended", "_error", "_result", "function")
+    __slots__ = ("_on_done", "_pid", "_result", "_task", "cancelled", "done", "error", "function")
 
-    def __init__(self, function: Callable[[], Coroutine[Any, Any, ResultT]]) -> None:
+    def __init__(
+        self, function: Callable[[], Awaitable[ResultT]], on_done: Callable[[], None] | None = None
+    ) -> None:
         self.function = function
-        self._error: BaseException | None = None
+        self.done = Latch()
+        self.cancelled = False
+        self.error: BaseException | None = None
         self._result: ResultT
-        self._ended = threading.Lock()
-        self._ended.acquire()
+        self._on_done = on_done
+        self._task: asyncio.Task[ResultT] | None = None
+        self._pid = os.getpid()
 
-    async def run(self) -> ResultT:
-        """Do what is asked; called in the event loop."""
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the call belongs to the parent of this forked process."""
+        return self._pid != os.getpid()
+
+    def start(self, loop: asyncio.AbstractEventLoop) -> asyncio.Task[ResultT]:
+        """Create the task. Called in the event loop."""
+        self._task = loop.create_task(self._run())
+        self._task.add_done_callback(self._on_task_done)
+        return self._task
+
+    async def _run(self) -> ResultT:
+        if self.cancelled:
+            raise asyncio.CancelledError
         return await self.function()
 
-    def on_done(self, task: asyncio.Task[ResultT]) -> None:
-        """The task of this call has ended; called in the event loop."""
+    def _on_task_done(self, task: asyncio.Task[ResultT]) -> None:
+        self._task = None
         if task.cancelled():
-            self._error = NotBegunError()  # only a loop that is torn down cancels
-        else:
-            self._error = task.exception()
-            if self._error is None:
-                self._result = task.result()
-        self._ended.release()
+            self.end(ParticipantClosedError("the store or client was closed during the call"))
+            return
+        if task.exception() is None:
+            self._result = task.result()
+        self.end(task.exception())
 
-    def refuse(self) -> None:
-        """It will not be begun."""
-        self._error = NotBegunError()
-        self._ended.release()
+    def end(self, error: BaseException | None) -> None:
+        """Record the outcome and wake the waiting thread."""
+        self.error = error
+        self.done.set()
+        on_done, self._on_done = self._on_done, None
+        if on_done is not None:
+            on_done()
+
+    def notify(self, callback: Callable[[], object]) -> None:
+        """Run a callback in the event loop if the call is running. Never blocks."""
+        task = self._task
+        if task is not None and not self.is_inherited:
+            with contextlib.suppress(RuntimeError):  # the loop has closed since
+                task.get_loop().call_soon_threadsafe(callback)
+
+    def cancel(self) -> None:
+        """Cancel the call from any thread, even before it is posted. Idempotent; never blocks."""
+        self.cancelled = True
+        self.notify(self._cancel_task)
+
+    def _cancel_task(self) -> None:
+        task, self._task = self._task, None  # only once, so that its cleanup can finish
+        if task is not None:
+            task.cancel()
 
     def wait(self) -> ResultT:
-        """Sleep until it has ended. What interrupts the sleep leaves the call alive, and it may be
-        waited for again.
+        """Block until the call has ended; return its result or raise its error.
 
-        Raises:
-            NotBegunError: it was posted too late.
-            Exception: whatever the function raised.
+        An exception from a signal handler leaves the call running, and the wait can be repeated.
         """
-        with self._ended:
-            pass
-        if self._error is None:
+        self.done.wait()
+        if self.error is None:
             return self._result
         try:
-            raise self._error
+            raise self.error
         finally:
-            del self  # an error refers to this frame, which must not refer to the error
+            del self  # the error refers to this frame; avoid a reference cycle
 
 
-class Calls:
-    """Takes calls for the event loop in which it was made."""
+class CallQueue:
+    """The calls of one event loop. Threads can post before the loop runs."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._posted: deque[Call[Any]] = deque()
         self._woken = False
-        """Whether the loop has been told to look, and has not begun to."""
-        self._finished = False
+        """Whether a drain is scheduled and has not started."""
+        self._stopping = False
+        self._stopped = asyncio.Event()
+        self._refusal: Exception | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
-        # The context of whoever wakes the loop is not for the calls of others.
-        self._context = contextvars.copy_context()
+        # The context of the thread that wakes the loop must not leak into other threads' calls.
+        self._context = contextvars.Context()
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the loop has been asked to stop, or has ended."""
+        return self._stopping or self._refusal is not None
+
+    def call(self, function: Callable[..., Awaitable[ResultT]], *arguments: Any) -> ResultT:
+        """Run a coroutine function in the event loop and return its result."""
+        call = Call(lambda: function(*arguments))
+        self.post(call)
+        return call.wait()
 
     def post(self, call: Call[Any]) -> None:
-        """Have a call begun soon. From any thread."""
-        # Without a lock, for which 64 threads would queue. The order is what makes it right: a call
-        # is in the queue before its thread looks at the flags, and ``_begin`` and ``finish`` set
-        # the flags before they look at the queue. So one of the two sees the other.
+        """Schedule a call from any thread. Calls start in the order in which they were posted."""
+        # There is no lock, because many threads would contend for it. The order makes it correct: a
+        # thread appends before it reads the flags, and the loop sets the flags before it reads the
+        # queue, so at least one of the two sees the other.
         try:
             self._posted.append(call)
-            if self._finished:
-                self._refuse()
+            if self._refusal is not None:
+                self.refuse(self._refusal)
             elif not self._woken:
                 self._woken = True
                 self._wake()
-        except BaseException:  # a signal's: whoever comes later would rely on this call
+        except BaseException:  # from a signal handler; later callers rely on this wake-up
             self._wake()
             raise
 
+    def stop(self) -> None:
+        """Make ``serve`` return. Callable from any thread."""
+        self._stopping = True
+        self._wake()
+
+    async def serve(self) -> None:
+        """Start posted calls until ``stop``."""
+        self._loop = asyncio.get_running_loop()
+        self._drain()
+        await self._stopped.wait()
+
+    def refuse(self, error: Exception) -> None:
+        """Fail all queued and future calls, because the loop has ended."""
+        self._refusal = error
+        while (call := self._take()) is not None:
+            call.end(error)
+
     def _wake(self) -> None:
-        try:
-            self._loop.call_soon_threadsafe(self._begin, context=self._context)
-        except RuntimeError:  # the loop is closed: ``finish`` came in between
-            self._refuse()
+        if self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # the loop has closed, and ``refuse`` follows
+                self._loop.call_soon_threadsafe(self._drain, context=self._context)
 
     def _take(self) -> Call[Any] | None:
         try:
@@ -116,21 +181,13 @@ class Calls:
         except IndexError:
             return None
 
-    def _begin(self) -> None:
+    def _drain(self) -> None:
+        assert self._loop is not None
         self._woken = False
+        if self._stopping:
+            self._stopped.set()
+            return
         while (call := self._take()) is not None:
-            task = self._loop.create_task(call.run())
+            task = call.start(self._loop)
             self._tasks.add(task)
-            task.add_done_callback(call.on_done)
             task.add_done_callback(self._tasks.discard)
-
-    def _refuse(self) -> None:
-        while (call := self._take()) is not None:
-            call.refuse()
-
-    async def finish(self) -> None:
-        """Begin no more calls, and wait for the end of those that were begun."""
-        self._finished = True
-        self._refuse()
-        if self._tasks:
-            await asyncio.wait(self._tasks)

@@ -2,40 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Sequence
+from functools import partial
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 from clusterconsensus import client as asynchronous
 from clusterconsensus.calls import Call
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.store import client as store
-from clusterconsensus.sync.bridge import Bridge
-from clusterconsensus.sync.described import described_by
-from clusterconsensus.sync.loop_thread import LoopThread, shared
-from clusterconsensus.sync.store import BlockingVerbs
+from clusterconsensus.sync.bridge import described_by
+from clusterconsensus.sync.lazy_bridge import LazyBridge
+from clusterconsensus.sync.loop_thread import LoopThread
+from clusterconsensus.sync.store import BaseStore
+from clusterconsensus.sync.wrapper import BlockingWrapper
 from clusterconsensus.transport.tls import Tls
-
-AnswerT = TypeVar("AnswerT")
 
 
 @described_by(asynchronous.Client)
-class Client:
-    """Asks a cluster from outside; the blocking twin of ``clusterconsensus.client.Client``.
+class Client(BlockingWrapper[asynchronous.Client]):
+    """An external client of a cluster; the blocking form of ``clusterconsensus.client.Client``.
 
     ::
 
         with Client(["10.0.0.1:8001", "10.0.0.2:8001"], "shop") as client:
             client.submit(["sell", [2], {}])
 
-    Any number of threads may call at once. After ``os.fork`` it lives on in the parent only: worker
-    processes open one each.
+    It is thread-safe, connects on first use and again in each forked child, and works under gevent.
 
     Arguments:
-        loop_thread: Where it runs; in a thread shared with all others by default.
+        loop_thread: The thread to run in. By default all blocking objects share one.
 
-    The other arguments, and what is raised: as for ``clusterconsensus.client.Client``.
+    For the other arguments and the errors, see ``clusterconsensus.client.Client``.
     """
 
     def __init__(
@@ -48,17 +47,12 @@ class Client:
         name: str | None = None,
         loop_thread: LoopThread | None = None,
     ) -> None:
-        self._twin = asynchronous.Client(addresses, cluster, tls=tls, timeout=timeout, name=name)
-        self._bridge = Bridge(name or "a client", loop_thread or shared)
-
-    def _call(self, function: Callable[[], Coroutine[Any, Any, AnswerT]]) -> AnswerT:
-        return self._bridge.call(function)
-
-    async def _open(self) -> None:
-        await self._twin.__aenter__()
+        make = partial(asynchronous.Client, addresses, cluster, tls=tls, timeout=timeout, name=name)
+        bridge = LazyBridge(make, "the client", loop_thread)
+        super().__init__(bridge, lambda: bridge.current().service)
 
     def __enter__(self) -> Self:
-        self._bridge.open(self._open, self._twin.aclose)
+        self._bridge.open()
         return self
 
     def __exit__(
@@ -70,20 +64,20 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        self._bridge.close(self._twin.aclose)
+        self._bridge.close()
 
     # -- changes
 
     def submit(self, change: Any, *, timeout: float | None = None) -> Any:
-        return self._call(lambda: self._twin.submit(change, timeout=timeout))
+        return self._call(lambda: self._async.submit(change, timeout=timeout))
 
     def submit_all(self, changes: Sequence[Any], *, timeout: float | None = None) -> list[Any]:
-        return self._call(lambda: self._twin.submit_all(changes, timeout=timeout))
+        return self._call(lambda: self._async.submit_all(changes, timeout=timeout))
 
     def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> list[Any]:
-        return self._call(lambda: self._twin.retry(error, timeout=timeout))
+        return self._call(lambda: self._async.retry(error, timeout=timeout))
 
-    # -- questions
+    # -- queries
 
     def read(
         self,
@@ -94,7 +88,7 @@ class Client:
         timeout: float | None = None,
     ) -> Any:
         return self._call(
-            lambda: self._twin.read(
+            lambda: self._async.read(
                 question,
                 consistency=consistency,
                 max_staleness_seconds=max_staleness_seconds,
@@ -103,10 +97,10 @@ class Client:
         )
 
     def status(self, *, timeout: float | None = None) -> dict[str, Any]:
-        return self._call(lambda: self._twin.status(timeout=timeout))
+        return self._call(lambda: self._async.status(timeout=timeout))
 
     def ping_master(self, *, timeout: float | None = None) -> float:
-        return self._call(lambda: self._twin.ping_master(timeout=timeout))
+        return self._call(lambda: self._async.ping_master(timeout=timeout))
 
     # -- the cluster
 
@@ -119,7 +113,7 @@ class Client:
         timeout: float | None = None,
     ) -> None:
         self._call(
-            lambda: self._twin.add_participant(
+            lambda: self._async.add_participant(
                 member, learner=learner, priority=priority, timeout=timeout
             )
         )
@@ -127,57 +121,61 @@ class Client:
     def remove_participant(
         self, member_id: str, *, force: bool = False, timeout: float | None = None
     ) -> None:
-        self._call(lambda: self._twin.remove_participant(member_id, force=force, timeout=timeout))
+        self._call(lambda: self._async.remove_participant(member_id, force=force, timeout=timeout))
 
     def replace_participant(
         self, member: Member, *, force: bool = False, timeout: float | None = None
     ) -> None:
-        self._call(lambda: self._twin.replace_participant(member, force=force, timeout=timeout))
+        self._call(lambda: self._async.replace_participant(member, force=force, timeout=timeout))
 
     def move_participant(
         self, member_id: str, address: str, *, timeout: float | None = None
     ) -> None:
-        self._call(lambda: self._twin.move_participant(member_id, address, timeout=timeout))
+        self._call(lambda: self._async.move_participant(member_id, address, timeout=timeout))
 
     def promote_participant(self, member_id: str, *, timeout: float | None = None) -> None:
-        self._call(lambda: self._twin.promote_participant(member_id, timeout=timeout))
+        self._call(lambda: self._async.promote_participant(member_id, timeout=timeout))
 
     def demote_participant(
         self, member_id: str, *, force: bool = False, timeout: float | None = None
     ) -> None:
-        self._call(lambda: self._twin.demote_participant(member_id, force=force, timeout=timeout))
+        self._call(lambda: self._async.demote_participant(member_id, force=force, timeout=timeout))
 
     def set_priority(self, member_id: str, priority: int, *, timeout: float | None = None) -> None:
-        self._call(lambda: self._twin.set_priority(member_id, priority, timeout=timeout))
+        self._call(lambda: self._async.set_priority(member_id, priority, timeout=timeout))
 
     def transfer_master(
         self, member_id: str | None = None, *, timeout: float | None = None
     ) -> None:
-        self._call(lambda: self._twin.transfer_master(member_id, timeout=timeout))
+        self._call(lambda: self._async.transfer_master(member_id, timeout=timeout))
 
     def start_election(self, *, timeout: float | None = None) -> None:
-        self._call(lambda: self._twin.start_election(timeout=timeout))
+        self._call(lambda: self._async.start_election(timeout=timeout))
 
     def snapshot(self, *, timeout: float | None = None) -> dict[str, Any]:
-        return self._call(lambda: self._twin.snapshot(timeout=timeout))
+        return self._call(lambda: self._async.snapshot(timeout=timeout))
 
     def call(self, call: Call, *, timeout: float | None = None) -> Any:
-        return self._call(lambda: self._twin.call(call, timeout=timeout))
+        return self._call(lambda: self._async.call(call, timeout=timeout))
 
 
-class StoreClient(BlockingVerbs[store.StoreClient]):
-    """A store from outside, for programs without an event loop::
+class StoreClient(BaseStore[store.StoreClient]):
+    """An external client of a store, for programs without an event loop.
 
-        with StoreClient(["10.0.0.1:8001", "10.0.0.2:8001"]) as store:
-            with store.lock("nightly-import"):
-                ...
+    ::
 
-    After ``os.fork`` it lives on in the parent only: worker processes open one each.
+        store = StoreClient(["10.0.0.1:8001", "10.0.0.2:8001"])
+
+        with store.lock("nightly-import"):
+            ...
+
+    It is thread-safe, connects on first use and again in each forked child, and works under gevent.
+    A child inherits no locks, leases or watches. An open client is closed when the program exits.
 
     Arguments:
-        loop_thread: Where it runs; in a thread shared with all others by default.
+        loop_thread: The thread to run in. By default all blocking objects share one.
 
-    The other arguments: as for ``clusterconsensus.store.StoreClient``.
+    For the other arguments and the errors, see ``clusterconsensus.store.StoreClient``.
     """
 
     def __init__(
@@ -188,5 +186,5 @@ class StoreClient(BlockingVerbs[store.StoreClient]):
         loop_thread: LoopThread | None = None,
         **options: Any,
     ) -> None:
-        twin = store.StoreClient(addresses, cluster, **options)
-        super().__init__(twin, Bridge("a client", loop_thread or shared))
+        make = partial(store.StoreClient, addresses, cluster, **options)
+        super().__init__(LazyBridge(make, "the client", loop_thread))

@@ -1,47 +1,61 @@
-"""Hearing in any thread what happens to a participant."""
+"""A participant's events, readable from any thread."""
 
 from __future__ import annotations
 
-import threading
-from typing import Self
+import asyncio
+from collections import deque
+from typing import Any, Self
 
 from clusterconsensus.runtime import events as runtime
 from clusterconsensus.runtime.status import ParticipantEvent
 from clusterconsensus.sync.bridge import Bridge
-from clusterconsensus.sync.call_queue import Call
+from clusterconsensus.sync.threads import check_timeout
 
 
 class EventStream:
-    """What happened since ``events()`` was called, in order; ends when the participant stops.
+    """A blocking iterator over the events since ``events()``, until the participant stops.
 
-    An iterator that blocks until something happens. A reader that falls too far behind loses the
-    oldest events and is told how many. Leaving it unread costs no more than its limit; ``close``,
-    from any thread, ends it.
+    A reader that lags too far loses the oldest events and receives their count, so an unread stream
+    uses bounded memory. ``close`` ends the stream from any thread.
     """
 
-    def __init__(self, bridge: Bridge, stream: runtime.EventStream) -> None:
+    def __init__(self, bridge: Bridge[Any], stream: runtime.EventStream) -> None:
         self._bridge = bridge
         self._stream = stream
-        self._reading = threading.Lock()
-        self._next: Call[ParticipantEvent | None] | None = None
-        """The event that is being waited for; whoever waited may have been interrupted."""
+        self._reading = asyncio.Lock()
+        self._fetched: deque[ParticipantEvent] = deque()
+        """Keeps an event whose reader was interrupted."""
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> ParticipantEvent:
-        with self._reading:
-            if self._next is None:
-                self._next = self._bridge.begin(self._read)
-            event = self._bridge.wait(self._next)
-            self._next = None
-        if event is None:
-            raise StopIteration
-        return event
+        return self.next()
 
-    async def _read(self) -> ParticipantEvent | None:
-        return await anext(self._stream, None)
+    def next(self, timeout: float | None = None) -> ParticipantEvent:
+        """Wait for the next event and return it.
+
+        Raises:
+            TimeoutError: no event arrived within ``timeout`` seconds. The stream stays open.
+            StopIteration: the stream has ended.
+        """
+        check_timeout(timeout)
+        while self._bridge.call(lambda: self._fetch(timeout)):
+            try:
+                return self._fetched.popleft()
+            except IndexError:  # another thread took it
+                continue
+        raise StopIteration
+
+    async def _fetch(self, timeout: float | None) -> bool:
+        async with asyncio.timeout(timeout), self._reading:
+            if not self._fetched:
+                event = await anext(self._stream, None)
+                if event is None:
+                    return False
+                self._fetched.append(event)
+            return True
 
     def close(self) -> None:
-        """Hear no more. Safe to repeat."""
+        """End the stream. Idempotent."""
         self._bridge.call(self._stream.aclose)

@@ -1,11 +1,10 @@
-"""An event loop in a thread of its own, and what becomes of it in a forked process.
+"""An event loop in a background thread, and its cleanup in a forked child.
 
-``os.fork`` copies the loop but not its thread, so in the child nobody would ever answer; and it
-copies every descriptor. A child that lives longer than its parent would keep the port listening,
-and the connections open whose end tells the other members that the parent is gone (E13). The loop's
-epoll instance is even shared: what the child took out of it the parent would no longer hear. So the
-child lets go of them at once, before anything else runs in it. (Locks and journals let go of theirs
-in ``storage/files``.)
+``os.fork`` copies the loop and every descriptor, but not the thread. A child that outlives its
+parent would keep the port listening, and keep open the connections whose end shows the other
+members that the parent is gone (E13). The epoll instance is even shared: the parent would miss
+events for any descriptor that the child unregisters. The child therefore drops them before anything
+else runs. (``storage/files`` does the same for locks and journals.)
 """
 
 from __future__ import annotations
@@ -13,52 +12,78 @@ from __future__ import annotations
 import asyncio
 import os
 import selectors
+import socket
 import threading
 import weakref
-from concurrent.futures import Future
+from collections.abc import Callable
+from functools import partial
 from types import TracebackType
+from typing import Any
 
-try:
-    import anyio
-    from anyio.from_thread import BlockingPortal
-except ModuleNotFoundError as missing:
-    if missing.name != "anyio":
-        raise
-    raise ModuleNotFoundError(
-        "clusterconsensus.sync needs anyio, which comes with the extra 'sync': "
-        "pip install 'clusterconsensus[sync]'",
-        name="anyio",
-    ) from None
+from clusterconsensus.sync.call_queue import CallQueue, NotStartedError
+from clusterconsensus.sync.threads import start_thread
 
-from clusterconsensus.runtime.worker import check_threads
+
+class _Loop(asyncio.SelectorEventLoop):
+    """An event loop whose descriptors a forked child can drop."""
+
+    def __init__(self) -> None:
+        self._polled = selectors.DefaultSelector()
+        self._listeners: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+        """Tracked separately, because the selector does not know them between two accepts."""
+        self._is_inherited = False
+        super().__init__(self._polled)
+
+    async def sock_accept(self, sock: socket.socket) -> tuple[socket.socket, Any]:
+        self._listeners.add(sock)
+        return await super().sock_accept(sock)
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        if not self._is_inherited:  # the parent's open tasks and sessions are not leaks of a child
+            super().call_exception_handler(context)
+
+    def drop_descriptors(self) -> None:
+        self._is_inherited = True
+        registered = self._polled.get_map()
+        if not registered:
+            return  # the loop is closed
+        inherited = [key.fd for key in registered.values()]
+        inherited += [each.fileno() for each in self._listeners if each.fileno() >= 0]
+        if hasattr(self._polled, "fileno"):  # epoll and kqueue have a descriptor of their own
+            inherited.append(self._polled.fileno())
+        # The objects that own these numbers still exist and may close them at any time. If the
+        # numbers were free by then, they would close a file that was opened since.
+        null = os.open(os.devnull, os.O_RDWR)
+        for descriptor in inherited:
+            os.dup2(null, descriptor, inheritable=False)
+        os.close(null)
 
 
 class LoopThread:
-    """An event loop in a thread, which runs as long as any participant uses it.
+    """An event loop in a thread that runs while any participant, store or client uses it.
 
-    Participants share one unless they are told otherwise. One whose state machine is slow may have
-    its own: ``Participant(..., loop_thread=LoopThread())``. A transport that serves several
-    clusters needs all of them in one loop.
+    By default they all share one. A participant with a slow state machine can have its own:
+    ``Participant(..., loop_thread=LoopThread())``. A transport that serves several clusters needs
+    all of them in one loop.
     """
 
     def __init__(self) -> None:
-        self._forget()
+        self._reset()
         _all.add(self)
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._lock = threading.Lock()
-        self._users = 0
-        self._portal: BlockingPortal | None = None
-        self._thread: threading.Thread | None = None
-        self._selector: selectors.BaseSelector | None = None
+        self._users: set[object] = set()
+        self._blocks: list[object] = []
+        self._running: tuple[CallQueue, Callable[[], object]] | None = None
+        self._loop: _Loop | None = None
 
-    def __enter__(self) -> BlockingPortal:
-        """Use the loop, which the first one starts."""
-        with self._lock:
-            if self._portal is None:
-                self._portal = self._start()
-            self._users += 1
-            return self._portal
+    def __enter__(self) -> CallQueue:
+        """Keep the loop running for the duration of a ``with`` block."""
+        user = object()
+        calls = self._acquire(user)
+        self._blocks.append(user)
+        return calls
 
     def __exit__(
         self,
@@ -66,60 +91,52 @@ class LoopThread:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Use it no more. The last one waits until the thread has ended."""
+        if self._blocks:  # empty in a child that was forked inside the block
+            self._release(self._blocks.pop())
+
+    def _acquire(self, user: object) -> CallQueue:
+        """Register a user, and start the thread if necessary. Idempotent."""
         with self._lock:
-            self._users -= 1
-            if self._users or self._portal is None or self._thread is None:
-                return
-            # Forgotten first: whoever comes after an interruption gets another one.
-            portal, self._portal = self._portal, None
-            portal.call(portal.stop)
-            self._thread.join()
-
-    def _start(self) -> BlockingPortal:
-        check_threads()
-        started: Future[BlockingPortal] = Future()
-
-        async def serve() -> None:
-            async with BlockingPortal() as portal:
-                started.set_result(portal)
-                await portal.sleep_until_stopped()
-
-        def run() -> None:
-            try:
-                anyio.run(serve, backend_options={"loop_factory": self._make_loop})
-            except Exception as error:  # no descriptor left for a loop, say
-                if started.done():
+            if self._running is None or self._running[0].is_closed:
+                calls = CallQueue()
+                try:
+                    join = start_thread(partial(self._run, calls), "clusterconsensus-loop")
+                    self._running = calls, join
+                except BaseException:
+                    calls.stop()
                     raise
-                started.set_exception(error)
+            self._users.add(user)
+            return self._running[0]
 
-        # Not by ``start_blocking_portal``: what that leaves behind waits for the thread when it is
-        # collected, so it would hang where the thread is no more: in a forked child, and at exit.
-        self._thread = threading.Thread(target=run, name="clusterconsensus-loop", daemon=True)
-        self._thread.start()
-        return started.result()
+    def _release(self, user: object) -> None:
+        """Unregister a user; the last one waits until the thread has ended. Idempotent."""
+        with self._lock:
+            self._users.discard(user)
+            if not self._users and self._running is not None:
+                calls, join = self._running
+                calls.stop()
+                join()
 
-    def _make_loop(self) -> asyncio.AbstractEventLoop:
-        self._selector = selectors.DefaultSelector()
-        return asyncio.SelectorEventLoop(self._selector)
+    def _run(self, calls: CallQueue) -> None:
+        refusal: Exception = NotStartedError("the store, client or participant is closed")
+        try:
+            with asyncio.Runner(loop_factory=self._make_loop) as runner:
+                runner.run(calls.serve())
+        except Exception as error:  # for example, no descriptor is left for the loop
+            refusal = error
+        finally:
+            calls.refuse(refusal)
+
+    def _make_loop(self) -> _Loop:
+        self._loop = _Loop()
+        return self._loop
 
     def on_forked(self) -> None:
-        """This process is a forked child: let go of the parent's loop, and be ready for one of its
-        own."""
-        selector = self._selector
-        self._forget()
-        watched = None if selector is None else selector.get_map()
-        if selector is None or watched is None:
-            return  # it never ran, or is closed
-        inherited = [key.fd for key in watched.values()]
-        if hasattr(selector, "fileno"):  # epoll and kqueue have one of their own
-            inherited.append(selector.fileno())
-        # The objects that own these numbers live on and may close them at any time. Were the
-        # numbers free by then, they would close what somebody else has opened since.
-        nothing = os.open(os.devnull, os.O_RDWR)
-        for descriptor in inherited:
-            os.dup2(nothing, descriptor, inheritable=False)
-        os.close(nothing)
+        """Drop the parent's loop in a forked child, which can then start its own."""
+        loop = self._loop
+        self._reset()
+        if loop is not None:
+            loop.drop_descriptors()
 
 
 def _on_forked() -> None:
@@ -131,5 +148,5 @@ _all: weakref.WeakSet[LoopThread] = weakref.WeakSet()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_on_forked)
 
-shared = LoopThread()
-"""Of all participants that are not given another."""
+DEFAULT = LoopThread()
+"""Used when no ``loop_thread`` is given."""

@@ -1,4 +1,4 @@
-"""``Participant`` for threads: the public face of the blocking twin."""
+"""``Participant`` for threads."""
 
 from __future__ import annotations
 
@@ -15,10 +15,9 @@ from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.status import EventHandler, SnapshotTaken, Status
 from clusterconsensus.settings import Settings
 from clusterconsensus.state import Codec, State
-from clusterconsensus.sync.bridge import Bridge
-from clusterconsensus.sync.described import described_by
+from clusterconsensus.sync.bridge import Bridge, described_by
 from clusterconsensus.sync.events import EventStream
-from clusterconsensus.sync.loop_thread import LoopThread, shared
+from clusterconsensus.sync.loop_thread import LoopThread
 from clusterconsensus.transport.base import Transport
 
 StateT = TypeVar("StateT", bound=State)
@@ -30,25 +29,24 @@ P = ParamSpec("P")
 class Participant(Generic[StateT]):
     """One member of a cluster, for programs without an event loop of their own.
 
-    The blocking twin of ``clusterconsensus.Participant``: the same names, arguments, results and
-    errors, ``close`` in the place of ``aclose``, and calls that return when they are done instead
-    of being awaited. Any number of threads may call at once.
+    The blocking form of ``clusterconsensus.Participant``, with the same names, arguments, results
+    and errors, except that ``close`` replaces ``aclose``. It is thread-safe.
 
-    It runs in an event loop in a thread of its own. ``State.apply``, the ``query`` of a ``read``,
-    the codec and the event handler are called in that thread and nowhere else; a blocking call from
+    The member runs in an event loop in a background thread. ``State.apply``, the ``query`` of a
+    ``read``, the codec and the event handler are called only in that thread. A blocking call from
     there, or from any other event loop, raises ``BlockingCallError``.
 
-    Where a docstring speaks of **Cancellation**, here that is a KeyboardInterrupt, or whatever else
-    a signal handler raises, while a call waits: the waiting ends, and what was asked for goes on.
+    **Cancellation** in a docstring here means ``KeyboardInterrupt`` or any other exception from a
+    signal handler: the wait ends, and the request continues.
 
-    After ``os.fork`` a participant lives on in the parent only. In the child each call on it raises
-    ``ParticipantClosedError``, and ``close`` does nothing: start one after the fork. A program that
-    ends without ``close`` is like one that is killed: nothing acknowledged is lost.
+    After ``os.fork`` a started participant runs only in the parent. In the child, every call raises
+    ``ParticipantClosedError`` and ``close`` does nothing, so start it after the fork. Exiting
+    without ``close`` is like being killed: no acknowledged change is lost.
 
     Arguments:
-        loop_thread: Where it runs; in a thread shared with all others by default.
+        loop_thread: The thread to run in. By default all blocking objects share one.
 
-    The other arguments, and what is raised: as for ``clusterconsensus.Participant``.
+    For the other arguments and the errors, see ``clusterconsensus.Participant``.
     """
 
     def __init__(
@@ -66,7 +64,7 @@ class Participant(Generic[StateT]):
         environment: Environment | None = None,
         loop_thread: LoopThread | None = None,
     ) -> None:
-        self._twin = asynchronous.Participant(
+        self._async = asynchronous.Participant(
             cluster=cluster,
             member=member,
             members=members,
@@ -78,7 +76,7 @@ class Participant(Generic[StateT]):
             event_handler=event_handler,
             environment=environment,
         )
-        self._bridge = Bridge(self._twin.member.id, loop_thread or shared)
+        self._bridge = Bridge(self._async, f"participant {self._async.member.id!r}", loop_thread)
 
     def _call(
         self,
@@ -88,13 +86,13 @@ class Participant(Generic[StateT]):
     ) -> AnswerT:
         return self._bridge.call(partial(function, *arguments, **options))
 
-    # -- life
+    # -- lifecycle
 
     def start(self) -> None:
-        self._bridge.open(self._twin.start, self._twin.aclose)
+        self._bridge.open()
 
     def close(self) -> None:
-        self._bridge.close(self._twin.aclose)
+        self._bridge.close()
 
     def __enter__(self) -> Self:
         self.start()
@@ -106,15 +104,15 @@ class Participant(Generic[StateT]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._bridge.close(partial(self._twin.__aexit__, kind, error, traceback))
+        self._bridge.close(partial(self._async.__aexit__, kind, error, traceback))
 
     def wait_closed(self) -> None:
-        self._call(self._twin.wait_closed)
+        self._call(self._async.wait_closed)
 
     # -- the cluster
 
     def init_master(self, snapshot: bytes | None = None) -> None:
-        self._call(self._twin.init_master, snapshot)
+        self._call(self._async.init_master, snapshot)
 
     def join(
         self,
@@ -124,7 +122,7 @@ class Participant(Generic[StateT]):
         priority: int = 1,
         timeout: float | None = None,
     ) -> None:
-        self._call(self._twin.join, address, learner=learner, priority=priority, timeout=timeout)
+        self._call(self._async.join, address, learner=learner, priority=priority, timeout=timeout)
 
     def add_participant(
         self,
@@ -135,86 +133,86 @@ class Participant(Generic[StateT]):
         timeout: float | None = None,
     ) -> None:
         self._call(
-            self._twin.add_participant, member, learner=learner, priority=priority, timeout=timeout
+            self._async.add_participant, member, learner=learner, priority=priority, timeout=timeout
         )
 
     def remove_participant(
         self, member_id: str, *, force: bool = False, timeout: float | None = None
     ) -> None:
-        self._call(self._twin.remove_participant, member_id, force=force, timeout=timeout)
+        self._call(self._async.remove_participant, member_id, force=force, timeout=timeout)
 
     def replace_participant(
         self, member: Member, *, force: bool = False, timeout: float | None = None
     ) -> None:
-        self._call(self._twin.replace_participant, member, force=force, timeout=timeout)
+        self._call(self._async.replace_participant, member, force=force, timeout=timeout)
 
     def move_participant(
         self, member_id: str, address: str, *, timeout: float | None = None
     ) -> None:
-        self._call(self._twin.move_participant, member_id, address, timeout=timeout)
+        self._call(self._async.move_participant, member_id, address, timeout=timeout)
 
     def promote_participant(self, member_id: str, *, timeout: float | None = None) -> None:
-        self._call(self._twin.promote_participant, member_id, timeout=timeout)
+        self._call(self._async.promote_participant, member_id, timeout=timeout)
 
     def demote_participant(
         self, member_id: str, *, force: bool = False, timeout: float | None = None
     ) -> None:
-        self._call(self._twin.demote_participant, member_id, force=force, timeout=timeout)
+        self._call(self._async.demote_participant, member_id, force=force, timeout=timeout)
 
     def set_priority(self, member_id: str, priority: int, *, timeout: float | None = None) -> None:
-        self._call(self._twin.set_priority, member_id, priority, timeout=timeout)
+        self._call(self._async.set_priority, member_id, priority, timeout=timeout)
 
     def transfer_master(self, to: str | None = None, *, timeout: float | None = None) -> None:
-        self._call(self._twin.transfer_master, to, timeout=timeout)
+        self._call(self._async.transfer_master, to, timeout=timeout)
 
     @property
     def cluster(self) -> str:
-        return self._twin.cluster
+        return self._async.cluster
 
     @property
     def member(self) -> Member:
-        return self._twin.member
+        return self._async.member
 
     @property
     def listed(self) -> tuple[Member, ...]:
-        return self._twin.listed
+        return self._async.listed
 
     @property
     def is_master(self) -> bool:
         self._bridge.check_process()
-        return self._twin.is_master
+        return self._async.is_master
 
     @property
     def feature_level(self) -> int:
         self._bridge.check_process()
-        return self._twin.feature_level
+        return self._async.feature_level
 
     @property
     def has_master(self) -> bool:
         self._bridge.check_process()
-        return self._twin.has_master
+        return self._async.has_master
 
     @property
     def current_master(self) -> Member | None:
         self._bridge.check_process()
-        return self._twin.current_master
+        return self._async.current_master
 
     def wait_for_master(self, timeout: float | None = None) -> Member:
-        return self._call(self._twin.wait_for_master, timeout)
+        return self._call(self._async.wait_for_master, timeout)
 
     def start_election(self, timeout: float | None = None) -> None:
-        self._call(self._twin.start_election, timeout)
+        self._call(self._async.start_election, timeout)
 
     def ping_master(self, timeout: float | None = None) -> float:
-        return self._call(self._twin.ping_master, timeout)
+        return self._call(self._async.ping_master, timeout)
 
     # -- changes
 
     def submit(self, change: Any, *, timeout: float | None = None) -> Any:
-        return self._call(self._twin.submit, change, timeout=timeout)
+        return self._call(self._async.submit, change, timeout=timeout)
 
     def submit_all(self, changes: Sequence[Any], *, timeout: float | None = None) -> list[Any]:
-        return self._call(self._twin.submit_all, changes, timeout=timeout)
+        return self._call(self._async.submit_all, changes, timeout=timeout)
 
     def call(
         self,
@@ -223,33 +221,33 @@ class Participant(Generic[StateT]):
         *arguments: P.args,
         **named: P.kwargs,
     ) -> AnswerT:
-        return self._bridge.call(lambda: self._twin.call(method, *arguments, **named))
+        return self._bridge.call(lambda: self._async.call(method, *arguments, **named))
 
     def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> Any:
-        return self._call(self._twin.retry, error, timeout=timeout)
+        return self._call(self._async.retry, error, timeout=timeout)
 
     def open_session(self, client: str, *, timeout: float | None = None) -> int:
-        return self._call(self._twin.open_session, client, timeout=timeout)
+        return self._call(self._async.open_session, client, timeout=timeout)
 
     def close_session(self, session: int) -> None:
-        return self._call(self._twin.close_session, session)
+        return self._call(self._async.close_session, session)
 
     def submit_in_session(
         self, session: int, number: int, changes: Sequence[Any], *, timeout: float | None = None
     ) -> list[Any]:
-        return self._call(self._twin.submit_in_session, session, number, changes, timeout=timeout)
+        return self._call(self._async.submit_in_session, session, number, changes, timeout=timeout)
 
     # -- reads
 
     @property
     def state(self) -> StateT:
-        """This member's copy of the state: local, and possibly behind the others' (K8).
+        """This member's local copy of the state, which may lag behind the others (K8).
 
-        The loop's thread changes it at any time, also while you look: what is more than one quick
-        look, such as a loop over a dict, belongs into a ``read``.
+        The loop's thread can change it at any moment. Use ``read`` for anything more than a single
+        lookup, such as iterating over a dict.
         """
         self._bridge.check_process()
-        return self._twin.state
+        return self._async.state
 
     def read(
         self,
@@ -260,7 +258,7 @@ class Participant(Generic[StateT]):
         timeout: float | None = None,
     ) -> AnswerT:
         return self._bridge.call(
-            lambda: self._twin.read(
+            lambda: self._async.read(
                 query,
                 consistency=consistency,
                 max_staleness_seconds=max_staleness_seconds,
@@ -271,28 +269,28 @@ class Participant(Generic[StateT]):
     # -- snapshots
 
     def snapshot(self) -> SnapshotTaken:
-        return self._call(self._twin.snapshot)
+        return self._call(self._async.snapshot)
 
-    # -- being told
+    # -- monitoring
 
     def events(self, *, commits: bool = False) -> EventStream:
-        """What happens from this call on, in order, until the participant stops.
+        """Return the events from this call on, in order, until the participant stops.
 
         ::
 
             for event in participant.events():
                 ...
 
-        A reader that falls more than ``max_events`` behind loses the oldest and is told how many.
+        A reader that lags by more than ``max_events`` loses the oldest and receives their count.
 
         Arguments:
-            commits: Whether ``Committed`` is among them, which costs something for each change.
+            commits: Whether to include ``Committed`` events, which adds work for each change.
         """
-        stream = self._call(_soon, partial(self._twin.events, commits=commits))
+        stream = self._call(_soon, partial(self._async.events, commits=commits))
         return EventStream(self._bridge, stream)
 
     def status(self) -> Status:
-        return self._call(_soon, self._twin.status)
+        return self._call(_soon, self._async.status)
 
 
 async def _soon(function: Callable[[], AnswerT]) -> AnswerT:

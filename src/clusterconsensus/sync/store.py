@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from os import PathLike
 from types import TracebackType
@@ -10,8 +10,8 @@ from typing import Any, Generic, Self, TypeVar
 
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.participant import Participant
-from clusterconsensus.store import embedded as inside
-from clusterconsensus.store.api import BaseStore, Consistency, WatchStream
+from clusterconsensus.store import api, embedded
+from clusterconsensus.store.api import Consistency
 from clusterconsensus.store.housekeeping import HistoryRetention
 from clusterconsensus.store.keys import Text
 from clusterconsensus.store.lease import Lease
@@ -25,30 +25,35 @@ from clusterconsensus.store.operations import (
     TransactionResult,
 )
 from clusterconsensus.store.state import StoreState
-from clusterconsensus.sync.bridge import Bridge
-from clusterconsensus.sync.described import described_by
-from clusterconsensus.sync.loop_thread import LoopThread, shared
-from clusterconsensus.sync.recipes import Barrier, Counter, Election, Group, Map, Queue, Turn, Twin
+from clusterconsensus.sync.bridge import Bridge, described_by
+from clusterconsensus.sync.lock import Lock
+from clusterconsensus.sync.loop_thread import LoopThread
+from clusterconsensus.sync.recipes import Barrier, Counter, Election, Group, Map, Queue
+from clusterconsensus.sync.stream import Stream
+from clusterconsensus.sync.wrapper import AnyBridge, BlockingWrapper
 
 ValueT = TypeVar("ValueT")
-VerbsT = TypeVar("VerbsT", bound=BaseStore)
+StoreT = TypeVar("StoreT", bound=api.BaseStore)
 
 
-@described_by(BaseStore)
-class BlockingVerbs(Twin[VerbsT], Generic[VerbsT]):
-    """What can be done with a store, for threads; see ``clusterconsensus.store.Verbs``."""
+@described_by(api.BaseStore)
+class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
+    """The methods of every blocking store; see ``clusterconsensus.store.BaseStore``."""
+
+    def __init__(self, bridge: AnyBridge[StoreT]) -> None:
+        super().__init__(bridge, lambda: bridge.current().service)
 
     # -- reading
 
     def get(
         self, key: Text, *, consistency: Consistency = "linearizable", timeout: float | None = None
     ) -> bytes | None:
-        return self._call(lambda: self._twin.get(key, consistency=consistency, timeout=timeout))
+        return self._call(lambda: self._async.get(key, consistency=consistency, timeout=timeout))
 
     def entry(
         self, key: Text, *, consistency: Consistency = "linearizable", timeout: float | None = None
     ) -> KeyValue | None:
-        return self._call(lambda: self._twin.entry(key, consistency=consistency, timeout=timeout))
+        return self._call(lambda: self._async.entry(key, consistency=consistency, timeout=timeout))
 
     def range(
         self,
@@ -58,10 +63,10 @@ class BlockingVerbs(Twin[VerbsT], Generic[VerbsT]):
         timeout: float | None = None,
     ) -> RangeResult:
         return self._call(
-            lambda: self._twin.range(prefix, consistency=consistency, timeout=timeout)
+            lambda: self._async.range(prefix, consistency=consistency, timeout=timeout)
         )
 
-    # -- changing
+    # -- writing
 
     def put(
         self,
@@ -71,13 +76,13 @@ class BlockingVerbs(Twin[VerbsT], Generic[VerbsT]):
         lease: Lease | int | None = None,
         timeout: float | None = None,
     ) -> int:
-        return self._call(lambda: self._twin.put(key, value, lease=lease, timeout=timeout))
+        return self._call(lambda: self._async.put(key, value, lease=lease, timeout=timeout))
 
     def delete(self, key: Text, *, timeout: float | None = None) -> bool:
-        return self._call(lambda: self._twin.delete(key, timeout=timeout))
+        return self._call(lambda: self._async.delete(key, timeout=timeout))
 
     def delete_range(self, prefix: Text, *, timeout: float | None = None) -> int:
-        return self._call(lambda: self._twin.delete_range(prefix, timeout=timeout))
+        return self._call(lambda: self._async.delete_range(prefix, timeout=timeout))
 
     def transaction(
         self,
@@ -88,66 +93,73 @@ class BlockingVerbs(Twin[VerbsT], Generic[VerbsT]):
         timeout: float | None = None,
     ) -> TransactionResult:
         return self._call(
-            lambda: self._twin.transaction(compare, success, failure, timeout=timeout)
+            lambda: self._async.transaction(compare, success, failure, timeout=timeout)
         )
 
     def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> Result:
-        return self._call(lambda: self._twin.retry(error, timeout=timeout))
+        return self._call(lambda: self._async.retry(error, timeout=timeout))
 
     def compact(self, revision: int, *, timeout: float | None = None) -> None:
-        self._call(lambda: self._twin.compact(revision, timeout=timeout))
+        self._call(lambda: self._async.compact(revision, timeout=timeout))
 
     # -- recipes
 
-    def lock(self, name: Text, *, ttl: float = 10.0, value: Text = b"") -> Turn:
-        return Turn(self._twin.lock(name, ttl=ttl, value=value), self._bridge)
+    def lock(self, name: Text, *, ttl: float = 10.0, value: Text = b"") -> Lock:
+        return Lock(
+            self._bridge, lambda: self._async.lock(name, ttl=ttl, value=value), "lock", name
+        )
 
-    def semaphore(self, name: Text, limit: int, *, ttl: float = 10.0) -> Turn:
-        return Turn(self._twin.semaphore(name, limit, ttl=ttl), self._bridge)
+    def semaphore(self, name: Text, limit: int, *, ttl: float = 10.0) -> Lock:
+        return Lock(
+            self._bridge, lambda: self._async.semaphore(name, limit, ttl=ttl), "semaphore", name
+        )
 
-    def read_lock(self, name: Text, *, ttl: float = 10.0) -> Turn:
-        return Turn(self._twin.read_lock(name, ttl=ttl), self._bridge)
+    def read_lock(self, name: Text, *, ttl: float = 10.0) -> Lock:
+        return Lock(
+            self._bridge, lambda: self._async.read_lock(name, ttl=ttl), "read-write lock", name
+        )
 
-    def write_lock(self, name: Text, *, ttl: float = 10.0) -> Turn:
-        return Turn(self._twin.write_lock(name, ttl=ttl), self._bridge)
+    def write_lock(self, name: Text, *, ttl: float = 10.0) -> Lock:
+        return Lock(
+            self._bridge, lambda: self._async.write_lock(name, ttl=ttl), "read-write lock", name
+        )
 
     def election(self, name: Text, *, ttl: float = 10.0) -> Election:
-        return Election(self._twin.election(name, ttl=ttl), self._bridge)
+        return Election(self._bridge, lambda: self._async.election(name, ttl=ttl), name)
 
     def queue(self, name: Text, *, ttl: float = 30.0, max_tries: int = 5) -> Queue:
-        return Queue(self._twin.queue(name, ttl=ttl, max_tries=max_tries), self._bridge)
+        return Queue(self._bridge, lambda: self._async.queue(name, ttl=ttl, max_tries=max_tries))
 
     def counter(self, name: Text) -> Counter:
-        return Counter(self._twin.counter(name), self._bridge)
+        return Counter(self._bridge, lambda: self._async.counter(name))
 
     def map(self, name: Text, value_type: type[ValueT]) -> Map[ValueT]:
-        return Map(self._twin.map(name, value_type), self._bridge)
+        return Map(self._bridge, lambda: self._async.map(name, value_type))
 
     def group(self, name: Text, *, ttl: float = 10.0) -> Group:
-        return Group(self._twin.group(name, ttl=ttl), self._bridge)
+        return Group(self._bridge, lambda: self._async.group(name, ttl=ttl))
 
     def barrier(self, name: Text) -> Barrier:
-        return Barrier(self._twin.barrier(name), self._bridge)
+        return Barrier(self._bridge, lambda: self._async.barrier(name))
 
     def double_barrier(
         self, barrier: Text, count: int, name: str, *, ttl: float = 10.0
     ) -> AbstractContextManager[Any]:
-        return self._bridge.entered(self._twin.double_barrier(barrier, count, name, ttl=ttl))
+        return self._block(lambda: self._async.double_barrier(barrier, count, name, ttl=ttl))
 
     # -- leases and watches
 
     def lease(self, ttl: float) -> AbstractContextManager[Lease]:
-        return self._bridge.entered(self._twin.lease(ttl))
+        return self._block(lambda: self._async.lease(ttl))
 
     def watch(
         self, key: Text = b"", *, prefix: bool = False, revision: int = 0
-    ) -> Iterator[tuple[int, tuple[Event, ...]]]:
-        async def begin() -> WatchStream:
-            return self._twin.watch(key, prefix=prefix, revision=revision)
+    ) -> Stream[tuple[int, tuple[Event, ...]]]:
+        return Stream(
+            self._bridge, lambda: self._async.watch(key, prefix=prefix, revision=revision)
+        )._open()
 
-        return self._each(self._call(begin))
-
-    # -- life
+    # -- lifecycle
 
     def __enter__(self) -> Self:
         self.start()
@@ -162,13 +174,13 @@ class BlockingVerbs(Twin[VerbsT], Generic[VerbsT]):
         self.close()
 
     def start(self) -> None:
-        self._bridge.open(self._twin.start, self._twin.aclose)
+        self._bridge.open()
 
     def close(self) -> None:
-        self._bridge.close(self._twin.aclose)
+        self._bridge.close()
 
 
-class Store(BlockingVerbs[inside.Store]):
+class Store(BaseStore[embedded.Store]):
     """A member of a cluster that keeps a store, for programs without an event loop::
 
         with Store("a", members=MEMBERS, directory="var/a") as store:
@@ -178,9 +190,9 @@ class Store(BlockingVerbs[inside.Store]):
     (``clusterconsensus serve``), and the workers use a ``StoreClient``.
 
     Arguments:
-        loop_thread: Where it runs; in a thread shared with all others by default.
+        loop_thread: The thread to run in. By default all blocking objects share one.
 
-    The other arguments: as for ``clusterconsensus.store.Store``.
+    For the other arguments and the errors, see ``clusterconsensus.store.Store``.
     """
 
     def __init__(
@@ -194,7 +206,7 @@ class Store(BlockingVerbs[inside.Store]):
         loop_thread: LoopThread | None = None,
         **options: Any,
     ) -> None:
-        twin = inside.Store(
+        store = embedded.Store(
             member,
             members=members,
             directory=directory,
@@ -202,9 +214,9 @@ class Store(BlockingVerbs[inside.Store]):
             window=window,
             **options,
         )
-        super().__init__(twin, Bridge(member, loop_thread or shared))
+        super().__init__(Bridge(store, f"the store of member {member!r}", loop_thread))
 
     @property
     def participant(self) -> Participant[StoreState]:
         """The member itself, in the event loop: for ``is_master`` and the like."""
-        return self._twin.participant
+        return self._async.participant

@@ -1,0 +1,218 @@
+"""Async context managers as ``with`` blocks that no signal handler can leave half entered.
+
+One task in the event loop enters the async context, waits for the thread, and exits it. Cancelling
+that task undoes whatever has happened so far, so a thread that is interrupted only has to cancel.
+
+``try`` cannot cover every point: a signal handler can raise on entry to ``__exit__``, before its
+first line runs. But a ``with`` statement keeps the bound ``__exit__`` alive exactly as long as it
+runs. Each statement therefore gets its own callable, and a weak reference to that callable cancels
+the task if the statement has ended without exiting the context.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import weakref
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from clusterconsensus.sync.call_queue import Call
+from clusterconsensus.sync.threads import Latch
+
+ValueT = TypeVar("ValueT")
+
+
+class Hold(Generic[ValueT]):
+    """One pass of a thread through an async context.
+
+    Arguments:
+        make: Creates the context manager, in the event loop.
+    """
+
+    def __init__(self, make: Callable[[], AbstractAsyncContextManager[ValueT]]) -> None:
+        self.thread = threading.current_thread()
+        self.value: ValueT
+        self._has_entered = False
+        self.is_cut_short = False
+        """Whether the context was ended from outside, by a lost lease or a close."""
+        self.statement: weakref.ref[Any] | None = None
+        self._make = make
+        self._entered = Latch()
+        self._may_exit = asyncio.Event()
+        self._error: BaseException | None = None
+        self._is_left = False
+        self.call = Call(self._run, self._entered.set)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the thread has left or abandoned the context, or belongs to another process."""
+        return self._is_left or self.call.is_inherited
+
+    async def _run(self) -> bool:
+        manager = self._make()
+        self.value = await manager.__aenter__()
+        self._has_entered = True
+        self._entered.set()
+        try:
+            await self._may_exit.wait()
+        except asyncio.CancelledError as cancelled:
+            self.is_cut_short = True
+            await self._outlast_thread()
+            await manager.__aexit__(type(cancelled), cancelled, cancelled.__traceback__)
+            return False
+        error, self._error = self._error, None
+        if error is None:
+            return bool(await manager.__aexit__(None, None, None))
+        return bool(await manager.__aexit__(type(error), error, error.__traceback__))
+
+    async def _outlast_thread(self) -> None:
+        """Stay in the context while the thread runs its body, which cannot be cancelled.
+
+        A closing store then keeps the lease, and no successor starts next to the thread.
+        """
+        task = asyncio.current_task()
+        assert task is not None
+        if not self.call.cancelled:
+            try:
+                await self._may_exit.wait()
+            except asyncio.CancelledError:
+                task.uncancel()
+
+    def wait_entered(self) -> ValueT:
+        """Block until the task has entered the context, or raise the reason why it could not."""
+        self._entered.wait()
+        if not self._has_entered:
+            self.call.wait()
+        return self.value
+
+    def leave(self, error: BaseException | None) -> bool:
+        """Exit the context with the body's exception; return whether that is suppressed."""
+        if self.is_over:
+            return False
+        try:
+            self._error = error
+            self.call.notify(self._may_exit.set)
+            self._is_left = True
+            self.call.done.wait()
+            self.statement = None
+        except BaseException:
+            self.abandon()
+            raise
+        if self.is_cut_short and error is not None:
+            return False  # the body's own exception takes precedence over the loss
+        return self.call.wait()
+
+    def abandon(self, _: object = None) -> None:
+        """Undo the hold in the background, at whatever stage it is. Never blocks."""
+        self.call.cancel()
+        self._is_left = True
+        self.statement = None
+
+
+class _ExitDescriptor:
+    """Gives each ``with`` statement its own ``__exit__``; see the module's docstring."""
+
+    def __get__(self, block: BaseBlock[Any] | None, owner: type) -> Callable[..., bool]:
+        if block is None:  # as ``ExitStack`` looks it up
+            return lambda block, *details: block._exit([], *details)
+        entered: list[Hold[Any]] = []
+        bound = partial(block._exit, entered)
+        block._statements[threading.get_ident()] = weakref.ref(bound), entered
+        return bound
+
+
+class BaseBlock(Generic[ValueT]):
+    """Base class of blocking context managers. An object is reusable, also by several threads.
+
+    Arguments:
+        begin: Starts a call in the event loop.
+    """
+
+    def __init__(self, begin: Callable[[Call[Any]], None]) -> None:
+        self._begin_call = begin
+        self._holds: dict[Hold[ValueT], None] = {}
+        self._statements: dict[int, tuple[weakref.ref[Any], list[Hold[ValueT]]]] = {}
+        """By thread: the ``with`` statement that is about to call ``__enter__``."""
+
+    def _enter(self, hold: Hold[ValueT]) -> ValueT:
+        """Start a hold and wait for it. The caller must abandon it on any exception."""
+        reference, entered = self._statements.pop(threading.get_ident(), (None, []))
+        if reference is not None and reference() is not None:
+            entered.append(hold)
+            hold.statement = weakref.ref(reference(), hold.abandon)
+        self._begin_call(hold.call)
+        value = hold.wait_entered()
+        self._holds[hold] = None
+        return value
+
+    def _current_holds(self) -> list[Hold[ValueT]]:
+        for hold in list(self._holds):
+            if hold.is_over:
+                self._holds.pop(hold, None)
+        return list(self._holds)
+
+    def _own_hold(self) -> Hold[ValueT] | None:
+        thread = threading.current_thread()
+        return next((each for each in self._current_holds()[::-1] if each.thread is thread), None)
+
+    def _exit(
+        self,
+        entered: list[Hold[ValueT]],
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool:
+        own = self._own_hold()
+        hold = entered[0] if entered and not entered[0].is_over else own
+        if hold is None and not entered:
+            hold = self._foreign_hold()  # an ``ExitStack`` can be closed by another thread
+        return hold is not None and self._leave(hold, error)
+
+    def _foreign_hold(self) -> Hold[ValueT] | None:
+        """Return another thread's hold, if there is exactly one."""
+        holds = self._current_holds()
+        return holds[0] if len(holds) == 1 else None
+
+    def _leave(self, hold: Hold[ValueT], error: BaseException | None) -> bool:
+        return hold.leave(error)
+
+    if TYPE_CHECKING:
+
+        def __exit__(
+            self,
+            kind: type[BaseException] | None,
+            error: BaseException | None,
+            traceback: TracebackType | None,
+        ) -> None: ...
+
+    else:
+        __exit__ = _ExitDescriptor()
+
+
+class Block(BaseBlock[ValueT]):
+    """A ``with`` block that enters a new async context manager each time.
+
+    Arguments:
+        begin: Starts a call in the event loop.
+        make: Creates the async context manager.
+    """
+
+    def __init__(
+        self,
+        begin: Callable[[Call[Any]], None],
+        make: Callable[[], AbstractAsyncContextManager[ValueT]],
+    ) -> None:
+        super().__init__(begin)
+        self._make = make
+
+    def __enter__(self) -> ValueT:
+        hold = Hold(self._make)
+        try:
+            return self._enter(hold)
+        except BaseException:
+            hold.abandon()
+            raise

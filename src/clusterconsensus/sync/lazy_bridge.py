@@ -1,0 +1,158 @@
+"""The bridge of clients: it starts on first use, and again in each forked child.
+
+Each process gets a new async client, so a child shares no session, lease, watch or connection with
+its parent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, Generic
+
+from clusterconsensus.sync.bridge import Bridge, ResultT, ServiceT
+from clusterconsensus.sync.call_queue import Call, CallQueue
+from clusterconsensus.sync.loop_thread import LoopThread
+
+EXIT_SECONDS = 3.0
+"""How long the interpreter's exit waits for open clients to close."""
+
+
+class OnDemandBridge(Bridge[ServiceT]):
+    """A bridge whose first call starts the async object."""
+
+    def __init__(self, service: ServiceT, name: str, loop_thread: LoopThread | None) -> None:
+        super().__init__(service, name, loop_thread)
+        self._pid = os.getpid()
+        self._lock = threading.Lock()
+        self._starting: asyncio.Task[object] | None = None
+        self._is_started = False
+        self.is_closed = False
+
+    def _connect(self) -> CallQueue | None:
+        calls = self._calls
+        if calls is None or calls.is_closed:
+            with self._lock:
+                if not self.is_closed:
+                    _connected.add(self)
+                    calls = self._calls = self.loop_thread._acquire(self)
+        return calls
+
+    def _call_unopened(self, function: Callable[[], Awaitable[ResultT]]) -> ResultT:
+        raise self._not_open()
+
+    async def _prepare(self) -> None:
+        if self._is_started:
+            return
+        if self.is_closed:
+            raise self._not_open()
+        if self._starting is None or self._starting.done():  # a failed start is retried
+            self._starting = asyncio.create_task(self._start())
+        await asyncio.shield(self._starting)
+
+    async def _start(self) -> None:
+        await self.service.__aenter__()
+        self._is_started = True
+
+    def open(self) -> None:
+        """Start now instead of on first use. Idempotent.
+
+        This is allowed in an event loop, because ASGI servers import the application in theirs.
+        """
+        calls = self._connect()
+        if calls is None:
+            raise self._not_open()
+        calls.call(self._prepare)
+
+    def close(self, end: Callable[[], Awaitable[None]] | None = None) -> None:
+        self.check_caller()
+        with self._lock:
+            self.is_closed = True
+        if self in _connected:
+            super().close(self._end)
+            _connected.discard(self)
+        self._is_finished = True
+
+    async def _end(self) -> None:
+        if self._starting is not None and self._starting.cancel():
+            await asyncio.wait([self._starting])
+        if self._is_started:
+            await self.service.aclose()
+
+    def close_soon(self) -> Call[None] | None:
+        """Start to close without blocking or locking, as a finalizer must."""
+        calls = self._calls
+        if calls is None or self.is_inherited:
+            return None
+
+        def forget() -> None:
+            _connected.discard(self)
+            self.loop_thread._users.discard(self)
+
+        self.is_closed = True
+        call = Call(lambda: self._finish(self._end), forget)
+        calls.post(call)
+        return call
+
+
+class LazyBridge(Generic[ServiceT]):
+    """One ``OnDemandBridge`` per process, closed at exit or when this object is collected.
+
+    Arguments:
+        make: Creates the async object. It is called at once, so that bad arguments fail early.
+        name: The object's name in error messages.
+        loop_thread: The thread to run in, or None for the default.
+    """
+
+    def __init__(
+        self, make: Callable[[], ServiceT], name: str, loop_thread: LoopThread | None
+    ) -> None:
+        self._make = lambda: OnDemandBridge(make(), name, loop_thread)
+        self._bridge = self._make()
+        self._locks: dict[int, threading.Lock] = {}
+        """By process, because a child can inherit a lock that is held."""
+
+    def __del__(self) -> None:
+        if hasattr(self, "_bridge"):
+            self._bridge.close_soon()
+
+    def current(self) -> OnDemandBridge[ServiceT]:
+        """Return the bridge for this process."""
+        bridge = self._bridge
+        if bridge.is_inherited:
+            self._replace(bridge, is_closed=bridge.is_closed)
+        return self._bridge
+
+    def _replace(self, old: OnDemandBridge[ServiceT], *, is_closed: bool) -> None:
+        with self._locks.setdefault(os.getpid(), threading.Lock()):
+            if self._bridge is old:
+                new = self._make()
+                new.is_closed = new._is_finished = is_closed
+                self._bridge = new
+
+    def open(self) -> None:
+        """Start now instead of on first use. After ``close``, start a new async object."""
+        bridge = self.current()
+        if bridge.is_closed:
+            self._replace(bridge, is_closed=False)
+        self._bridge.open()
+
+    def close(self) -> None:
+        """Close the async object of this process. Idempotent."""
+        self.current().close()
+
+
+_connected: set[OnDemandBridge[Any]] = set()
+"""Bridges that use a loop thread. A forked child keeps its parent's, so that their finalizers do
+not run."""
+
+
+@atexit.register  # on import, so that it runs after the exit handlers of the application
+def _close_all() -> None:
+    deadline = time.monotonic() + EXIT_SECONDS
+    for call in filter(None, [bridge.close_soon() for bridge in tuple(_connected)]):
+        call.done.wait(max(0.0, deadline - time.monotonic()))

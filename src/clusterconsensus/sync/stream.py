@@ -1,0 +1,159 @@
+"""Async iterators as blocking iterators."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Generic, Self, TypeVar
+
+from clusterconsensus.errors import ParticipantClosedError
+from clusterconsensus.sync.call_queue import Call
+from clusterconsensus.sync.threads import Latch, check_timeout
+from clusterconsensus.sync.wrapper import AnyBridge
+
+ValueT = TypeVar("ValueT")
+
+
+class _Reader(Generic[ValueT]):
+    """The task that owns an async iterator and reads one item per request.
+
+    It has no reference to its ``Stream``, so a stream that the program drops is collected.
+    """
+
+    def __init__(self, make: Callable[[], AsyncIterator[ValueT]]) -> None:
+        self._make = make
+        self._wanted = asyncio.Event()
+        self.opened = Latch()
+        self.request: Latch | None = None
+        self.items: list[ValueT] = []
+        self.call = Call(self._run, self._wake)
+
+    async def _run(self) -> None:
+        source = self._make()
+        try:
+            self.opened.set()
+            await self._until_requested()
+            async for item in source:
+                self.items.append(item)
+                self._wake()
+                await self._until_requested()
+        finally:
+            await source.aclose()  # type: ignore[attr-defined]  # generators and watches have it
+
+    async def _until_requested(self) -> None:
+        while (request := self.request) is None or request.is_set:
+            await self._wanted.wait()
+            self._wanted.clear()
+
+    def _wake(self) -> None:
+        self.opened.set()
+        if (request := self.request) is not None:
+            request.set()
+
+    def request_item(self) -> Latch:
+        """Request the next item, unless a request is pending."""
+        if self.request is None:
+            self.request = Latch()
+            self.call.notify(self._wanted.set)
+        return self.request
+
+
+class Stream(Generic[ValueT]):
+    """A blocking iterator, as returned by ``watch`` and ``observe``.
+
+    It ends on ``close``, at the end of its ``with`` block, when it is garbage collected, and when
+    an exception other than the timeout of ``next`` interrupts a read.
+    """
+
+    def __init__(self, bridge: AnyBridge[Any], make: Callable[[], AsyncIterator[ValueT]]) -> None:
+        self._bridge = bridge
+        self._make = make
+        self._lock = threading.RLock()
+        self._is_closed = False
+
+    _reader: _Reader[ValueT] | None = None
+
+    def _start(self) -> _Reader[ValueT]:
+        with self._lock:
+            if self._reader is None:
+                self._reader = _Reader(self._make)
+                self._bridge.current().begin(self._reader.call)
+            return self._reader
+
+    def _open(self) -> Self:
+        """Create the async iterator now instead of on the first read."""
+        try:
+            reader = self._start()
+            reader.opened.wait()
+            if reader.call.done.is_set:
+                reader.call.wait()
+            return self
+        except BaseException:
+            self.close()
+            raise
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> ValueT:
+        return self.next()
+
+    def next(self, timeout: float | None = None) -> ValueT:
+        """Wait for the next item and return it.
+
+        Raises:
+            TimeoutError: no item arrived within ``timeout`` seconds. The stream stays open and
+                loses nothing.
+            StopIteration: the stream has ended.
+        """
+        check_timeout(timeout)
+        self._bridge.current().check_caller()
+        if self._reader is not None and self._reader.call.is_inherited:
+            raise ParticipantClosedError(
+                "the watch belongs to the parent of this process: open one after the fork"
+            )
+        try:
+            for item in self._read(None if timeout is None else time.monotonic() + timeout):
+                return item
+        except BaseException:
+            self.close()
+            raise
+        raise TimeoutError(f"timed out after {timeout} s waiting for the next item")
+
+    def _read(self, deadline: float | None) -> list[ValueT]:
+        """Return the next item in a list, which is empty if the deadline passed."""
+        while True:
+            with self._lock:
+                if self._is_closed:
+                    raise StopIteration
+                reader = self._start()
+                request = reader.request_item()
+                has_ended = reader.call.done.is_set
+                if request.is_set and reader.items:
+                    item = reader.items.pop()
+                    reader.request = None
+                    return [item]
+            if has_ended:
+                reader.call.wait()
+                raise StopIteration
+            if not request.wait(None if deadline is None else max(0, deadline - time.monotonic())):
+                return []
+
+    def close(self) -> None:
+        """End the stream, also for a thread that is reading it. Idempotent."""
+        if self._reader is None or not self._reader.call.is_inherited:
+            with self._lock:
+                self._is_closed = True
+                self.__del__()
+
+    def __del__(self) -> None:
+        if self._reader is not None:
+            self._reader.call.cancel()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *details: object) -> None:
+        self.close()

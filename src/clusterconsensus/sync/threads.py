@@ -1,0 +1,103 @@
+"""Thread primitives that survive signal handlers and gevent's monkey patching.
+
+Under gevent the event loop still gets an operating system thread. In a greenlet, a request that
+computes would delay lease renewals, and every other greenlet would see a running event loop, in
+which Django refuses database queries. Callers wait cooperatively, so other greenlets keep running.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+
+from clusterconsensus.runtime.worker import check_threads
+
+
+def _uses_gevent() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+class Latch:
+    """An event that is set once, by one thread.
+
+    Unlike ``threading.Event``, it stays usable when a signal handler raises inside ``wait``.
+    """
+
+    __slots__ = ("_lock", "_wakers", "is_set")
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._wakers: list[Callable[[], object]] = []
+        self._lock = None if _uses_gevent() else threading.Lock()
+        if self._lock is not None:
+            self._lock.acquire()
+
+    def set(self) -> None:
+        """Wake all waiters. Idempotent."""
+        if self.is_set:
+            return
+        self.is_set = True
+        if self._lock is not None:
+            self._lock.release()
+        for wake in tuple(self._wakers):
+            wake()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Block until the latch is set; return False if the wait timed out."""
+        if self.is_set:
+            return True
+        if self._lock is None:
+            self._wait_in_greenlet(math.inf if timeout is None else timeout)
+        elif timeout is None:
+            with self._lock:
+                pass
+        elif self._lock.acquire(timeout=min(timeout, threading.TIMEOUT_MAX)):
+            self._lock.release()
+        return self.is_set
+
+    def _wait_in_greenlet(self, timeout: float) -> None:
+        event = sys.modules["gevent.event"].Event()
+        wake = partial(sys.modules["gevent"].get_hub().loop.run_callback_threadsafe, event.set)
+        deadline = time.monotonic() + timeout
+        self._wakers.append(wake)
+        try:
+            while not self.is_set and (left := deadline - time.monotonic()) > 0:
+                event.wait(min(left, 3600))  # without a timer, an idle hub reports a deadlock
+        finally:
+            self._wakers.remove(wake)
+
+
+def check_timeout(timeout: float | None) -> None:
+    """Raise ``ValueError`` if a timeout is negative or NaN."""
+    if timeout is not None and not timeout >= 0:
+        raise ValueError(f"the timeout must be None or at least 0 seconds, got {timeout}")
+
+
+def start_thread(target: Callable[[], None], name: str) -> Callable[[], object]:
+    """Start a daemon thread of the operating system; return a function that joins it.
+
+    Raises:
+        UnsupportedError: eventlet has patched ``threading``.
+    """
+    if not _uses_gevent():
+        check_threads()
+        thread = threading.Thread(target=target, name=name, daemon=True)
+        thread.start()
+        return thread.join
+    ended = Latch()
+
+    def run() -> None:
+        try:
+            target()
+        finally:
+            ended.set()
+            sys.modules["gevent"].get_hub().destroy(destroy_loop=True)  # this thread's own hub
+
+    sys.modules["gevent"].get_hub()  # the caller's hub must exist first, to get the default loop
+    sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(run, ())
+    return ended.wait

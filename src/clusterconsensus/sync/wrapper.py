@@ -1,0 +1,51 @@
+"""The base class of the blocking stores and recipes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import Any, Generic, TypeAlias, TypeVar
+
+from clusterconsensus.sync.block import Block
+from clusterconsensus.sync.bridge import Bridge, ServiceT
+from clusterconsensus.sync.call_queue import Call
+from clusterconsensus.sync.lazy_bridge import LazyBridge
+
+AsyncT = TypeVar("AsyncT")
+ValueT = TypeVar("ValueT")
+
+AnyBridge: TypeAlias = Bridge[ServiceT] | LazyBridge[ServiceT]
+
+
+class BlockingWrapper(Generic[AsyncT]):
+    """An object that delegates to an async object in the event loop.
+
+    Arguments:
+        bridge: The bridge of the store or client.
+        make: Creates the async object. It is called at once, so that bad arguments fail early, and
+            again when the store has reconnected after a fork.
+    """
+
+    def __init__(self, bridge: AnyBridge[Any], make: Callable[[], AsyncT]) -> None:
+        self._bridge = bridge
+        self._make = make
+        self._made = bridge.current(), make()
+
+    @property
+    def _async(self) -> AsyncT:
+        current = self._bridge.current()
+        if self._made[0] is not current:
+            self._made = current, self._make()
+        return self._made[1]
+
+    def _call(self, function: Callable[[], Awaitable[ValueT]]) -> ValueT:
+        return self._bridge.current().call(function)
+
+    def _begin(self, call: Call[Any]) -> None:
+        self._bridge.current().begin(call)
+
+    def _block(
+        self, make: Callable[[], AbstractAsyncContextManager[ValueT]]
+    ) -> AbstractContextManager[ValueT]:
+        make()  # validates the arguments
+        return Block(self._begin, make)
