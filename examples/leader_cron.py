@@ -69,7 +69,7 @@ class Turns:
         if turn <= self.taken.get(job, -1):
             return None
         self.taken[job] = turn
-        return context.sequence
+        return context.token
 
     def snapshot(self) -> bytes:
         return json.dumps(self.taken).encode()

@@ -182,7 +182,7 @@ def test_recovering_says_first_what_is_lost_and_then_needs_a_yes(
     assert found["survey"]["unknown"] == 0
     assert main([*arguments, "--accept-loss", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
-    assert found["made"]["last_seq"] == found["survey"]["last_seq"] + 1
+    assert found["made"]["last_seq"] == found["survey"]["last_seq"] + 2
     before["identity.given-up"] = before.pop("identity")
     assert content(directory) == before
 
@@ -260,7 +260,7 @@ def test_whatever_is_wrong_is_one_sentence_and_leaves_nothing(
         (["snapshot", "restore", str(cut), made, *MEMBER], 1, f"{cut}: at offset"),
         (["snapshot", "restore", file, str(directory), *MEMBER], 2, "is not empty"),
         (["snapshot", "restore", file, file, *MEMBER], 2, f"directory {file} cannot be made"),
-        (["snapshot", "restore", file, f"{missing}/a", *MEMBER], 2, "cannot be made"),
+        (["snapshot", "restore", file, f"{file}/a", *MEMBER], 2, "cannot be made"),
         (["recover", missing, made, *MEMBER, "--accept-loss"], 2, missing),
         (["recover", str(directory), file, *MEMBER, "--accept-loss"], 2, "cannot be made"),
     ]

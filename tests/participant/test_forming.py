@@ -19,7 +19,7 @@ from clusterconsensus import (
     Standing,
     TcpTransport,
 )
-from clusterconsensus.runtime import startup
+from clusterconsensus.runtime.membership import bootstrap
 from clusterconsensus.runtime.membership.bootstrap import difference
 from clusterconsensus.runtime.monitors import quorum_monitor
 from clusterconsensus.storage.files import RealFiles
@@ -305,7 +305,7 @@ def test_a_founder_without_its_disk_founds_no_second_cluster(
             assert await b.submit(["x", 1]) == 1
             a = await stack.enter_async_context(make(tmp_path, "a", None, member=a.member))
             if waits:
-                monkeypatch.setattr(startup, "is_local", lambda address: False)
+                monkeypatch.setattr(bootstrap, "is_local", lambda address: False)
             else:
                 await until(lambda: a._driver and a._driver.parts.envelopes.sought_by)
             error = await error_of(a.init_master())
@@ -346,8 +346,8 @@ def test_where_most_disks_are_lost_the_way_out_is_told(
 def test_a_new_cluster_waits_only_so_long_for_an_old_one(
     tmp_path: Path, members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(startup, "is_local", lambda address: False)
-    monkeypatch.setattr(startup, "LOOK_SECONDS", 0.1)
+    monkeypatch.setattr(bootstrap, "is_local", lambda address: False)
+    monkeypatch.setattr(bootstrap, "LOOK_SECONDS", 0.1)
 
     async def main() -> None:
         async with make(tmp_path, "a", None, member=Member("a", members["a"])) as a:

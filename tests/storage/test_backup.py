@@ -234,7 +234,7 @@ def test_where_log_and_snapshot_differ_the_snapshot_is_right(seq: int, instance:
     snapshot(files, seq, instance)
     report = save(files, PATH, FILE)
     assert (report.snapshot_seq, report.entries, report.last_seq) == (seq, 0, seq)
-    assert restored(files).last_seq == seq + 1
+    assert restored(files).last_seq == seq + 2
 
 
 def test_the_log_may_begin_behind_the_snapshot() -> None:
@@ -367,16 +367,16 @@ def test_a_restored_directory_goes_on_where_the_backup_ends(snapshots: tuple[int
     files = made(snapshots=snapshots)
     save(files, PATH, FILE)
     found = restored(files)
-    assert found.last_seq == 11
+    assert found.last_seq == 12
     assert found.given_up == ["a (a:1) voter", "b (b:1) voter", "c (c:1) voter"]
     files = after_power_failure(files)
     at = snapshots[-1] if snapshots else 0
-    journal = check_new(files, 11, at)
+    journal = check_new(files, 12, at)
     kept = list(log_entries(NEW, files))
-    assert kept[:-1] == list(log_entries(PATH, files))[at:10]
-    assert kept[-1].time == kept[-2].time
+    assert kept[:-2] == list(log_entries(PATH, files))[at:10]
+    assert kept[-1].time == kept[-2].time == kept[-3].time
     assert kept[-1].ballot.instance == 2
-    journal.append([Persist(9, ballot(3), None, model.entries(12, 1, 3))])
+    journal.append([Persist(9, ballot(3), None, model.entries(13, 1, 3))])
     if at:
         store = SnapshotStore(files, NEW)
         head, sessions, state = store.load(store.open()[0])
@@ -388,9 +388,9 @@ def test_a_restored_directory_goes_on_where_the_backup_ends(snapshots: tuple[int
 
 def test_a_snapshot_file_can_be_restored_too() -> None:
     files = made(snapshots=(5,))
-    assert restored(files, source=snapshot_path(PATH, 5)).last_seq == 6
-    check_new(files, 6, 5)
-    assert len(list(log_entries(NEW, files))) == 1
+    assert restored(files, source=snapshot_path(PATH, 5)).last_seq == 7
+    check_new(files, 7, 5)
+    assert len(list(log_entries(NEW, files))) == 2
 
 
 def test_large_histories_are_written_in_units() -> None:
@@ -399,8 +399,8 @@ def test_large_histories_are_written_in_units() -> None:
     journal.append([Persist(3, None, None, model.entries(8, 60, 1, 50_000), 60)])
     journal.close(67)
     save(files, PATH, FILE)
-    assert restored(files).last_seq == 68
-    assert list(log_entries(NEW, files))[:-1] == list(log_entries(PATH, files))
+    assert restored(files).last_seq == 69
+    assert list(log_entries(NEW, files))[:-2] == list(log_entries(PATH, files))
     assert inspect(NEW, files).segments[0].batches == 1
 
 
@@ -426,8 +426,8 @@ def test_where_nothing_is_restored() -> None:
     with pytest.raises(DirectoryNotEmptyError, match=f"directory {PATH} is not empty"):
         restored(files, PATH)
     assert content(files, PATH) == before
-    with pytest.raises(StorageError, match="/nowhere/new cannot be made"):
-        restored(files, "/nowhere/new")
+    restored(files, "/missing/parents/new")
+    assert "identity" in content(files, "/missing/parents/new")
     with pytest.raises(SnapshotError, match="/var/none: cannot be read"):
         restored(files, source="/var/none")
     files.flip(FILE, 400, 2)
@@ -440,7 +440,7 @@ def test_where_nothing_is_restored() -> None:
     with pytest.raises(DirectoryInUseError, match=f"{NEW} is in use"):
         restored(files)
     lock.release()
-    assert restored(files).last_seq == 11, "an empty one is taken"
+    assert restored(files).last_seq == 12, "an empty one is taken"
     with pytest.raises(DirectoryNotEmptyError):
         restored(files)
 
@@ -486,7 +486,7 @@ def test_a_full_disk_leaves_an_empty_directory() -> None:
             assert content(files, NEW) == {}
     files.capacity_bytes = 1 << 30
     restored(files)
-    check_new(files, 11, 5)
+    check_new(files, 12, 5)
 
 
 def error_of(call: Callable[[], object]) -> ConsensusError | None:
@@ -525,7 +525,7 @@ def test_whichever_operation_fails_nothing_half_done_is_left() -> None:
         assert "input/output error" in str(error)
         assert content(files, NEW) == {}
         restored(files)
-        check_new(files, 11, 5)
+        check_new(files, 12, 5)
     assert failures > 15
 
 
@@ -557,7 +557,7 @@ def test_a_crash_leaves_a_directory_that_is_finished_or_refused_or_empty() -> No
                 assert snapshot_names(names) == []
                 outcomes["empty"] += 1
                 continue
-            check_new(left, 11, 5)
+            check_new(left, 12, 5)
             outcomes["finished"] += 1
             if len(left.list_directory(NEW)) == 4:
                 assert open_directory(left, NEW, "shop2", "n", "x").identity == identity
@@ -599,8 +599,8 @@ def test_a_whole_directory_is_recovered_with_what_may_not_have_been_chosen() -> 
     assert made_of_it.source_given_up
     before[f"{PATH}/{GIVEN_UP}"] = before.pop(f"{PATH}/{IDENTITY}")
     assert content(files, PATH) == before
-    assert made_of_it.last_seq == 13
-    check_new(files, 13, 5)
+    assert made_of_it.last_seq == 14
+    check_new(files, 14, 5)
 
 
 def test_the_new_ballot_is_above_every_promise() -> None:
@@ -633,8 +633,8 @@ def test_of_a_damaged_directory_what_is_whole_before_the_damage_is_kept(
     assert (found.last_seq, found.known_seq, found.unknown) == (29, 29, 0)
     assert len(found.damage) == 1
     assert f"{PATH}/journal-" in found.damage[0]
-    assert recovered(files).last_seq == 30
-    check_new(files, 30, snapshots[0] if snapshots else 0)
+    assert recovered(files).last_seq == 31
+    check_new(files, 31, snapshots[0] if snapshots else 0)
 
 
 def test_a_snapshot_behind_the_damage_is_worth_more_than_the_log() -> None:
@@ -644,7 +644,7 @@ def test_a_snapshot_behind_the_damage_is_worth_more_than_the_log() -> None:
     assert (found.snapshot_seq, found.last_seq) == (35, 35)
     assert len(found.damage) == 1
     recovered(files)
-    check_new(files, 36, 35)
+    check_new(files, 37, 35)
 
 
 def test_chosen_entries_that_are_missing_are_told() -> None:
@@ -659,7 +659,7 @@ def test_chosen_entries_that_are_missing_are_told() -> None:
     assert (found.snapshot_seq, found.last_seq, found.known_seq) == (5, 5, 5)
     assert found.missing_seq == 22
     assert snapshot_path(PATH, 20) in found.damage[0]
-    assert recovered(files).last_seq == 6
+    assert recovered(files).last_seq == 7
 
 
 def test_entries_behind_another_history_are_not_taken_for_damage() -> None:
@@ -678,7 +678,7 @@ def test_an_entry_that_was_damaged_before_it_was_written_ends_the_history() -> N
     found = survey(files, PATH)
     assert found.last_seq == 12
     assert "the entry of sequence 13 was damaged before it was written" in found.damage[0]
-    assert recovered(files).last_seq == 13
+    assert recovered(files).last_seq == 14
 
 
 def test_without_identity_or_journal_the_rest_still_serves() -> None:
@@ -687,13 +687,13 @@ def test_without_identity_or_journal_the_rest_still_serves() -> None:
     found = survey(files, PATH)
     assert (found.last_seq, found.disk_id, found.member_id) == (12, "", "a")
     assert "identity is missing" in found.damage[0]
-    assert recovered(files).last_seq == 13
+    assert recovered(files).last_seq == 14
     files = made(snapshots=(5,))
     files.remove(segment_path(PATH, 1))
     found = survey(files, PATH)
     assert found.last_seq == 5
     assert "holds no journal" in found.damage[0]
-    assert recovered(files).last_seq == 6
+    assert recovered(files).last_seq == 7
 
 
 def test_a_member_that_was_being_repaired_is_told() -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
+from collections.abc import Callable
 
 import msgspec
 
@@ -74,6 +75,8 @@ class EnvelopeValidator:
         """Set when a member of another cluster looks for this id with another disk."""
         self.sought_by: tuple[Member, str] | None = None
         """That member, and its cluster's id."""
+        self.on_sought: Callable[[Member, str, Message], None] = lambda *_: None
+        """Called with the sender, its cluster id and the message, for each such message."""
         self._rivals: dict[str, tuple[Member, str]] = {}
 
     @property
@@ -173,6 +176,7 @@ class EnvelopeValidator:
                 by = Member(header.source_id, header.source_address)
                 self.sought_by = (by, header.cluster_id)
                 self.sought.set()
+                self.on_sought(by, header.cluster_id, message)
             if known:
                 looks = f"this member with another disk, {header.to_disk}; it has {self.disk_id}"
             else:

@@ -34,7 +34,7 @@ from clusterconsensus.runtime.envelope import EnvelopeValidator
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.host import MemberComponents
 from clusterconsensus.runtime.logger import MemberLog
-from clusterconsensus.runtime.membership.bootstrap import replacement_of
+from clusterconsensus.runtime.membership.bootstrap import look_seconds, replacement_of
 from clusterconsensus.runtime.snapshots.restore import restore
 from clusterconsensus.runtime.worker import Worker, call
 from clusterconsensus.settings import Settings
@@ -42,12 +42,7 @@ from clusterconsensus.state import Codec, State
 from clusterconsensus.storage.identity import Directory, open_directory
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 from clusterconsensus.storage.snapshot_store import SnapshotStore
-from clusterconsensus.transport.address import is_local
-from clusterconsensus.transport.base import AddressedTransport, Transport
-from clusterconsensus.transport.peer import MAX_BACKOFF_SECONDS
-
-LOOK_SECONDS = MAX_BACKOFF_SECONDS + 0.2
-"""How long the members of a cluster may take to dial one that is back."""
+from clusterconsensus.transport.base import Transport
 
 REPLAY_BYTES = 4 * 1024 * 1024
 """How much of the journal is in memory at a time while it is applied again."""
@@ -127,9 +122,9 @@ class OpenedMember:
             DirectoryNotEmptyError: there is one.
         """
         parts = self.parts
-        if isinstance(parts.transport, AddressedTransport) and not is_local(parts.member.address):
+        if seconds := look_seconds(parts):
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_SECONDS):
+                async with asyncio.timeout(seconds):
                     await parts.envelopes.sought.wait()
         if parts.envelopes.sought_by is not None:
             member, cluster_id = parts.envelopes.sought_by

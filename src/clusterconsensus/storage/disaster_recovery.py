@@ -7,7 +7,7 @@ never chosen. ``survey`` says first what is known.
 
 Nothing of the old cluster may ever speak to the new one, and nothing of the new one may be mistaken
 for the old: it has a new cluster's id, and the member a new disk's id. Its log continues the old
-one, so that sequences (fencing tokens) go on: all entries of the history, and behind them one
+one: all entries of the history, a RESTORE entry that moves fencing tokens forward (R11), and one
 CONFIG entry in a ballot above every one that was seen, which gives the one vote there is to the new
 member and takes the places of all others, for good (I3). That entry decides, and not what stands
 in the snapshot's head: a head says what was in force at its position, and a reader who replays from
@@ -29,6 +29,7 @@ import msgspec
 
 from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.consensus.log import encode_configuration
+from clusterconsensus.consensus.tokens import encode_floor
 from clusterconsensus.consensus.types import (
     MAX_REMOVED,
     Ballot,
@@ -66,12 +67,14 @@ from clusterconsensus.storage.identity import (
     holder_of,
     in_use,
     is_given_up,
+    make_directories,
     take_back,
     write_identity,
 )
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.storage.offline import ClusterHistory, directory_history, file_history, seats
 from clusterconsensus.storage.snapshot_store import SnapshotStore
+from clusterconsensus.storage.token_floor import BY_CLOCK, TokenJump
 
 UNIT_BYTES = 1024 * 1024
 """About how much payload one unit of the new journal holds."""
@@ -92,6 +95,8 @@ class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
     given_up: list[str]
     source_given_up: bool = False
     """Whether no member starts any more with the directory that this was made of."""
+    token_floor: int = 0
+    """All new fencing tokens and store revisions are above this; 0 if they were kept."""
 
 
 class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -142,6 +147,7 @@ def restore(
     cluster_id: str,
     disk_id: str,
     segment_bytes: int = SEGMENT_BYTES,
+    jump: TokenJump | None = BY_CLOCK,
 ) -> Rebuilt:
     """Make the directory of a new cluster from a backup. Its only voter is ``member``; others are
     added once it runs.
@@ -150,13 +156,15 @@ def restore(
 
     Arguments:
         source: The backup, or a snapshot file.
-        directory: Empty, or not there; its parent is.
+        directory: Must be empty or absent. Missing parents are created.
         cluster: The new cluster's name; may be the old one.
         cluster_id: A fresh id.
         disk_id: A fresh id.
         segment_bytes: The size of the journal's segments.
+        jump: How far fencing tokens move forward; None keeps them.
 
     Raises:
+        SettingsError: the jump is out of range.
         DirectoryNotEmptyError: something is in the directory.
         DirectoryInUseError: another process holds it.
         SnapshotError: the backup cannot be read, or holds no cluster.
@@ -165,7 +173,9 @@ def restore(
         StorageError: the directory cannot be made. What was made is removed.
     """
     history, _, _ = file_history(files, source)
-    new = NewCluster(cluster=cluster, cluster_id=cluster_id, member=member, disk_id=disk_id)
+    new = NewCluster(
+        cluster=cluster, cluster_id=cluster_id, member=member, disk_id=disk_id, jump=jump
+    )
     return rebuild(files, history, directory, new, segment_bytes)
 
 
@@ -216,6 +226,7 @@ def recover(
     cluster_id: str,
     disk_id: str,
     segment_bytes: int = SEGMENT_BYTES,
+    jump: TokenJump | None = BY_CLOCK,
 ) -> Rebuilt:
     """Make the directory of a new cluster from what is left of an old one, when the majority of its
     members is gone for good (M9). Otherwise as ``restore``.
@@ -236,7 +247,9 @@ def recover(
             f"directory {directory} lies within {source}, which is of no use afterwards: choose a "
             "place beside it"
         )
-    new = NewCluster(cluster=cluster, cluster_id=cluster_id, member=member, disk_id=disk_id)
+    new = NewCluster(
+        cluster=cluster, cluster_id=cluster_id, member=member, disk_id=disk_id, jump=jump
+    )
     with _held(files, source) as is_held:
         history = _left(files, source)
         # Before the new cluster can begin: a crash in between leaves none, and not two.
@@ -296,6 +309,7 @@ class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
     cluster_id: str
     member: Member
     disk_id: str
+    jump: TokenJump | None
 
 
 def rebuild(
@@ -309,10 +323,11 @@ def rebuild(
     if not history.configuration.seats:
         raise SnapshotError(f"{history.source}: holds nothing that could be restored")
     directory = directory.rstrip("/") or "/"
+    floor = 0 if new.jump is None else new.jump.floor(history)
     lock = _take(files, directory)
     try:
         try:
-            last = _build(files, history, directory, new, segment_bytes)
+            last = _build(files, history, directory, new, segment_bytes, floor)
         except BaseException:
             _clear(files, directory)
             raise
@@ -329,6 +344,7 @@ def rebuild(
         snapshot_seq=history.head.position.seq,
         last_seq=last.seq,
         given_up=seats(history.configuration),
+        token_floor=floor,
     )
 
 
@@ -340,6 +356,7 @@ def _refusal(directory: str, error: OSError) -> StorageError:
 def _take(files: Files, directory: str) -> FileLock:
     """Make the directory, or take the empty one that is there, and hold it."""
     try:
+        make_directories(files, parent_of(directory))
         if files.make_directory(directory):
             files.sync_directory(parent_of(directory))
         if [name for name in files.list_directory(directory) if name != LOCK]:
@@ -363,7 +380,12 @@ def _clear(files: Files, directory: str) -> None:
 
 
 def _build(
-    files: Files, history: ClusterHistory, directory: str, new: NewCluster, segment_bytes: int
+    files: Files,
+    history: ClusterHistory,
+    directory: str,
+    new: NewCluster,
+    segment_bytes: int,
+    floor: int,
 ) -> Position:
     journal = Journal.open(files, directory, disk_id=new.disk_id, segment_bytes=segment_bytes)
     position = history.head.position
@@ -371,8 +393,9 @@ def _build(
     for number, entries in enumerate(_units(history.entries())):
         journal.append([Persist(number, entries=entries, commit=entries[-1].seq, base=base)])
         base = None
-    last = _configuration_entry(history, new)
-    journal.append([Persist(0, promised=last.ballot, entries=(last,), commit=last.seq, base=base)])
+    added = _new_entries(history, new, floor)
+    last = added[-1]
+    journal.append([Persist(0, promised=last.ballot, entries=added, commit=last.seq, base=base)])
     journal.close(last.seq)
     if position.seq:
         sessions, state = history.content()
@@ -411,8 +434,8 @@ def _units(entries: Iterator[Entry]) -> Iterator[tuple[Entry, ...]]:
         yield tuple(unit)
 
 
-def _configuration_entry(history: ClusterHistory, new: NewCluster) -> Entry:
-    """The entry that makes the new member the only one."""
+def _new_entries(history: ClusterHistory, new: NewCluster, floor: int) -> tuple[Entry, ...]:
+    """Return the entries that move the tokens forward and make the new member the only one."""
     before = history.configuration
     name = incarnation(new.member.id, new.disk_id)
     seat = Seat(new.member.id, new.disk_id, new.member.address, Standing.VOTER)
@@ -420,12 +443,12 @@ def _configuration_entry(history: ClusterHistory, new: NewCluster) -> Entry:
     if name in removed:
         raise BrokenInvariantError(f"{history.source}: {name} has been a member before (I0)")
     after = Configuration((seat,), history.configuration_seq, None, removed[-MAX_REMOVED:])
-    return Entry.make(
-        history.last.seq + 1,
-        Ballot(history.highest_instance + 1, name),
-        EntryKind.CONFIG,
-        history.time,
-        encode_configuration(after),
+    contents = [(EntryKind.RESTORE, encode_floor(floor))] if floor else []
+    contents.append((EntryKind.CONFIG, encode_configuration(after)))
+    ballot = Ballot(history.highest_instance + 1, name)
+    return tuple(
+        Entry.make(seq, ballot, kind, history.time, payload)
+        for seq, (kind, payload) in enumerate(contents, history.last.seq + 1)
     )
 
 

@@ -33,6 +33,7 @@ from clusterconsensus.errors import (
     StoragePoisonedError,
     WrongDirectoryError,
 )
+from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.storage.files import (
     FileLock,
     Files,
@@ -47,6 +48,8 @@ FORMAT_VERSION = 1
 IDENTITY = "identity"
 GIVEN_UP = "identity.given-up"
 """The identity of a directory of which a new cluster was made (M9)."""
+SUPERSEDED = "superseded"
+"""Marks a cluster that was bootstrapped by mistake, and holds the reason (I7)."""
 LOCK = "lock"
 COME_BACK = (
     "Start this member on an empty directory, and have that take its place: "
@@ -184,7 +187,7 @@ def open_directory(
     """
     path = path.rstrip("/") or "/"
     try:
-        _make_directory(files, path)
+        make_directories(files, path)
         lock = files.lock(f"{path}/{LOCK}")
     except LockHeldError as error:
         raise in_use(path, error) from None
@@ -199,6 +202,12 @@ def open_directory(
                 f"directory {path} was given up: `clusterconsensus recover` has made a new cluster "
                 "of it, whose directory is to be started instead. Should this one really take part "
                 f"in its old cluster again, rename {GIVEN_UP} in it to {IDENTITY}"
+            )
+        if SUPERSEDED in files.list_directory(path):
+            reason = files.read(f"{path}/{SUPERSEDED}", 0, LONGEST_ERROR).decode(errors="replace")
+            raise WrongDirectoryError(
+                f"directory {path} is marked by the file {SUPERSEDED!r}: "
+                f"{printable(reason, LONGEST_ERROR)}"
             )
         identity = read_identity(files, path)
         if identity is None:
@@ -245,7 +254,8 @@ def in_use(path: str, error: LockHeldError) -> DirectoryInUseError:
     return DirectoryInUseError(text)
 
 
-def _make_directory(files: Files, path: str) -> None:
+def make_directories(files: Files, path: str) -> None:
+    """Durably create a directory and its missing parents."""
     missing = []
     while not files.is_directory(path):
         missing.append(path)
@@ -292,6 +302,18 @@ def give_up(files: Files, path: str) -> bool:
         StorageError: it cannot be changed.
     """
     return _rename(files, path, IDENTITY, GIVEN_UP)
+
+
+def mark_superseded(files: Files, path: str, reason: str) -> None:
+    """Durably prevent any member from starting on a directory. The caller must hold its lock.
+
+    Raises:
+        OSError: the marker could not be written.
+    """
+    with contextlib.closing(files.create(f"{path}/{SUPERSEDED}")) as marker:
+        marker.pwrite(reason.encode(), 0)
+        marker.datasync()
+    files.sync_directory(path)
 
 
 def take_back(files: Files, path: str) -> None:

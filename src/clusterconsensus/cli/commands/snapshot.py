@@ -24,6 +24,7 @@ from clusterconsensus.errors import (
 from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.storage import backup, disaster_recovery
 from clusterconsensus.storage.files import RealFiles
+from clusterconsensus.storage.token_floor import TokenJump
 
 DONE = 0
 DAMAGED = 1
@@ -81,6 +82,7 @@ def _restore(options: argparse.Namespace) -> int:
         member=Member(options.member, options.address),
         cluster_id=_new_id(),
         disk_id=_new_id(),
+        jump=_jump(options),
     )
     _print(options, made, f"{made.directory}: made", _made_rows(made))
     return DONE
@@ -107,6 +109,7 @@ def _recover(options: argparse.Namespace) -> int:
         member=Member(options.member, options.address),
         cluster_id=_new_id(),
         disk_id=_new_id(),
+        jump=_jump(options),
     )
     if options.json:
         sys.stdout.write(msgspec.json.encode({"survey": found, "made": made}).decode() + "\n")
@@ -114,6 +117,10 @@ def _recover(options: argparse.Namespace) -> int:
         rows = _made_rows(made) + _source_row(made, found.directory)
         _print(options, None, f"{made.directory}: made", rows)
     return DONE
+
+
+def _jump(options: argparse.Namespace) -> TokenJump | None:
+    return None if options.keep_tokens else TokenJump(above=options.tokens_above)
 
 
 def _new_id() -> str:
@@ -161,6 +168,7 @@ def _made_rows(made: disaster_recovery.Rebuilt) -> Rows:
         ("cluster", f"{made.cluster} ({made.cluster_id}), a new one"),
         ("only member", str(made.member)),
         ("holds", f"everything up to {made.last_seq}"),
+        ("tokens", f"above {made.token_floor}" if made.token_floor else "kept; they may repeat"),
         ("given up", ", ".join(made.given_up)),
     ]
 

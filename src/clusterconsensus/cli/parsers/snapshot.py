@@ -77,6 +77,7 @@ def _add_snapshot(commands: Commands) -> None:
     _add_path(restore, "file", BACKUP)
     _add_path(restore, "directory", NEW_DIRECTORY)
     _add_member(restore)
+    _add_tokens(restore)
     for parser in (save, inspect, restore):
         add_json(parser)
 
@@ -95,6 +96,7 @@ def _add_recover(commands: Commands) -> None:
     _add_path(recover, "directory", "data directory of a stopped member")
     recover.add_argument("target", type=values.path, metavar="NEW_DIRECTORY", help=NEW_DIRECTORY)
     _add_member(recover)
+    _add_tokens(recover)
     recover.add_argument(
         "--accept-loss",
         action="store_true",
@@ -124,4 +126,22 @@ def _add_member(parser: argparse.ArgumentParser) -> None:
         required=True,
         metavar="HOST:PORT",
         help="address at which other members will connect to that member",
+    )
+
+
+def _add_tokens(parser: argparse.ArgumentParser) -> None:
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument(
+        "--tokens-above",
+        type=int,
+        default=0,
+        metavar="N",
+        help="continue fencing tokens and store revisions above N, if N exceeds the default: the "
+        "current time in microseconds",
+    )
+    choice.add_argument(
+        "--keep-tokens",
+        action="store_true",
+        help="do not move tokens and revisions forward, so that older versions can run the new "
+        "cluster; tokens may then repeat",
     )

@@ -24,9 +24,14 @@ from clusterconsensus.consensus.types import (
     member_id_of,
 )
 from clusterconsensus.printable import printable
-from clusterconsensus.runtime.host import Host
+from clusterconsensus.runtime.host import Host, MemberComponents
 from clusterconsensus.runtime.membership.tracker import MembershipTracker
+from clusterconsensus.transport.address import is_local
+from clusterconsensus.transport.base import AddressedTransport
+from clusterconsensus.transport.peer import MAX_BACKOFF_SECONDS
 
+LOOK_SECONDS = MAX_BACKOFF_SECONDS + 0.2
+"""The longest time that a cluster takes to reconnect to a member that has restarted."""
 MAX_DIFFERENCES = 5
 """Between two lists, so many are named."""
 LOST_BEGINNING = (
@@ -66,6 +71,15 @@ class ExpectedMember:
     def is_fresh(self, now: float, seconds: float) -> bool:
         """Whether what was told was still true this long ago, or later."""
         return now - self.true_at <= seconds
+
+
+def look_seconds(parts: MemberComponents) -> float:
+    """Return how long a lone member listens for an existing cluster before it bootstraps (I7).
+
+    There is no wait on loopback addresses, where tests create clusters often.
+    """
+    remote = isinstance(parts.transport, AddressedTransport) and not is_local(parts.member.address)
+    return LOOK_SECONDS if remote else 0.0
 
 
 def replacement_of(own: Member, other: Member, cluster_id: str, directory: str) -> str:
@@ -119,6 +133,7 @@ class Bootstrap:
         self._membership = membership
         self._others = others
         self._patience = patience
+        self._listen_until = host.clock() + look_seconds(host.parts)
         self.obstacle = ""
         """Why there is no cluster yet, or none for this member."""
         self._told: set[str] = set()
@@ -142,6 +157,8 @@ class Bootstrap:
 
     def judge(self, now: float) -> None:
         """Found the cluster, or note why not."""
+        if not self._others and not self._may_begin_alone(now):
+            return
         silent = [other for other in self._others if not other.is_fresh(now, self._patience)]
         heard = [other for other in self._others if other not in silent]
         existing = list(filter(None, map(self._existing, heard)))
@@ -172,6 +189,17 @@ class Bootstrap:
                     for other in self._others
                 )
             )
+
+    def _may_begin_alone(self, now: float) -> bool:
+        """Check that no existing cluster is looking for this member (I7)."""
+        parts = self._parts
+        if (sought_by := parts.envelopes.sought_by) is not None:
+            self._note(replacement_of(parts.member, *sought_by, parts.directory), logging.ERROR)
+            return False
+        if now < self._listen_until:
+            self._note("listening for an existing cluster before bootstrapping", logging.INFO)
+            return False
+        return True
 
     def _described(self, other: ExpectedMember, now: float) -> str:
         """Who is missing, and why, as far as that shows."""

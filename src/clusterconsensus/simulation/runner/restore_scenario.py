@@ -25,6 +25,7 @@ from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage.backup import save
 from clusterconsensus.storage.disaster_recovery import restore
 from clusterconsensus.storage.offline import directory_history
+from clusterconsensus.storage.token_floor import TokenJump
 
 BACKUP = "/backup"
 VISITORS = 6
@@ -102,6 +103,7 @@ class Restoring:
             cluster_id=f"{self._chance.getrandbits(128):032x}",
             disk_id=f"{self._chance.getrandbits(128):032x}",
             segment_bytes=new.settings.segment_bytes,
+            jump=TokenJump(now=0.0),  # uses the time of the backup, which is virtual
         )
         self._remember(machine, made.last_seq)
         machine.start()
@@ -112,9 +114,10 @@ class Restoring:
         """What was chosen up to the backup is chosen here, and its last entry is the new
         cluster's."""
         old, new = self._old.ghost, self._new.ghost
-        *_, last = directory_history(machine.disk, DIRECTORY).entries()
+        *_, jump, last = directory_history(machine.disk, DIRECTORY).entries()
+        added = {jump.seq: jump, last.seq: last}
         for seq in range(1, last_seq + 1):
-            entry = last if seq == last_seq else old.chosen[seq]
+            entry = added.get(seq) or old.chosen[seq]
             new.chosen[seq] = entry
             new.on_chosen(entry)
             if entry.kind == EntryKind.CONFIG:

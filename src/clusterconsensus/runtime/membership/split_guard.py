@@ -1,0 +1,108 @@
+"""Stopping a one-member cluster that was bootstrapped by mistake (I7).
+
+A cluster can begin with one member and grow. If that member loses its disk and restarts with its
+original command, it bootstraps a second, empty cluster at the same address. The real cluster keeps
+contacting that address, which reveals the mistake.
+
+Stopping on the word of another cluster is dangerous, so both sides must qualify. This member must
+never have had a peer; that excludes restored clusters, which list the old members as removed. The
+other cluster must know this member with another disk, and must be more than a stray member.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from clusterconsensus.consensus.messages import Accept, FormAsk, FormTell, Message
+from clusterconsensus.consensus.types import Incarnation, Member, member_id_of
+from clusterconsensus.errors import WrongDirectoryError
+from clusterconsensus.printable import LONGEST_ERROR, printable
+from clusterconsensus.runtime.host import Host
+from clusterconsensus.storage.identity import SUPERSEDED, mark_superseded
+
+YOUNG_SECONDS = 60.0
+"""How long after its start on an empty directory a member yields to a cluster without a master."""
+
+MAX_WITNESSES = 64
+
+
+class SplitGuard:
+    """Checks contacts from other clusters for one running member.
+
+    Arguments:
+        host: The running member.
+        report: Updates the status with the other cluster before the member stops.
+    """
+
+    def __init__(self, host: Host, report: Callable[[], None]) -> None:
+        self._host = host
+        self._parts = host.parts
+        self._report = report
+        self._log = host.parts.replica.local.log
+        self._young_until = -math.inf if self._log.last_seq else host.clock() + YOUNG_SECONDS
+        self._witnesses: set[tuple[str, str]] = set()
+        """Cluster id and member id of each peer that knows this member with another disk."""
+        self._stopped = False
+
+    def _applies(self) -> bool:
+        configuration = self._log.configuration
+        alone = configuration.everyone == (self._parts.envelopes.name,)
+        return alone and not configuration.removed and not self._stopped
+
+    def on_sought(self, peer: Member, cluster_id: str, message: Message) -> None:
+        """Handle a message that another cluster addressed to this member's id and another disk."""
+        if not self._applies():
+            return
+        if isinstance(message, Accept):
+            self._stop(peer, cluster_id)  # a master has the support of a majority (E9)
+        else:
+            self.on_contact(peer, cluster_id)
+
+    def on_contact(self, peer: Member, cluster_id: str) -> None:
+        """Query a peer of another cluster, which may lack a master because this member is gone."""
+        if self._wants_witness(cluster_id):
+            # The nonce 0 keeps a peer that is also alone from querying back without end.
+            self._host.messenger.contact(peer, FormAsk(0))
+
+    def on_response(self, source: Incarnation, peer: Member, response: FormTell) -> None:
+        """Stop once half of another cluster's members confirm that this member belongs there."""
+        if (
+            not self._wants_witness(response.cluster_id)
+            or response.seat_disk in ("", self._parts.envelopes.disk_id)
+            or self._parts.member not in response.members
+        ):
+            return
+        if len(self._witnesses) < MAX_WITNESSES:
+            self._witnesses.add((response.cluster_id, member_id_of(source)))
+        count = sum((response.cluster_id, each.id) in self._witnesses for each in response.members)
+        if 2 * count >= len(response.members):
+            self._stop(peer, response.cluster_id)
+
+    def _wants_witness(self, cluster_id: str) -> bool:
+        foreign = cluster_id not in ("", self._parts.envelopes.cluster_id)
+        return foreign and self._host.clock() < self._young_until and self._applies()
+
+    def _stop(self, peer: Member, cluster_id: str) -> None:
+        self._stopped = True
+        parts, own = self._parts, self._parts.member
+        reason = printable(
+            f"member {own.id!r} bootstrapped a second cluster in {parts.directory}: {peer} belongs "
+            f"to cluster {cluster_id}, which knows {own.id!r} with another disk. Start {own.id!r} "
+            "on its original directory. If that is lost, start it on an empty directory with the "
+            "list of all members, and run `clusterconsensus member replace "
+            f"{own.id} {own.address}`. To keep the new cluster instead, stop the other one and "
+            f"delete the file {SUPERSEDED!r} in the directory",
+            LONGEST_ERROR,
+        )
+
+        def marked(_: None, error: Exception | None) -> None:
+            if error is not None:
+                parts.logger.error("failed to mark the directory as superseded: %s", error)
+
+        # Without the marker, each restart by a service manager would serve for a moment.
+        parts.writer.call(
+            lambda: mark_superseded(parts.environment.files, parts.directory, reason), marked
+        )
+        self._report()
+        self._host.fail(WrongDirectoryError(reason))
