@@ -59,7 +59,7 @@ def _locks(served):
         "lock", "job", "--", "sh", "-c", "echo $CLUSTERCONSENSUS_TOKEN", env=served.environment
     )
     assert int(later.stdout) > token
-    missing = served.command("lock", "job", "--", "no-such-command")
+    missing = command("lock", "job", "--", "no-such-command", env=served.environment)
     assert (missing.returncode, "no-such-command" in missing.stderr) == (127, True)
 
     holder = subprocess.Popen(

@@ -1,16 +1,16 @@
-"""What the tests of the blocking twin share."""
+"""Helpers for the tests of the blocking wrappers."""
 
 from __future__ import annotations
 
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 from clusterconsensus import TcpTransport
-from clusterconsensus.sync import Participant
+from clusterconsensus.sync import Participant, Store, beside
 from tests.participant.helpers import PATIENCE, STEADY, Book, Ports
 
 
@@ -42,6 +42,18 @@ def founded(base: Path, **options: Any) -> Iterator[Participant[Book]]:
             yield participant
     finally:
         ports.close()
+
+
+@contextmanager
+def served(base: Path) -> Iterator[tuple[Store, str]]:
+    """Yield a store of one member, and the address at which it serves clients."""
+    from clusterconsensus.admin import Admin
+
+    with closing(Ports()) as ports:
+        address = ports.take()
+        store = Store("a", members={"a": ports.take()}, directory=base / "a")
+        with store, beside(store, lambda member: Admin(member, address=address)):
+            yield store, address
 
 
 def until(condition: Callable[[], object]) -> None:

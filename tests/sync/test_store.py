@@ -11,14 +11,13 @@ from unittest.mock import patch
 import pytest
 
 from clusterconsensus import Machine, ParticipantClosedError, sync
-from clusterconsensus.admin import Admin
 from clusterconsensus.store import BaseStore, LeaseLostError, StoreClient, client
 from clusterconsensus.store.operations import RevokeLease
 from clusterconsensus.store.recipes import barrier, counter, election, group, map, queue
 from clusterconsensus.sync import recipes
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
-from tests.sync.helpers import until
+from tests.sync.helpers import served, until
 from tests.sync.test_twins import parameters, public
 
 ASYNCHRONOUS_ONLY = {"ask", "ask_all", "change", "watch_range", "now", "spawn", "settle", "chance"}
@@ -39,17 +38,6 @@ def test_a_recipe_has_all_that_its_twin_has(module):
     assert {*here} == {name for name, found in there.items() if inspect.isfunction(found)}
     for method in here:
         assert parameters(here[method]) == parameters(there[method]), method
-
-
-@contextmanager
-def served(base):
-    """A store of one member, and the address at which it answers clients."""
-    ports = Ports()
-    address = ports.take()
-    store = sync.Store("a", members={"a": ports.take()}, directory=base / "a")
-    with store, sync.beside(store, lambda member: Admin(member, address=address)):
-        yield store, address
-    ports.close()
 
 
 class Till(Machine):

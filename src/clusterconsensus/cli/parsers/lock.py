@@ -18,7 +18,8 @@ def add_to(commands: Commands) -> None:
         "run a command while holding a lock",
         "Acquire a lock, run a command and release the lock, so that the command runs on one host "
         "at a time. The command receives the fencing token in CLUSTERCONSENSUS_TOKEN. If the lock "
-        "is lost, the command receives SIGTERM and then SIGKILL.",
+        "is lost or cannot be renewed, the command and its descendants receive SIGTERM and then "
+        "SIGKILL.",
         "Exit status: that of the command; 3 the cluster is unavailable; 75 --wait timed out; "
         "76 the lock was lost.",
     )
@@ -32,6 +33,13 @@ def add_to(commands: Commands) -> None:
         default=10.0,
         metavar="DURATION",
         help="time after which the lock is released if this host fails (default %(default)gs)",
+    )
+    lock.add_argument(
+        "--grace",
+        type=values.duration,
+        metavar="DURATION",
+        help="time between SIGTERM and SIGKILL, at most half of --ttl (default: a quarter of "
+        "--ttl, at most 5s)",
     )
     lock.add_argument(
         "--wait",

@@ -1,0 +1,140 @@
+"""``lock`` and its process tree, with real signals and a real terminal."""
+
+import contextlib
+import os
+import pty
+import select
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from clusterconsensus.cli import main, supervisor
+from clusterconsensus.store.operations import RevokeLease
+from tests.patience import PATIENCE
+from tests.processes.served import PROGRAM
+from tests.sync.helpers import served, until
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+
+# Prints the pids of the supervisor, the script, a child and a daemon that ignores SIGTERM.
+TREE = """
+echo $PPID; echo $$
+sleep 300 & echo $!
+(setsid sh -c 'trap "" TERM; echo $$; exec sleep 300' &)
+wait
+"""
+
+
+def is_alive(pid):
+    with contextlib.suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    return False
+
+
+@contextlib.contextmanager
+def running(address, script, *options, pids):
+    """Yield ``lock`` and the pids that its script prints."""
+    arguments = [*PROGRAM, "lock", "--address", address, *options, "job", "--", "sh", "-c", script]
+    printed = []
+    with subprocess.Popen(arguments, stdout=subprocess.PIPE, start_new_session=True) as process:
+        try:
+            printed.extend(int(process.stdout.readline()) for _ in range(pids))
+            yield process, printed
+        finally:
+            process.kill()
+            for pid in filter(is_alive, printed):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize(
+    ("target", "number", "status"),
+    [
+        ("lock", signal.SIGTERM, 143),
+        ("lock", signal.SIGSTOP, 76),
+        ("group", signal.SIGKILL, -9),
+        ("supervisor", signal.SIGKILL, 137),
+    ],
+)
+def test_tree_is_dead_before_the_next_holder_starts(tmp_path, target, number, status):
+    with (
+        served(tmp_path) as (store, address),
+        running(address, TREE, "--ttl", "4", "--grace", "0.2", pids=4) as (process, pids),
+    ):
+        until(lambda: os.getsid(pids[0]) == pids[0])
+        os.kill({"lock": process.pid, "group": -process.pid, "supervisor": pids[0]}[target], number)
+        with store.lock("job"):
+            assert not any(map(is_alive, pids[1:]))
+        process.send_signal(signal.SIGCONT)
+        assert process.wait(PATIENCE) == status
+
+
+def test_command_gets_its_grace_period_when_the_lock_is_broken(tmp_path):
+    script = "trap 'sleep 0.1; echo cleaned; exit' TERM; sleep 300 & echo $!; wait"
+    with served(tmp_path) as (store, address), running(address, script, pids=1) as (process, pids):
+        [holder] = store.range("lock/job/").kvs
+        store._call(lambda: store._async.change(RevokeLease(holder.lease)))
+        assert process.wait(PATIENCE) == 76
+        assert process.stdout.read() == b"cleaned\n"
+        assert not is_alive(pids[0])
+
+
+def test_background_job_keeps_the_lock_and_a_daemon_does_not(tmp_path):
+    script = "echo $$; sleep 300 & echo $!; setsid sh -c 'echo $$; exec sleep 300' & exit 7"
+    with served(tmp_path) as (store, address), running(address, script, pids=3) as (process, pids):
+        shell, job, daemon = pids
+        until(lambda: not is_alive(shell))
+        assert not store.lock("job").acquire(timeout=0.3)
+        os.kill(job, signal.SIGTERM)
+        assert process.wait(PATIENCE) == 7
+        assert is_alive(daemon)
+        assert store.lock("job").acquire(timeout=0)
+
+
+def test_terminal_input_and_ctrl_c_reach_the_command(tmp_path):
+    script = 'sleep 300 & read word </dev/tty; echo "$! got $word."; read word'
+    login = (
+        "import os, signal, sys; os.login_tty(0); signal.signal(signal.SIGINT, signal.SIG_DFL);"
+        "os.execv(sys.argv[1], sys.argv[1:])"
+    )
+    terminal, device = pty.openpty()
+    with served(tmp_path) as (store, address), contextlib.ExitStack() as stack:
+        stack.callback(os.close, terminal)
+        stack.callback(os.close, device)
+        lock = [*PROGRAM, "lock", "--address", address, "job", "--", "sh", "-c", script]
+        process = subprocess.Popen([sys.executable, "-c", login, *lock], stdin=device)
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        os.write(terminal, b"hello\n")
+        shown = b""
+        while b"got hello." not in shown:
+            assert select.select([terminal], [], [], PATIENCE)[0], shown
+            shown += os.read(terminal, 1024)
+        os.write(terminal, b"\x03")
+        assert process.wait(PATIENCE) == 130
+        assert not is_alive(int(shown.split()[-3]))
+        assert store.lock("job").acquire(timeout=0)
+
+
+def test_grace_longer_than_half_the_ttl_is_rejected(capsys):
+    assert main(["lock", "--grace", "6s", "job", "--", "true"]) == 2
+    assert "at most half of --ttl (10s)" in capsys.readouterr().err
+
+
+@pytest.mark.skipif(not shutil.which("ps"), reason="needs ps")
+def test_portable_scan_remembers_orphans(monkeypatch):
+    monkeypatch.setattr(supervisor, "IS_LINUX", False)
+    tree = supervisor.ProcessTree(excluded=supervisor.ProcessTree().scan())
+    with subprocess.Popen(["sh", "-c", "sleep 300 & echo $!; wait"], stdout=subprocess.PIPE) as sh:
+        child = int(sh.stdout.readline())
+        try:
+            assert tree.scan() == [sh.pid, child]
+            sh.kill()
+            sh.wait()
+            assert tree.scan() == [child]
+        finally:
+            os.kill(child, signal.SIGKILL)
