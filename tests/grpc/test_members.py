@@ -253,7 +253,17 @@ def test_silence_is_no_news(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_peer_that_does_not_hear_is_called_anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outgoing, "ANSWER_SECONDS", 0.05)
+    # A short timeout could cancel the call before the peer has read the message. So the timeouts
+    # are long, and the test makes the pending one expire.
+    monkeypatch.setattr(outgoing, "ANSWER_SECONDS", 1000.0)
+    monkeypatch.setattr(outgoing, "GREETING_SECONDS", 5000.0)
+    opened = []
+    welcomed = outgoing.OutgoingCall._welcomed
+    monkeypatch.setattr(
+        outgoing.OutgoingCall,
+        "_welcomed",
+        lambda call, run: opened.append(call) or welcomed(call, run),
+    )
     runs = iter([1, 1, 2])
     heard: list[pb.Content] = []
 
@@ -280,6 +290,8 @@ def test_a_peer_that_does_not_hear_is_called_anew(monkeypatch: pytest.MonkeyPatc
                 await until(lambda: len(heard) == calls)
                 assert heard[-1].ask
                 assert left.statistics()["connected"] == calls
+                timeout = opened[-1]._patience
+                timeout.reschedule(timeout.when() - outgoing.ANSWER_SECONDS)
                 await until(lambda: left.statistics()["now_connected"] == 0)
 
             await send_until_given_up(1)

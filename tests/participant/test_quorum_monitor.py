@@ -317,17 +317,25 @@ def test_a_master_that_is_lost_and_heard_again_is_named_once(tmp_path, log):
     """As by a member that others do not let in: it cannot reach the master, which reaches it."""
 
     async def main():
-        async with cluster(tmp_path, "ac", settings=FAST) as held:
+        async with cluster(tmp_path, "ac", settings=STEADY) as held:
             a, b = held.member("a"), held.member("b")
             transport = TcpTransport(b.address)
             await held.start("b", transport=transport)
             await held["a"].add_participant(b)
             await until(lambda: held["b"].has_master)
-            held.cuts.cut("b", "a")
-            held.cuts.cut("b", "c")
+
+            def loses_master():
+                transport._attachments["shop"].receiver.disconnected(a)
+                return not held["b"].has_master
+
             for _ in range(3):
                 seen = held["b"].status().elections["masters_seen"]
-                transport._attachments["shop"].receiver.disconnected(a)
+                # A heartbeat that arrives before b stands for election cancels the disconnect.
+                held.cuts.isolate("b", "a", "c")
+                await until(loses_master)
+                held.cuts.heal()
+                held.cuts.cut("b", "a")
+                held.cuts.cut("b", "c")
                 await until(lambda: held["b"].status().elections["masters_seen"] > seen)  # noqa: B023
             told = [line for line in log(logging.INFO) if line.startswith("b: follows a")]
             assert len(told) == 1
