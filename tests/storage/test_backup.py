@@ -427,7 +427,7 @@ def test_where_nothing_is_restored() -> None:
         restored(files, PATH)
     assert content(files, PATH) == before
     restored(files, "/missing/parents/new")
-    assert "identity" in content(files, "/missing/parents/new")
+    assert "identity" in files.list_directory("/missing/parents/new")
     with pytest.raises(SnapshotError, match="/var/none: cannot be read"):
         restored(files, source="/var/none")
     files.flip(FILE, 400, 2)

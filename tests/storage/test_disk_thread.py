@@ -190,3 +190,20 @@ asyncio.run(main())
     )
     assert (found.stdout, found.stderr) == ("7\n", "")
     assert (tmp_path / "f").read_bytes() == b"abc"
+
+
+@compiled
+def test_every_error_number_is_reported_as_a_failed_write(tmp_path, monkeypatch):
+    take = library.disk_take
+
+    async def main():
+        file = opened(tmp_path / "f", os.O_RDONLY | os.O_CREAT)
+        disk, outcomes = started()
+        for number in errno.errorcode:
+            monkeypatch.setattr(library, "disk_take", lambda disk, n=number: take(disk) and -n)
+            seconds, error = await written(disk, outcomes, file, b"abc", 0)
+            assert (seconds, error.errno) == (None, number)
+        disk.close()
+        file.close()
+
+    run(main())

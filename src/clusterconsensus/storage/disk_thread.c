@@ -5,6 +5,7 @@
 
 #define _GNU_SOURCE
 #include <errno.h>
+#include <math.h>
 #include <pthread.h>
 #include <signal.h>
 #include <stdint.h>
@@ -175,12 +176,12 @@ int disk_write(struct disk *disk, int file, int has_links, const char *data, siz
     return error;
 }
 
-/* How many seconds the write took that has ended, or the negative number of its error; -EAGAIN if
-   none has. */
+/* Return the duration of the finished write in seconds, or its negated errno. Return NaN if no
+   write has finished: a file system can fail with any errno, so none is free to mean that. */
 double disk_take(struct disk *disk)
 {
     uint64_t count;
-    double result = -EAGAIN;
+    double result = NAN;
     pthread_mutex_lock(&disk->lock);
     if (disk->state == ENDED) {
         while (read(disk->event, &count, sizeof count) < 0 && errno == EINTR)

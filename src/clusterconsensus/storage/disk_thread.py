@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import os
 import sys
 from collections.abc import Callable
@@ -133,7 +134,8 @@ class DiskThread:
         taken = self._library.disk_take(self._disk)
         if taken >= 0:
             self._done(taken, None)
-        elif (number := -int(taken)) != errno.EAGAIN:
+        elif not math.isnan(taken):
+            number = -int(taken)
             failure = deleted() if number == errno.ENOENT else OSError(number, os.strerror(number))
             self._done(None, failure)
 

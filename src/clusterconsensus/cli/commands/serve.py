@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from clusterconsensus.cli.exit_deadline import ExitDeadline
 from clusterconsensus.errors import ConsensusError, SettingsError
 from clusterconsensus.settings import Settings
 from clusterconsensus.store import Store
@@ -25,7 +26,7 @@ from clusterconsensus.transport.tls import Tls
 TROUBLE = 1
 WRONG_OPTIONS = 2
 
-STOP_SECONDS = 10.0
+STOP_SECONDS = 9.0
 """How long an orderly end may take before it is cut short; nothing is lost by that."""
 
 _log = logging.getLogger("clusterconsensus.serve")
@@ -73,11 +74,14 @@ def run(options: argparse.Namespace) -> int:
         told = told.replace("plain_text=True", "--plain-text")
         sys.stderr.write(f"clusterconsensus: {told}\n")
         return WRONG_OPTIONS
+    deadline = ExitDeadline(STOP_SECONDS, TROUBLE)
     try:
-        asyncio.run(_serve(store, admin, front))
+        asyncio.run(_serve(store, admin, front, deadline))
     except ConsensusError as error:
         _log.error("ended: %s", error)
         return TROUBLE
+    finally:
+        deadline.cancel()
     return 0
 
 
@@ -125,12 +129,21 @@ def _settings(given: list[tuple[str, str]]) -> Settings:
     return msgspec.convert(dict(given), Settings, strict=False).validate()
 
 
-async def _serve(store: Store, admin: Any, front: AbstractAsyncContextManager[Any]) -> None:
+async def _serve(
+    store: Store, admin: Any, front: AbstractAsyncContextManager[Any], deadline: ExitDeadline
+) -> None:
     """Run the member until a signal comes or it ends by itself."""
     loop = asyncio.get_running_loop()
     asked = asyncio.Event()
+
+    def stop() -> None:
+        deadline.start()
+        asked.set()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.remove_signal_handler(number)  # a second signal ends the process at once
+
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, asked.set)
+        loop.add_signal_handler(number, stop)
     async with admin, contextlib.AsyncExitStack() as fronts:
         await store.start()
         await fronts.enter_async_context(front)
@@ -149,12 +162,9 @@ async def _serve(store: Store, admin: Any, front: AbstractAsyncContextManager[An
         finally:
             tell_service_manager("STOPPING=1")
             stopping.cancel()
-            for number in (signal.SIGTERM, signal.SIGINT):
-                loop.remove_signal_handler(number)  # a second one ends it at once
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(STOP_SECONDS):
-                    await fronts.aclose()
-                    await store.aclose()
+            stop()
+            await fronts.aclose()
+            await store.aclose()
         await closed
 
 

@@ -1,0 +1,48 @@
+"""A hard limit on the time that a process takes to shut down.
+
+A system call on a stuck disk cannot be cancelled, and any step of startup or shutdown may be
+waiting for one. So the limit runs on its own thread and ends the process without cleanup, which the
+journal treats like any crash.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+
+LOG_SECONDS = 0.3
+"""How long to wait for the last log line, which may go to the same stuck disk."""
+
+_log = logging.getLogger("clusterconsensus.serve")
+
+
+class ExitDeadline:
+    """Exits the process with ``status`` unless ``cancel`` follows ``start`` within ``seconds``."""
+
+    def __init__(self, seconds: float, status: int) -> None:
+        self._seconds = seconds
+        self._status = status
+        self._timer = threading.Timer(seconds, self._exit)
+        self._timer.daemon = True
+
+    def start(self) -> None:
+        """Start the countdown. Later calls do nothing."""
+        if self._timer.ident is None:
+            self._timer.start()
+
+    def cancel(self) -> None:
+        """Stop the countdown."""
+        self._timer.cancel()
+
+    def _exit(self) -> None:
+        text = (
+            f"shutdown timed out after {self._seconds:g} s; the disk may be slow or stuck. Exiting "
+            "now; no acknowledged change is lost"
+        )
+        try:
+            report = threading.Thread(target=_log.error, args=(text,), daemon=True)
+            report.start()
+            report.join(LOG_SECONDS)
+        finally:
+            os._exit(self._status)
