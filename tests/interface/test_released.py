@@ -13,6 +13,12 @@ from tests.interface.offered import offered
 
 RELEASED = Path(__file__).with_name("released.txt")
 
+FORWARDED_OPTIONS = {
+    "Store": ["transport=...", "settings=...", "event_handler=...", "environment=..."],
+    "StoreClient": ["*", "tls=...", "timeout=...", "name=..."],
+}
+"""The arguments that ``**options`` of these classes accepted in the release."""
+
 
 def test_what_was_released_is_still_offered() -> None:
     now = asyncio.run(offered(re.findall(r"^[\w.]+", RELEASED.read_text(), re.MULTILINE)))
@@ -29,7 +35,10 @@ def broken(released: list[str], offered: list[str]) -> list[str]:
     now = inherited(now) | now
     faults = [f"{name}: gone" for name in was if name not in now]
     for name in was.keys() & now.keys():
-        faults += [f"{name}: {fault}" for fault in misfits(was[name], now[name])]
+        arguments, forwarded = was[name], FORWARDED_OPTIONS.get(name.rpartition(".")[2])
+        if arguments and forwarded and arguments[-1] == "**options":
+            arguments = [*arguments[:-1], *forwarded]
+        faults += [f"{name}: {fault}" for fault in misfits(arguments, now[name])]
     # Users have classes of their own in the place of a protocol: these lack whatever is new in it.
     protocols = {name.removesuffix(" is Protocol") for name in was if name.endswith(" is Protocol")}
     faults += [

@@ -81,7 +81,7 @@ def test_a_renewal_that_comes_first_in_the_log_saves_the_lease(run):
     run(main)
 
 
-def test_a_new_master_gives_every_lease_its_whole_time(run):
+def test_new_master_gives_an_overdue_lease_a_grace_period(run):
     async def main(master):
         other = Store()
         other(GrantLease(5, 10))
@@ -92,9 +92,9 @@ def test_a_new_master_gives_every_lease_its_whole_time(run):
         await asyncio.sleep(50)
         assert master.store.state.leases
         master.leads = True
-        await asyncio.sleep(9.5)
+        await asyncio.sleep(2.9)
         assert master.store.state.leases
-        await asyncio.sleep(3)
+        await asyncio.sleep(1.2)
         assert not master.store.values()
 
     run(main)

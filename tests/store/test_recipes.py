@@ -409,7 +409,7 @@ def test_who_waits_goes_on_when_a_snapshot_took_the_place_of_the_history(run):
             for number in range(5):
                 await store.put("noise", str(number))
             await store.compact(store.state.space.revision)
-            store.state.watches.on_installed()
+            store.state.on_cluster_restored(0)
             await asyncio.sleep(1)
 
         lock, barrier, flags = store.lock("L"), store.barrier("B"), store.map("flags", int)

@@ -77,7 +77,7 @@ def test_earlier_revisions_can_be_read_until_they_are_compacted(store):
     with pytest.raises(CompactedError):
         store(Compact(4))
     for ahead in (lambda: store.state.query(Range(b"a", revision=6)), lambda: store(Compact(6))):
-        with pytest.raises(FutureRevisionError, match="6 is yet to come; it is 5"):
+        with pytest.raises(FutureRevisionError, match="6 does not exist yet; the current one is 5"):
             ahead()
 
 
@@ -130,12 +130,12 @@ def test_nothing_of_a_refused_transaction_is_done(store):
         (Put(b""), "at least one byte"),
         (Put(b"k" * (MAX_KEY_BYTES + 1)), f"{MAX_KEY_BYTES + 1} bytes exceeds the limit"),
         (Put(b"k", b"v" * (MAX_VALUE_BYTES + 1)), f"exceeds the limit of {MAX_VALUE_BYTES}"),
-        (Put(b"k", b"v", ignore_value=True), "brings no value"),
-        (Put(b"k", lease=1, ignore_lease=True), "names no lease"),
+        (Put(b"k", b"v", ignore_value=True), "must not have a value"),
+        (Put(b"k", lease=1, ignore_lease=True), "must not have a lease"),
         (Transaction(success=(Range(b"k"),) * (MAX_OPERATIONS + 1)), "129 operations"),
-        (GrantLease(0, 1), "from 1 to"),
-        (GrantLease(2**63, 1), "from 1 to"),
-        (GrantLease(1, 0), "seconds, not 0"),
+        (GrantLease(0, 1), "non-zero 64-bit"),
+        (GrantLease(2**63, 1), "non-zero 64-bit"),
+        (GrantLease(1, 0), "seconds, got 0"),
     ],
 )
 def test_what_no_store_takes_is_refused_with_its_limit(store, change, told):
@@ -192,7 +192,7 @@ def test_a_snapshot_is_the_whole_store(store):
     assert len(copy.leases[5].keys) == 350
     assert copy.query(Range(b"0000", revision=600)).kvs[0].value == b"v0"
     for cut in (taken[:3], taken[: len(taken) // 2], taken[:-4]):
-        with pytest.raises(ValueError, match="ends in the middle"):
+        with pytest.raises(ValueError, match="truncated"):
             StoreState().install(io.BytesIO(cut))
 
 

@@ -9,7 +9,7 @@ import pytest
 from clusterconsensus.store import CompactedError, Put
 from clusterconsensus.store.operations import Compact, Delete, Follow, Range
 from clusterconsensus.store.state import StoreState
-from clusterconsensus.store.watch import MAX_EMPTY_KEYS, MAX_WAITING_REVISIONS
+from clusterconsensus.store.watch import MAX_WAITING_REVISIONS
 from tests.store.test_state import Store
 
 
@@ -43,6 +43,8 @@ def test_a_slow_reader_misses_nothing_as_long_as_history_reaches_back():
         for _ in range(2 * MAX_WAITING_REVISIONS):
             store(Put(b"k"))
         store(Compact(store.state.space.revision))
+        backlog = [(await anext(watch))[0] for _ in range(MAX_WAITING_REVISIONS)]
+        assert backlog[0] == seen[-1] + 1
         with pytest.raises(CompactedError, match="the oldest is"):
             await anext(watch)
 
@@ -86,6 +88,6 @@ def test_single_keys_that_nobody_watches_any_more_are_forgotten():
             state.watches.open(b"left %d" % number, b"left %d\0" % number, 0)
             follow = Follow(b"asked %d" % number, seconds=0.0)
             await state.query(follow)
-        assert len(state.watches._by_key) <= 2 * MAX_EMPTY_KEYS
+        assert not state.watches._watches
 
     asyncio.run(main())

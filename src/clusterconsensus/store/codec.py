@@ -8,7 +8,7 @@ is follows from the change.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -29,11 +29,20 @@ from clusterconsensus.store.operations import (
     Range,
     RangeResult,
     Result,
+    SetQuota,
     Transaction,
     TransactionResult,
 )
 
 _encode = msgspec.msgpack.Encoder().encode
+
+
+def to_change(change: Any) -> Change:
+    """Convert plain data to a change; raises ``msgspec.ValidationError`` if it is not one."""
+    converted: Any = (
+        change if isinstance(change, msgspec.Struct) else msgspec.convert(change, Change)
+    )
+    return cast(Change, converted)
 
 
 class StoreCodec(MsgpackCodec):
@@ -91,6 +100,6 @@ def result_of(change: Change | Operation, fields: Mapping[str, Any]) -> Any:
         branch = change.success if succeeded else change.failure
         responses = map(result_of, branch, fields["responses"])
         return TransactionResult(revision, succeeded, tuple(responses))
-    if isinstance(change, Compact):
+    if isinstance(change, Compact | SetQuota):
         return Done(revision)
     return LeaseResult(revision, fields["id"], fields["ttl"])

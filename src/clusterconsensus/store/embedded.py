@@ -1,10 +1,10 @@
-"""A store on a member of its cluster."""
+"""A store that runs inside the application, as a member of its cluster."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from os import PathLike
 from typing import Any
 
@@ -12,33 +12,53 @@ from clusterconsensus.affinity import LoopAffinity
 from clusterconsensus.errors import (
     ApplyError,
     ConsensusError,
+    NoMasterError,
     OutcomeUnknownError,
+    OverloadedError,
     ParticipantClosedError,
+    ReadFailedError,
+    SettingsError,
 )
 from clusterconsensus.participant import Participant
-from clusterconsensus.runtime.environment import boot_seconds
+from clusterconsensus.participant.validation import check_member, listed
+from clusterconsensus.runtime.environment import Environment, boot_seconds
+from clusterconsensus.runtime.status import EventHandler
+from clusterconsensus.settings import Settings
 from clusterconsensus.store.api import BaseStore, Consistency, WatchStream
 from clusterconsensus.store.codec import StoreCodec
-from clusterconsensus.store.errors import refusal
+from clusterconsensus.store.errors import (
+    BatchLimitError,
+    InvalidOperationError,
+    UnsupportedOperationError,
+    refusal,
+)
 from clusterconsensus.store.housekeeping import HistoryRetention, Housekeeping
+from clusterconsensus.store.keys import Text, end_of
+from clusterconsensus.store.limits import LIMITS_LEVEL, MAX_INTEGER
 from clusterconsensus.store.operations import Announce, Change, Range, RangeResult, Result
+from clusterconsensus.store.staleness import BoundedStalenessWatch
 from clusterconsensus.store.state import StoreState
-from clusterconsensus.store.validation import check, check_question, end_of
+from clusterconsensus.store.validation import check, check_question
+from clusterconsensus.store.watch import Watch
+from clusterconsensus.transport.base import Transport
+from clusterconsensus.transport.tcp import TcpTransport
+from clusterconsensus.transport.tls import Tls
+
+ANNOUNCE_RETRY_SECONDS = 1.0
 
 
 class StoreOnParticipant(BaseStore):
-    """The methods of a store on a participant of your own.
+    """A store on a participant that the application creates itself.
 
-    Its state is a ``StoreState`` and its codec a ``StoreCodec``. Start this after the participant,
-    and close it before.
+    The participant's state must be a ``StoreState`` and its codec a ``StoreCodec``. Start the store
+    after the participant, and close it before the participant.
 
     Arguments:
         participant: The member.
-        state: Its state.
-        window: How much history the cluster keeps; equal on all members.
-        clock: Monotonic seconds.
-
-    ``client_addresses``, set before the start, is told to the other members.
+        state: The participant's state.
+        window: How much history the cluster keeps. Use the same value on all members.
+        clock: Returns monotonic seconds.
+        quota_bytes: The size limit of the store; see ``Store``.
     """
 
     def __init__(
@@ -47,86 +67,168 @@ class StoreOnParticipant(BaseStore):
         state: StoreState,
         window: HistoryRetention | None = None,
         clock: Callable[[], float] = boot_seconds,
+        *,
+        quota_bytes: int | None = None,
     ) -> None:
+        if not (
+            quota_bytes is None or (type(quota_bytes) is int and 0 < quota_bytes <= MAX_INTEGER)
+        ):
+            raise SettingsError(
+                f"quota_bytes must be an integer from 1 to 2**63 - 1, got {quota_bytes!r:.80}"
+            )
         super().__init__()
         self.participant = participant
         self.state = state
         self._clock = clock
         self._housekeeping = Housekeeping(
-            state, self.change, lambda: participant.is_master, clock, window or HistoryRetention()
+            state,
+            self.change,
+            lambda: participant.is_master,
+            clock,
+            window or HistoryRetention(),
+            quota_bytes,
         )
         self._running: list[asyncio.Task[None]] = []
         self._affinity: LoopAffinity | None = None
-        self._answered_revision = 0
-        self.client_addresses: tuple[str, ...] = ()
+        self._has_formed = True
+        self._acknowledged_revision = 0
+        self._client_addresses: tuple[str, ...] = ()
+        self._addresses_changed = asyncio.Event()
 
     async def start(self) -> None:
-        """Begin to end leases and to compact history, whenever this member leads."""
+        """Start the background tasks that expire leases and compact the history."""
         self._affinity = LoopAffinity(
             f"the store of member {self.participant.member.id!r}",
             "clusterconsensus.sync.Store, whose calls may come from any thread",
         )
-        self._running = [asyncio.create_task(self._housekeeping.run(), name="store housekeeping")]
-        if self.client_addresses:
-            self._running.append(asyncio.create_task(self._announce(), name="store announcing"))
+        self._running = [
+            asyncio.create_task(self._housekeeping.run(), name="store housekeeping"),
+            asyncio.create_task(self._follow_member(), name="store member events"),
+            asyncio.create_task(self._announce(), name="store announcing"),
+        ]
 
     async def aclose(self) -> None:
-        """Let go of everything that is held here.
+        """Release the locks and leases of this store, and end its watches.
 
         Raises:
-            WrongLoopError: it was started in another event loop; nothing was done.
+            WrongLoopError: the store was started in another event loop; nothing was done.
         """
         self._check_loop()
-        await self.settle()
-        for task in self._running:
-            task.cancel()
+        try:
+            await self.settle()
+        finally:
+            for task in self._running:
+                task.cancel()
+            self.state.watches.close(ParticipantClosedError("the store is closed"))
         await asyncio.gather(*self._running, return_exceptions=True)
-        self.state.watches.close(ParticipantClosedError("the store is closed"))
 
     def _check_loop(self) -> None:
         if self._affinity is not None:
             self._affinity.check()
 
+    async def _follow_member(self) -> None:
+        """Pass on changes of master, and end all watches when the member stops serving."""
+        try:
+            async with contextlib.aclosing(self.participant.events()) as events:
+                while True:
+                    self._housekeeping.on_master_changed()
+                    # Like every call, this raises once the member is removed, diverged or stopped.
+                    with contextlib.suppress(ReadFailedError):
+                        await self.participant.read(lambda _: None, consistency="local")
+                    await anext(events, None)
+        except ConsensusError as error:
+            self.state.watches.close(error)
+
+    @property
+    def client_addresses(self) -> tuple[str, ...]:
+        """Where this member serves clients. Assigning announces the addresses to all members."""
+        return self._client_addresses
+
+    @client_addresses.setter
+    def client_addresses(self, addresses: Sequence[str]) -> None:
+        check(Announce(self.participant.member.id, tuple(addresses)))
+        if tuple(addresses) != self._client_addresses:
+            self._client_addresses = tuple(addresses)
+            self._addresses_changed.set()
+
     async def _announce(self) -> None:
-        """Tell everybody where this member answers clients, unless it is known."""
         name = self.participant.member.id
-        while True:
-            with contextlib.suppress(ConsensusError):
-                known = await self.participant.read(lambda _: self.state.addresses.get(name))
-                if known != self.client_addresses:
-                    await self.change(Announce(name, self.client_addresses))
-                return
-            await asyncio.sleep(1.0)
+        while await self._addresses_changed.wait():
+            self._addresses_changed.clear()
+            try:
+                known = await self.participant.read(lambda _: self.state.addresses.get(name, ()))
+                if known != self._client_addresses:
+                    await self.change(Announce(name, self._client_addresses))
+            except ConsensusError:
+                self._addresses_changed.set()
+                await asyncio.sleep(ANNOUNCE_RETRY_SECONDS)
 
     def lease_seconds_left(self, id: int) -> float:
-        """How long a lease lives without another renewal, as far as this member can tell."""
-        return self._housekeeping.seconds_left(id)
+        """Return how long a lease lasts without another renewal, as far as this member knows."""
+        return self._housekeeping.leases.seconds_left(id)
 
     @property
     def known_revision(self) -> int:
-        """The latest one that anybody was told of here. The master may have applied a change, and
-        answered it, before this member has."""
-        return max(self._answered_revision, self.state.space.revision)
+        """The highest revision that a caller on this member has seen.
 
-    # -- verbs
+        The master can apply and acknowledge a change before this member has applied it.
+        """
+        return max(self._acknowledged_revision, self.state.space.revision)
+
+    # -- requests
 
     def now(self) -> float:
         return self._clock()
 
+    async def _until_formed(self) -> None:
+        """Wait for a new cluster, which needs all of its members once.
+
+        Operators start them one by one, so calls without their own timeout wait indefinitely. The
+        log names the missing members.
+        """
+        await self.participant.wait_for_master()
+        self._has_formed = True
+
     async def change(self, change: Change, *, timeout: float | None = None) -> Result:
         check(change)
-        return await self._answered(self.participant.submit(change, timeout=timeout))
+        if not self._has_formed and timeout is None:
+            await self._until_formed()
+        started = self._clock()
+        try:
+            return self._acknowledged(await self.participant.submit(change, timeout=timeout))
+        except ApplyError as error:
+            if not isinstance(refused := refusal(error), BatchLimitError):
+                raise refused from None
+        except (UnsupportedOperationError, InvalidOperationError):
+            # A member that has just started learns the feature level by catching up.
+            try:
+                await self.participant.ping_master(timeout)
+            except ReadFailedError as error:
+                raise NoMasterError(f"the change was not sent: {error}") from None
+            if self.participant.feature_level < LIMITS_LEVEL:
+                raise
+        return await self._resubmit(change, started, timeout)
+
+    async def _resubmit(self, change: Change, started: float, timeout: float | None) -> Result:
+        """Submit a change again that was refused without effect, for a reason that passes."""
+        if timeout is None:
+            timeout = self.participant._settings.submit_timeout_seconds
+        while (left := started + timeout - self._clock()) > 0:
+            try:
+                return self._acknowledged(await self.participant.submit(change, timeout=left))
+            except ApplyError as error:
+                if not isinstance(refused := refusal(error), BatchLimitError):
+                    raise refused from None
+        raise OverloadedError(f"the change timed out after {timeout} s and was not applied")
 
     async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> Result:
-        """See ``BaseStore``."""
-        return await self._answered(self.participant.retry(error, timeout=timeout))
-
-    async def _answered(self, answer: Awaitable[Result]) -> Result:
         try:
-            result = await answer
-        except ApplyError as error:
-            raise refusal(error) from None
-        self._answered_revision = max(self._answered_revision, result.revision)
+            return self._acknowledged(await self.participant.retry(error, timeout=timeout))
+        except ApplyError as failure:
+            raise refusal(failure) from None
+
+    def _acknowledged(self, result: Result) -> Result:
+        self._acknowledged_revision = max(self._acknowledged_revision, result.revision)
         return result
 
     async def ask_all(
@@ -136,36 +238,76 @@ class StoreOnParticipant(BaseStore):
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
     ) -> list[RangeResult]:
-        for question in questions:
-            check_question(question)
+        for query in questions:
+            check_question(query)
+        if not self._has_formed and timeout is None:
+            await self._until_formed()
         return await self.participant.read(
-            lambda _: [self.state.space.range(question) for question in questions],
-            consistency=consistency,
-            timeout=timeout,
+            lambda _: self.state.read_ranges(questions), consistency=consistency, timeout=timeout
         )
 
-    def watch_range(self, question: Range) -> WatchStream:
+    def watch_range(self, question: Range) -> Watch:
         self._check_loop()
         check_question(question)
         since = question.revision or self.known_revision + 1
         return self.state.watches.open(*end_of(question), since)
 
+    def watch(
+        self,
+        key: Text = b"",
+        *,
+        prefix: bool = False,
+        revision: int = 0,
+        max_staleness_seconds: float | None = None,
+    ) -> WatchStream:
+        """Iterate over the revisions that change a key, as ``(revision, events)``.
+
+        Arguments:
+            key: The key; empty for all keys.
+            prefix: Whether to watch all keys that start with ``key``.
+            revision: The first revision to report; by default the next one.
+            max_staleness_seconds: How far this member may lag behind the cluster before the watch
+                raises. By default a watch on a partitioned member waits until the member is back.
+
+        Raises:
+            CompactedError: while iterating: the history no longer has the next revision.
+            StaleWatchError: while iterating: this member may be stale. Iterating again continues
+                without a gap.
+            RemovedError, ParticipantClosedError: while iterating: this member no longer serves.
+        """
+        watch = super().watch(key, prefix=prefix, revision=revision)
+        if max_staleness_seconds is None:
+            return watch
+        assert isinstance(watch, Watch)
+        return BoundedStalenessWatch(watch, self.participant, max_staleness_seconds)
+
 
 class Store(StoreOnParticipant):
-    """One member of a store of keys, which is the same on all members.
+    """One member of a replicated key-value store.
 
     The same program runs on every host::
 
         async with Store("a", members=MEMBERS, directory="var/a") as store:
             await store.put("color", "red")
 
+    In a new cluster, calls without a ``timeout`` wait until all members have started.
+
     Arguments:
         member: This member's id.
-        members: Every member's id and address, the same on every host.
+        members: The address of every member by its id, the same on every host.
         directory: Where this member keeps its files.
         cluster: The cluster's name.
         window: How much history is kept for reading and watching earlier revisions.
-        options: What else ``Participant`` takes: ``settings``, ``transport``, ``event_handler``.
+        quota_bytes: The size limit of the store. The master replicates its value, so use the same
+            on all members. None keeps the cluster's quota, which is 2 GiB initially.
+        tls: The certificates that authenticate and encrypt the connections between members.
+        transport: How members connect, instead of TCP at this member's address.
+        settings: Limits and timeouts.
+        event_handler: Is notified of masterships and commits.
+        environment: Replaces clocks, files and randomness, for simulators.
+
+    Raises:
+        SettingsError: an argument is invalid, or both ``tls`` and ``transport`` are given.
     """
 
     def __init__(
@@ -176,8 +318,21 @@ class Store(StoreOnParticipant):
         directory: str | PathLike[str],
         cluster: str = "store",
         window: HistoryRetention | None = None,
-        **options: Any,
+        quota_bytes: int | None = None,
+        tls: Tls | None = None,
+        transport: Transport | None = None,
+        settings: Settings | None = None,
+        event_handler: EventHandler | None = None,
+        environment: Environment | None = None,
     ) -> None:
+        if tls is not None:
+            if transport is not None:
+                raise SettingsError(
+                    "tls and transport must not be given together; pass tls to the transport"
+                )
+            own, _ = listed(member, members)
+            check_member(own, None)
+            transport = TcpTransport(own.address, tls=tls, settings=settings)
         state = StoreState()
         participant = Participant(
             cluster=cluster,
@@ -186,43 +341,24 @@ class Store(StoreOnParticipant):
             state=state,
             directory=directory,
             codec=StoreCodec(),
-            **options,
+            transport=transport,
+            settings=settings,
+            event_handler=event_handler,
+            environment=environment,
         )
-        super().__init__(participant, state, window)
+        super().__init__(participant, state, window, quota_bytes=quota_bytes)
         self._has_formed = False
 
     async def start(self) -> None:
-        """Start this member; returns when it takes part, which may be before there is a master."""
+        """Start this member. Returns when it takes part, which may be before there is a master."""
         await self.participant.start()
         self._has_formed = bool(self.participant.status().cluster_id)
         await super().start()
 
-    async def _until_formed(self, timeout: float | None) -> None:
-        """A new cluster needs all of its members once, and people start them one after the other:
-        until then a call without a time of its own waits. The log says for whom."""
-        if timeout is None:
-            await self.participant.wait_for_master()
-            self._has_formed = True
-
-    async def change(self, change: Change, *, timeout: float | None = None) -> Result:
-        """See ``BaseStore``; the first calls wait until the cluster has formed."""
-        if not self._has_formed:
-            await self._until_formed(timeout)
-        return await super().change(change, timeout=timeout)
-
-    async def ask_all(
-        self,
-        questions: Sequence[Range],
-        *,
-        consistency: Consistency = "linearizable",
-        timeout: float | None = None,
-    ) -> list[RangeResult]:
-        """See ``BaseStore``; the first calls wait until the cluster has formed."""
-        if not self._has_formed:
-            await self._until_formed(timeout)
-        return await super().ask_all(questions, consistency=consistency, timeout=timeout)
-
     async def aclose(self) -> None:
-        """Stop this member cleanly."""
-        await super().aclose()
-        await self.participant.aclose()
+        """Release the locks and leases of this store, and stop the member cleanly."""
+        self._check_loop()
+        try:
+            await super().aclose()
+        finally:
+            await self.participant.aclose()

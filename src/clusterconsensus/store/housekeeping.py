@@ -1,10 +1,6 @@
-"""What the master of a store does by itself: ending leases whose time is over, and compacting
-history.
+"""The master's background work: expiring leases, compacting history and setting the quota.
 
-Both are proposed as ordinary changes, so every member does them at the same place of the log. Each
-member notes by its own monotonic clock when a lease was renewed; a new master gives every lease
-its whole time again. The proposal to end a lease names how often it was renewed, so a renewal that
-comes first in the log makes it void.
+Each is proposed as an ordinary change, so that all members apply it at the same point of the log.
 """
 
 from __future__ import annotations
@@ -14,47 +10,52 @@ import contextlib
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable
-from heapq import heapify, heappop, heappush
 
 import msgspec
 
-from clusterconsensus.errors import ConsensusError
-from clusterconsensus.store.operations import Change, Compact, Result, RevokeLease
+from clusterconsensus.errors import ConsensusError, SettingsError
+from clusterconsensus.store.lease_expiry import LeaseExpiry
+from clusterconsensus.store.operations import Change, Compact, Result, SetQuota
 from clusterconsensus.store.state import StoreState
 
-AGAIN_SECONDS = 1.0
-"""How long after a failed proposal the next one is made."""
-
-LOOK_SECONDS = 1.0
-"""How often history is looked at."""
-
-AT_ONCE = 64
-"""Leases that are ended side by side."""
+INTERVAL_SECONDS = 1.0
+"""How often the history and the quota are checked."""
 
 
 class HistoryRetention(msgspec.Struct, frozen=True, kw_only=True):
-    """How much history a store keeps.
+    """How much history a store keeps for reading and watching earlier revisions.
+
+    The master compacts the history when it exceeds any of the limits. None disables a limit. With
+    all three disabled, only clients compact.
 
     Arguments:
-        revisions: So many of the latest revisions can be read and watched ...
-        seconds: ... for at most so long ...
-        bytes: ... as long as they take no more memory than this.
+        revisions: The number of revisions.
+        seconds: The age of the oldest revision.
+        bytes: The memory that the history takes.
     """
 
-    revisions: int = 10_000
-    seconds: float = 3600.0
-    bytes: int = 64 * 1024 * 1024
+    revisions: int | None = 10_000
+    seconds: float | None = 3600.0
+    bytes: int | None = 64 * 1024 * 1024
+
+    def __post_init__(self) -> None:
+        for name, limit in msgspec.structs.asdict(self).items():
+            if limit is not None and not (isinstance(limit, int | float) and limit >= 0):
+                raise SettingsError(
+                    f"the history limit {name!r} must be None or at least 0, got {limit!r:.80}"
+                )
 
 
 class Housekeeping:
-    """Runs on every member, and acts on the master.
+    """A task that runs on every member and proposes changes on the master.
 
     Arguments:
         state: This member's state.
         propose: Submits a change.
-        leads: Whether this member is master.
-        clock: Monotonic seconds.
-        window: How much history is kept.
+        leads: Returns whether this member is the master.
+        clock: Returns monotonic seconds.
+        window: How much history to keep.
+        quota_bytes: The quota to set; None keeps the cluster's current one.
     """
 
     def __init__(
@@ -64,104 +65,82 @@ class Housekeeping:
         leads: Callable[[], bool],
         clock: Callable[[], float],
         window: HistoryRetention,
+        quota_bytes: int | None = None,
     ) -> None:
+        self.leases = LeaseExpiry(state, clock)
         self._state = state
-        state.on_lease = self.on_lease
+        state.on_lease = self._on_lease
         self._propose = propose
         self._leads = leads
         self._clock = clock
-        self._window = window
-        self._renewed_at: dict[int, float] = {}
-        self._due: list[tuple[float, int]] = []
-        """A heap of when to look at a lease, at the earliest."""
-        self._led = False
-        self._leases = state.leases
-        """Those that ``_due`` knows; a snapshot brings others."""
+        self._retention = window
+        self._quota_bytes = quota_bytes
         self._marks: deque[tuple[float, int]] = deque()
-        """When which revision was the present one."""
+        """Samples of ``(time, current revision)``."""
+        self._aged_revision = -1
+        """The newest sampled revision that is older than the retention time."""
         self._compacted_at = clock()
-        self._changed = asyncio.Event()
+        self._check_at = self._wake_at = -math.inf
+        self._woken = asyncio.Event()
 
-    def on_lease(self, id: int) -> None:
-        """A lease was granted, renewed or ended here."""
-        lease = self._state.leases.get(id)
-        if lease is None:
-            self._renewed_at.pop(id, None)
-            return
-        is_new = id not in self._renewed_at
-        self._renewed_at[id] = now = self._clock()
-        if is_new and self._led:
-            heappush(self._due, (now + lease.ttl, id))
-            if self._due[0][1] == id:
-                self._changed.set()
+    def _on_lease(self, id: int) -> None:
+        self.leases.on_lease(id)
+        if self.leases.next_due < self._wake_at:
+            self._woken.set()
 
-    def seconds_left(self, id: int) -> float:
-        """How long a lease lives without another renewal, as far as this member can tell."""
-        lease = self._state.leases.get(id)
-        if lease is None:
-            return 0.0
-        now = self._clock()
-        return max(0.0, self._renewed_at.get(id, now) + lease.ttl - now)
-
-    def _begin(self) -> None:
-        """This member leads: every lease has its whole time from now on."""
-        now, self._leases = self._clock(), self._state.leases
-        self._renewed_at = dict.fromkeys(self._state.leases, now)
-        self._due = [(now + lease.ttl, lease.id) for lease in self._state.leases.values()]
-        heapify(self._due)
+    def on_master_changed(self) -> None:
+        """React at once when this member gains or loses the mastership."""
+        self.leases.set_master(self._leads())
+        self._woken.set()
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Run until cancelled."""
         while True:
-            leads = self._leads()
-            if leads and not (self._led and self._leases is self._state.leases):
-                self._begin()
-            self._led = leads
-            if leads:
-                await self._end_leases()
-                await self._compact()
-            soonest = self._due[0][0] if leads and self._due else math.inf
-            wait = min(LOOK_SECONDS, max(0.0, soonest - self._clock()))
-            self._changed.clear()
-            try:
-                async with asyncio.timeout(wait):
-                    await self._changed.wait()
-            except TimeoutError:
-                pass
+            self._woken.clear()
+            is_master = self._leads()
+            self.leases.set_master(is_master)
+            changes: list[Change] = []
+            if is_master:
+                changes += [*self.leases.expired(), *self.leases.checkpoints()]
+                if self._quota_bytes and self._quota_bytes != self._state.quota_bytes:
+                    changes.append(SetQuota(self._quota_bytes))
+            if self._clock() >= self._check_at:
+                self._check_at = self._clock() + INTERVAL_SECONDS
+                self._state.watches.trim()
+                self._sample_revision()
+                if is_master:
+                    changes += self._compaction()
+            await asyncio.gather(*map(self._try, changes))
+            self._wake_at = min(self._check_at, self.leases.next_due)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(max(0.001, self._wake_at - self._clock())):
+                    await self._woken.wait()
 
-    async def _end_leases(self) -> None:
-        now = self._clock()
-        over: list[RevokeLease] = []
-        while self._due and self._due[0][0] <= now and len(over) < AT_ONCE:
-            _, id = heappop(self._due)
-            lease, renewed_at = self._state.leases.get(id), self._renewed_at.get(id)
-            if lease is None or renewed_at is None:
-                continue
-            ends_at = renewed_at + lease.ttl
-            if ends_at > now:
-                heappush(self._due, (ends_at, id))
-            else:
-                over.append(RevokeLease(id, lease.renewals))
-                heappush(self._due, (now + AGAIN_SECONDS, id))  # should this come to nothing
-        await asyncio.gather(*map(self._try, over))
+    def _sample_revision(self) -> None:
+        now, seconds, marks = self._clock(), self._retention.seconds, self._marks
+        if seconds is None:
+            return
+        if not marks or now - marks[-1][0] >= seconds / 1000:
+            marks.append((now, self._state.space.revision))
+        while marks and now - marks[0][0] > seconds:
+            self._aged_revision = marks.popleft()[1]
 
-    async def _compact(self) -> None:
-        space, now, window = self._state.space, self._clock(), self._window
-        self._marks.append((now, space.revision))
-        oldest = space.revision - window.revisions
-        while self._marks and now - self._marks[0][0] > window.seconds:
-            oldest = max(oldest, self._marks.popleft()[1])
-        if space.history_bytes > window.bytes:
-            oldest = max(oldest, space.revision_within(window.bytes // 2))
-        # Seldom, and much at a time: each proposal is an entry of the log.
-        if (
-            oldest - space.compacted > window.revisions // 10
-            or (oldest > space.compacted and space.history_bytes > window.bytes)
-            or (oldest > space.compacted and now - self._compacted_at > window.seconds / 10)
-        ):
-            self._compacted_at = now
-            await self._try(Compact(oldest))
+    def _compaction(self) -> list[Compact]:
+        """Compact rarely and in large steps, because each compaction is a log entry."""
+        space, now, limits = self._state.space, self._clock(), self._retention
+        oldest = self._aged_revision
+        is_due = limits.seconds is not None and now - self._compacted_at > limits.seconds / 10
+        if limits.revisions is not None:
+            oldest = int(max(oldest, space.revision - limits.revisions))
+            is_due |= oldest - space.compacted > limits.revisions // 10
+        if limits.bytes is not None and space.history_bytes > limits.bytes:
+            oldest = max(oldest, space.history.revision_within(limits.bytes // 2))
+            is_due = True
+        if not is_due or oldest <= space.compacted:
+            return []
+        self._compacted_at = now
+        return [Compact(oldest)]
 
     async def _try(self, change: Change) -> None:
-        with contextlib.suppress(ConsensusError):  # looked at again
+        with contextlib.suppress(ConsensusError):  # proposed again later
             await self._propose(change)

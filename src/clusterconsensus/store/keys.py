@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from clusterconsensus.store.operations import Range, Transaction
+from clusterconsensus.store.operations import Compare, Delete, Question, Range, Transaction
 
 Text = str | bytes
 """Keys and values: a string stands for its UTF-8."""
@@ -36,6 +36,13 @@ def in_bytes(part: PartT) -> PartT:
             for name in ("compare", "success", "failure")
         }
     return msgspec.structs.replace(part, **changed) if changed else part
+
+
+def end_of(request: Question | Delete | Compare) -> tuple[bytes, bytes | None]:
+    """Return the first key and the exclusive end of a range, as ``SortedMap`` takes them."""
+    if not request.range_end:
+        return request.key, request.key + b"\0"
+    return request.key, None if request.range_end == b"\0" else request.range_end
 
 
 def prefix_end(prefix: bytes) -> bytes:

@@ -166,6 +166,8 @@ class RevokeLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="r
 
     id: int
     renewals: int | None = None
+    granted: int | None = None
+    """With ``renewals``: the sequence of the grant, in case the id was reused."""
 
 
 class Announce(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="announce"):
@@ -175,7 +177,31 @@ class Announce(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="anno
     addresses: tuple[str, ...] = ()
 
 
-Change = Put | Delete | Transaction | Compact | GrantLease | RenewLease | RevokeLease | Announce
+class CheckpointLeases(msgspec.Struct, frozen=True, array_like=True, tag="checkpoint"):
+    """Record how long leases have gone without a renewal, for members that restart."""
+
+    ages: tuple[tuple[int, int, int, int], ...]
+    """``(id, granted, renewals, milliseconds)`` for each lease."""
+
+
+class SetQuota(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="quota"):
+    """Set the size limit of the store."""
+
+    size_bytes: int
+
+
+Change = (
+    Put
+    | Delete
+    | Transaction
+    | Compact
+    | GrantLease
+    | RenewLease
+    | RevokeLease
+    | Announce
+    | CheckpointLeases
+    | SetQuota
+)
 """What goes through the log."""
 
 

@@ -8,7 +8,8 @@ a million keys neither stops the event loop nor doubles the memory.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import Generic, TypeVar
 
 V = TypeVar("V")
@@ -24,6 +25,11 @@ class _Block(Generic[V]):
         self.keys = keys
         self.values = values
         self.shared = False
+
+    def span(self, first: bytes, end: bytes | None) -> slice:
+        """Return the part of this block that lies in a range."""
+        start = bisect_left(self.keys, first)
+        return slice(start, len(self.keys) if end is None else bisect_left(self.keys, end, start))
 
 
 class SortedMap(Generic[V]):
@@ -62,17 +68,17 @@ class SortedMap(Generic[V]):
         """The same entries, for another owner; quick, and safe to read from another thread."""
         for block in self._blocks:
             block.shared = True
-        twin: SortedMap[V] = SortedMap()
-        twin._blocks = self._blocks.copy()
-        twin._firsts = self._firsts.copy()
-        twin._length = self._length
-        return twin
+        duplicate: SortedMap[V] = SortedMap()
+        duplicate._blocks = self._blocks.copy()
+        duplicate._firsts = self._firsts.copy()
+        duplicate._length = self._length
+        return duplicate
 
     def get(self, key: bytes) -> V | None:
-        place = bisect_right(self._firsts, key) - 1
-        if place < 0:
+        position = bisect_right(self._firsts, key) - 1
+        if position < 0:
             return None
-        block = self._blocks[place]
+        block = self._blocks[position]
         index = bisect_left(block.keys, key)
         if index < len(block.keys) and block.keys[index] == key:
             return block.values[index]
@@ -83,8 +89,8 @@ class SortedMap(Generic[V]):
         if not self._blocks:
             self._add_block([key], [value])
             return
-        place = max(0, bisect_right(self._firsts, key) - 1)
-        block = self._own(place)
+        position = max(0, bisect_right(self._firsts, key) - 1)
+        block = self._own(position)
         keys = block.keys
         index = bisect_left(keys, key)
         if index < len(keys) and keys[index] == key:
@@ -94,12 +100,12 @@ class SortedMap(Generic[V]):
         block.values.insert(index, value)
         self._length += 1
         if index == 0:
-            self._firsts[place] = key
+            self._firsts[position] = key
         if len(keys) >= 2 * BLOCK:
             upper = _Block(keys[BLOCK:], block.values[BLOCK:])
             del keys[BLOCK:], block.values[BLOCK:]
-            self._blocks.insert(place + 1, upper)
-            self._firsts.insert(place + 1, upper.keys[0])
+            self._blocks.insert(position + 1, upper)
+            self._firsts.insert(position + 1, upper.keys[0])
 
     def remove(self, key: bytes) -> None:
         """Remove an entry.
@@ -107,50 +113,78 @@ class SortedMap(Generic[V]):
         Raises:
             KeyError: there is none.
         """
-        place = bisect_right(self._firsts, key) - 1
-        if place >= 0:
-            index = bisect_left(self._blocks[place].keys, key)
-            if index < len(self._blocks[place].keys) and self._blocks[place].keys[index] == key:
-                block = self._own(place)
+        position = bisect_right(self._firsts, key) - 1
+        if position >= 0:
+            index = bisect_left(self._blocks[position].keys, key)
+            if (
+                index < len(self._blocks[position].keys)
+                and self._blocks[position].keys[index] == key
+            ):
+                block = self._own(position)
                 del block.keys[index], block.values[index]
                 self._length -= 1
                 if index == 0 and block.keys:
-                    self._firsts[place] = block.keys[0]
-                self._shrink(place)
+                    self._firsts[position] = block.keys[0]
+                self._shrink(position)
                 return
         raise KeyError(key)
 
-    def _shrink(self, place: int) -> None:
+    def remove_range(self, first: bytes, end: bytes | None) -> None:
+        """Remove all entries of a range."""
+        for position in reversed(self._overlapping(first, end)):
+            block = self._own(position)
+            span = block.span(first, end)
+            del block.keys[span], block.values[span]
+            self._length -= span.stop - span.start
+            if block.keys:
+                self._firsts[position] = block.keys[0]
+            self._shrink(position)
+
+    def update(self, entries: Mapping[bytes, V | None]) -> None:
+        """Set many entries; None removes a key if it is present."""
+        for key in sorted(entries):
+            value = entries[key]
+            if value is not None:
+                self.set(key, value)
+            elif self.get(key) is not None:
+                self.remove(key)
+
+    def _shrink(self, position: int) -> None:
         """Drop a block that has become empty, and join one that has become small with the next."""
-        block = self._blocks[place]
+        block = self._blocks[position]
         if not block.keys:
-            del self._blocks[place], self._firsts[place]
-        elif len(block.keys) < BLOCK // 4 and place + 1 < len(self._blocks):
-            after = self._blocks[place + 1]
+            del self._blocks[position], self._firsts[position]
+        elif len(block.keys) < BLOCK // 4 and position + 1 < len(self._blocks):
+            after = self._blocks[position + 1]
             if len(after.keys) < BLOCK:
                 block.keys += after.keys
                 block.values += after.values
-                del self._blocks[place + 1], self._firsts[place + 1]
+                del self._blocks[position + 1], self._firsts[position + 1]
 
-    def _own(self, place: int) -> _Block[V]:
-        """The block at a place, as one that nobody else reads."""
-        block = self._blocks[place]
+    def _own(self, position: int) -> _Block[V]:
+        """The block at a position, as one that nobody else reads."""
+        block = self._blocks[position]
         if block.shared:
-            block = self._blocks[place] = _Block(block.keys.copy(), block.values.copy())
+            block = self._blocks[position] = _Block(block.keys.copy(), block.values.copy())
         return block
 
-    def values(self, first: bytes = b"", end: bytes | None = None) -> Iterator[V]:
-        """The values of a range, in the order of their keys. The map must not change meanwhile."""
-        place = max(0, bisect_right(self._firsts, first) - 1)
-        while place < len(self._blocks):
-            block = self._blocks[place]
-            keys, held = block.keys, block.values
-            start = bisect_left(keys, first) if keys[0] < first else 0
-            if end is not None and keys[-1] >= end:
-                yield from held[start : bisect_left(keys, end)]
-                return
-            yield from held[start:] if start else held
-            place += 1
+    def values(
+        self, first: bytes = b"", end: bytes | None = None, reverse: bool = False
+    ) -> Iterator[V]:
+        """Iterate over the values of a range in key order. The map must not change meanwhile."""
+        return chain.from_iterable(self._slices(first, end, reverse))
+
+    def _slices(self, first: bytes, end: bytes | None, reverse: bool) -> Iterator[Iterable[V]]:
+        positions = self._overlapping(first, end)
+        for position in reversed(positions) if reverse else positions:
+            block = self._blocks[position]
+            values = block.values[block.span(first, end)]
+            yield reversed(values) if reverse else values
+
+    def _overlapping(self, first: bytes, end: bytes | None) -> range:
+        """Return the positions of the blocks that can hold keys of a range."""
+        low = max(0, bisect_right(self._firsts, first) - 1)
+        return range(low, len(self._blocks) if end is None else bisect_left(self._firsts, end))
 
     def count(self, first: bytes = b"", end: bytes | None = None) -> int:
         """How many entries a range has."""
@@ -158,7 +192,7 @@ class SortedMap(Generic[V]):
             return 0
         low = max(0, bisect_right(self._firsts, first) - 1)
         high = len(self._blocks) if end is None else bisect_left(self._firsts, end)
-        found = sum(len(block.keys) for block in self._blocks[low:high])
+        found = sum([len(block.keys) for block in self._blocks[low:high]])
         if high > low:
             found -= bisect_left(self._blocks[low].keys, first)
             if end is not None:

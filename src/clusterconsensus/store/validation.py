@@ -1,17 +1,39 @@
-"""What can be said against an operation without looking at the store: shape, size, repetition.
+"""Checks of a request that do not depend on the stored data: shape, size and duplicate keys.
 
-Each check gives the same answer everywhere, so it is made twice: where an operation comes in, for a
-quick answer that costs nobody else anything, and where it is applied.
+They give the same result everywhere, so they run twice: at the caller, for a quick error that costs
+the cluster nothing, and when the change is applied.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
 
-from clusterconsensus.store.errors import DuplicateKeyError, InvalidOperationError
+from clusterconsensus.store.errors import (
+    DuplicateKeyError,
+    InvalidOperationError,
+    TooManyOperationsError,
+)
+from clusterconsensus.store.keys import end_of as end_of
+from clusterconsensus.store.limits import (
+    MAX_DEPTH,
+    MAX_INTEGER,
+    MAX_TOTAL_OPERATIONS,
+    VALIDATION_STEPS,
+    Cost,
+    check_key,
+    check_lease,
+    check_value,
+)
+from clusterconsensus.store.limits import MAX_KEY_BYTES as MAX_KEY_BYTES
+from clusterconsensus.store.limits import MAX_OPERATIONS as MAX_OPERATIONS
+from clusterconsensus.store.limits import MAX_TTL_SECONDS as MAX_TTL_SECONDS
+from clusterconsensus.store.limits import MAX_VALUE_BYTES as MAX_VALUE_BYTES
 from clusterconsensus.store.operations import (
     Announce,
     Change,
+    CheckpointLeases,
     Compare,
     Delete,
     Follow,
@@ -20,170 +42,161 @@ from clusterconsensus.store.operations import (
     Put,
     Question,
     Range,
+    SetQuota,
     Transaction,
 )
 
-MAX_OPERATIONS = 128
-"""Comparisons, and operations of each branch, in one transaction."""
-
-MAX_DEPTH = 8
-"""Transactions within transactions."""
-
-MAX_KEY_BYTES = 64 * 1024
-
-MAX_VALUE_BYTES = 1024 * 1024
-"""Of one value; a result with it must fit into what ``apply`` may return."""
-
-MAX_TTL_SECONDS = 9_000_000_000
-
-MAX_LEASE = 2**63 - 1
-
+MAX_LEASE = MAX_INTEGER
 MAX_ADDRESSES = 8
 MAX_ADDRESS_CHARACTERS = 300
+MAX_CHECKPOINTED_LEASES = 1_000
+
+_AFTER_ALL_KEYS = b"\0"
 
 
-def check(change: Change) -> None:
-    """Refuse a change that no store takes.
+def check(change: Change, cost: Cost | None = None) -> None:
+    """Refuse a change that is invalid in every store.
 
     Raises:
-        InvalidOperationError: it names what is wrong, and the limit.
+        InvalidOperationError: the message names the problem and the limit.
     """
-    if type(change) is Put and not (change.ignore_value or change.ignore_lease):  # most are
+    if type(change) is Put and not (change.ignore_value or change.ignore_lease):  # the usual case
         if not 0 < len(change.key) <= MAX_KEY_BYTES or len(change.value) > MAX_VALUE_BYTES:
-            _check_operation(change, 1)
+            check_fields(change)
     elif isinstance(change, Transaction):
-        _check_transaction(change, 1)
-    elif isinstance(change, Put | Delete):
-        _check_operation(change, 1)
-    elif isinstance(change, Announce):
+        for part in walk(change):
+            if cost is not None:
+                cost.steps += VALIDATION_STEPS
+            check_fields(part)
+        check_duplicates(change)
+    else:
+        check_fields(change)
+
+
+def check_question(query: Question) -> None:
+    """Refuse a query that is invalid in every store."""
+    check_key(query.key, query.range_end)
+    if isinstance(query, Follow) and not 0 <= query.seconds < math.inf:
+        raise InvalidOperationError(
+            f"the watch timeout must be finite and not negative, got {query.seconds}"
+        )
+
+
+def changes_something(transaction: Transaction) -> bool:
+    """Return whether any branch of a transaction writes."""
+    return any(isinstance(part, Put | Delete) for part in walk(transaction))
+
+
+def walk(change: Change, limit: float = MAX_TOTAL_OPERATIONS) -> Iterator[Change | Range | Compare]:
+    """Yield a change and all comparisons and operations in it, level by level.
+
+    Raises:
+        InvalidOperationError: transactions are nested too deeply or have too many operations.
+    """
+    yield change
+    transactions = [(change, 1)] if isinstance(change, Transaction) else []
+    total = 0
+    for transaction, depth in transactions:
+        if depth > MAX_DEPTH:
+            raise InvalidOperationError(f"transactions are nested more than {MAX_DEPTH} deep")
+        for parts in (transaction.compare, transaction.success, transaction.failure):
+            if len(parts) > MAX_OPERATIONS:
+                raise TooManyOperationsError(
+                    f"a transaction with {len(parts)} operations exceeds the limit of "
+                    f"{MAX_OPERATIONS}"
+                )
+            total += len(parts)
+            if total > limit:
+                raise TooManyOperationsError(
+                    f"the nested transactions exceed the limit of {limit} operations in total"
+                )
+            for part in parts:
+                if isinstance(part, Transaction):
+                    transactions.append((part, depth + 1))
+                yield part
+
+
+def check_fields(part: Change | Range | Compare) -> None:
+    """Check the fields of one item that ``walk`` yields."""
+    if isinstance(part, Put):
+        check_key(part.key)
+        check_value(part.value)
+        if part.ignore_value and part.value:
+            raise InvalidOperationError("a put with ignore_value must not have a value")
+        if part.ignore_lease and part.lease:
+            raise InvalidOperationError("a put with ignore_lease must not have a lease")
+    elif isinstance(part, (Compare, Range, Delete)):
+        check_key(part.key, part.range_end)
+    elif isinstance(part, GrantLease):
+        check_lease(part.id, part.ttl)
+    else:
+        _check_maintenance(part)
+
+
+def _check_maintenance(change: Change) -> None:
+    if isinstance(change, Announce):
         if len(change.addresses) > MAX_ADDRESSES or any(
             len(each) > MAX_ADDRESS_CHARACTERS for each in (change.member, *change.addresses)
         ):
             raise InvalidOperationError(
-                f"a member has up to {MAX_ADDRESSES} addresses for clients, of up to "
-                f"{MAX_ADDRESS_CHARACTERS} characters"
+                f"a member must have at most {MAX_ADDRESSES} client addresses, of at most "
+                f"{MAX_ADDRESS_CHARACTERS} characters each"
             )
-    elif isinstance(change, GrantLease):
-        if not 0 < change.id <= MAX_LEASE:
-            raise InvalidOperationError(f"a lease has an id from 1 to 2**63 - 1, not {change.id}")
-        if not 0 < change.ttl <= MAX_TTL_SECONDS:
+    elif isinstance(change, SetQuota):
+        if not 0 < change.size_bytes <= MAX_INTEGER:
             raise InvalidOperationError(
-                f"a lease lives for 1 to {MAX_TTL_SECONDS} seconds, not {change.ttl}"
+                f"the quota must be 1 to 2**63 - 1 bytes, got {change.size_bytes}"
             )
-
-
-def check_question(asked: Question) -> None:
-    """Refuse a question that no store answers."""
-    _check_key(asked.key, asked.range_end)
-    if isinstance(asked, Follow) and not 0 <= asked.seconds < float("inf"):
-        raise InvalidOperationError(f"one follows for a number of seconds, not {asked.seconds}")
-
-
-def changes_something(transaction: Transaction) -> bool:
-    """Whether one of its branches might."""
-    return any(
-        changes_something(each) if isinstance(each, Transaction) else not isinstance(each, Range)
-        for branch in (transaction.success, transaction.failure)
-        for each in branch
-    )
-
-
-def _check_key(key: bytes, range_end: bytes = b"") -> None:
-    if not key:
-        raise InvalidOperationError("a key must have at least one byte")
-    if len(key) > MAX_KEY_BYTES or len(range_end) > MAX_KEY_BYTES:
-        raise InvalidOperationError(
-            f"a key of {max(len(key), len(range_end))} bytes exceeds the limit of {MAX_KEY_BYTES}"
+    elif isinstance(change, CheckpointLeases) and len(change.ages) > MAX_CHECKPOINTED_LEASES:
+        raise TooManyOperationsError(
+            f"a checkpoint of {len(change.ages)} leases exceeds the limit of "
+            f"{MAX_CHECKPOINTED_LEASES}"
         )
 
 
-def _check_operation(operation: Operation, depth: int) -> None:
-    if isinstance(operation, Transaction):
-        _check_transaction(operation, depth + 1)
-        return
-    if not isinstance(operation, Put):
-        _check_key(operation.key, operation.range_end)
-        return
-    _check_key(operation.key)
-    if len(operation.value) > MAX_VALUE_BYTES:
-        raise InvalidOperationError(
-            f"a value of {len(operation.value)} bytes exceeds the limit of {MAX_VALUE_BYTES}"
-        )
-    if operation.ignore_value and operation.value:
-        raise InvalidOperationError("a put with ignore_value brings no value")
-    if operation.ignore_lease and operation.lease:
-        raise InvalidOperationError("a put with ignore_lease names no lease")
-
-
-def _check_transaction(transaction: Transaction, depth: int) -> None:
-    if depth > MAX_DEPTH:
-        raise InvalidOperationError(f"transactions are nested more than {MAX_DEPTH} deep")
-    largest = max(map(len, (transaction.compare, transaction.success, transaction.failure)))
-    if largest > MAX_OPERATIONS:
-        raise InvalidOperationError(
-            f"a transaction with {largest} operations exceeds the limit of {MAX_OPERATIONS}"
-        )
-    for compare in transaction.compare:
-        _check_compare(compare)
+def check_duplicates(transaction: Transaction) -> None:
+    """Raise ``DuplicateKeyError`` if a transaction could write one key twice."""
     for branch in (transaction.success, transaction.failure):
-        for operation in branch:
-            _check_operation(operation, depth)
-    if depth == 1:
-        for branch in (transaction.success, transaction.failure):
-            if len(branch) > 1 or any(isinstance(each, Transaction) for each in branch):
-                _Touched().add_branch(branch)
+        if len(branch) > 1 or (branch and isinstance(branch[0], Transaction)):
+            _WriteSet(branch)
 
 
-def _check_compare(compare: Compare) -> None:
-    _check_key(compare.key, compare.range_end)
-
-
-class _Touched:
+class _WriteSet:
     """The keys that a branch may put, and the ranges that it may delete.
 
-    A deletion of everything from a key on does not count, as in etcd: so a transaction can clear
+    As in etcd, deleting everything from a key on does not count, so that a transaction can clear
     the store and fill it again.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, branch: Sequence[Operation]) -> None:
         self.puts: set[bytes] = set()
-        self.deletes: list[tuple[bytes, bytes | None]] = []
+        self.bounds: list[bytes] = []
+        """The start and the end of each deleted range, merged and sorted."""
+        for each in branch:
+            if isinstance(each, Delete) and each.range_end != _AFTER_ALL_KEYS:
+                self._add_delete(each.key, each.range_end or each.key + b"\0")
+        for each in branch:
+            if isinstance(each, Transaction):
+                self._add_either(_WriteSet(each.success), _WriteSet(each.failure))
+        for each in branch:
+            if isinstance(each, Put):
+                self._add_put(each.key)
 
-    def add_branch(self, branch: Sequence[Operation]) -> None:
-        """Add operations that may all be done.
+    def _add_either(self, success: _WriteSet, failure: _WriteSet) -> None:
+        """Add two branches of which only one runs."""
+        for key in sorted(success.puts | failure.puts):
+            self._add_put(key)
+        bounds = success.bounds + failure.bounds
+        for first, end in zip(bounds[::2], bounds[1::2], strict=True):
+            self._add_delete(first, end)
 
-        Raises:
-            DuplicateKeyError: two of them may change the same key.
-        """
-        self.deletes += [
-            end_of(each) for each in branch if isinstance(each, Delete) and each.range_end != b"\0"
-        ]
-        for operation in branch:
-            if isinstance(operation, Transaction):
-                either = [_Touched(), _Touched()]  # only one of the two is done
-                either[0].add_branch(operation.success)
-                either[1].add_branch(operation.failure)
-                self._add_puts(either[0].puts | either[1].puts)
-                self.deletes += either[0].deletes + either[1].deletes
-        for operation in branch:
-            if isinstance(operation, Put):
-                self._add_puts({operation.key})
+    def _add_delete(self, first: bytes, end: bytes) -> None:
+        if first < end:
+            # An odd index lies inside a range, which then absorbs that bound.
+            low, high = bisect_left(self.bounds, first), bisect_right(self.bounds, end)
+            self.bounds[low:high] = (first, end)[low % 2 : 2 - high % 2]
 
-    def _add_puts(self, keys: set[bytes]) -> None:
-        twice = self.puts & keys
-        if not twice and self.deletes:
-            twice = {key for key in keys if _is_in(key, self.deletes)}
-        if twice:
-            raise DuplicateKeyError(f"the transaction changes the key {min(twice)!r} twice")
-        self.puts |= keys
-
-
-def _is_in(key: bytes, ranges: list[tuple[bytes, bytes | None]]) -> bool:
-    return any(first <= key and (end is None or key < end) for first, end in ranges)
-
-
-def end_of(asked: Question | Delete | Compare) -> tuple[bytes, bytes | None]:
-    """The first key of a range and its end, as ``SortedMap`` takes them."""
-    if not asked.range_end:
-        return asked.key, asked.key + b"\0"
-    return asked.key, None if asked.range_end == b"\0" else asked.range_end
+    def _add_put(self, key: bytes) -> None:
+        if key in self.puts or bisect_right(self.bounds, key) % 2:
+            raise DuplicateKeyError(f"the transaction changes the key {key!r:.200} twice")
+        self.puts.add(key)

@@ -10,9 +10,9 @@ from clusterconsensus.errors import ConsensusError, Outcome
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.recipes.actors import HostedStore, RecipeActors
 from clusterconsensus.store.errors import CompactedError, LeaseLostError
+from clusterconsensus.store.history import events_in
 from clusterconsensus.store.operations import Event
 from clusterconsensus.store.recipes.queue import Entry
-from clusterconsensus.store.watch import events_in
 
 
 class Counting(RecipeActors):
