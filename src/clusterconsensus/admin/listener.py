@@ -20,7 +20,7 @@ because the owner of another name could point it at this host.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from importlib import resources
@@ -239,24 +239,13 @@ class Admin:
         return any(tls.speaks_for(names, seat.id) for seat in seats)
 
     async def _livez(self, request: Request) -> Response:
-        return _probed(probes.alive(self._participants))
+        return probe_response(probes.alive(self._participants))
 
     async def _readyz(self, request: Request) -> Response:
-        return _probed(await self._readiness.why_not())
+        return probe_response(await self._readiness.why_not())
 
     async def _metrics(self, request: Request) -> Response:
-        try:
-            from prometheus_client import CollectorRegistry
-            from prometheus_client.exposition import choose_encoder
-
-            from clusterconsensus.monitoring.prometheus import ParticipantCollector
-        except ModuleNotFoundError as error:
-            text = f"{error}: pip install 'clusterconsensus[prometheus]'\n"
-            return PlainTextResponse(text, 501)
-        registry = CollectorRegistry()
-        registry.register(ParticipantCollector(*self._participants))
-        encode, kind = choose_encoder(request.headers.get("accept", ""))
-        return Response(encode(registry), media_type=kind)
+        return metrics_response(self._participants, request)
 
     async def _status(self, request: Request) -> Response:
         found = []
@@ -351,7 +340,24 @@ async def _end(task: asyncio.Task[None]) -> None:
     await asyncio.wait({task})
 
 
-def _probed(wrong: list[str]) -> Response:
+def metrics_response(participants: Sequence[Participant[Any]], request: Request) -> Response:
+    """Return the metrics of participants, in the format that the request accepts."""
+    try:
+        from prometheus_client import CollectorRegistry
+        from prometheus_client.exposition import choose_encoder
+
+        from clusterconsensus.monitoring.prometheus import ParticipantCollector
+    except ModuleNotFoundError as error:
+        text = f"{error}: pip install 'clusterconsensus[prometheus]'\n"
+        return PlainTextResponse(text, 501)
+    registry = CollectorRegistry()
+    registry.register(ParticipantCollector(*participants))
+    encode, kind = choose_encoder(request.headers.get("accept", ""))
+    return Response(encode(registry), media_type=kind)
+
+
+def probe_response(wrong: list[str]) -> Response:
+    """Return the response to a probe: 503 with the problems, or 200 if there are none."""
     return PlainTextResponse("\n".join(wrong or ["ok"]) + "\n", 503 if wrong else 200)
 
 

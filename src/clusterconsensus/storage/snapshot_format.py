@@ -31,6 +31,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
+from hashlib import sha256
 from typing import TypeAlias
 
 import msgspec
@@ -212,6 +213,14 @@ def _resized(parts: Iterable[Data]) -> Iterator[Data]:
         yield bytes(waiting)
 
 
+def etcdctl_padding(size_bytes: int) -> bytes:
+    """Return the zeros that follow END in a backup made with ``etcdctl snapshot save``.
+
+    etcdctl only accepts a multiple of 512 bytes followed by their SHA-256.
+    """
+    return bytes(-size_bytes % 512)
+
+
 # -- reading
 
 
@@ -308,8 +317,19 @@ class SnapshotFile:
         self.totals.size_bytes = self.size_bytes
         if content != _END.pack(*msgspec.structs.astuple(self.totals)):
             raise self._damaged(offset, "the end tells of other content")
-        if self._more():
+        if self._more() and not self._has_etcdctl_trailer():
             raise self._damaged(self.size_bytes, "bytes stand behind the end")
+
+    def _has_etcdctl_trailer(self) -> bool:
+        """Return whether the rest of the file is exactly the trailer of ``etcdctl_padding``."""
+        padding, digest = etcdctl_padding(self.size_bytes), sha256()
+        trailer = self._read(self.size_bytes, len(padding) + digest.digest_size + 1)
+        if len(trailer) != len(padding) + digest.digest_size:
+            return False
+        for offset in range(0, self.size_bytes, READ_BYTES):
+            digest.update(self._read(offset, min(READ_BYTES, self.size_bytes - offset)))
+        digest.update(padding)
+        return trailer == padding + digest.digest()
 
     def _read_head(self) -> SnapshotHead:
         fixed = self._take(_PREAMBLE.size, "is no snapshot: it is too short")

@@ -112,6 +112,7 @@ class Tls:
     """Where the files are, whatever becomes of the working directory."""
     _members: Callable[[], Iterable[str]] = field(init=False, repr=False, compare=False)
     """See ``for_members``."""
+    _allows_tls12: bool = field(default=False, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         paths = tuple(
@@ -130,17 +131,19 @@ class Tls:
                     f"the member_name {self.member_name!r} covers {name}, which is for clients"
                 )
 
-    def for_members(self, ids: Callable[[], Iterable[str]]) -> Tls:
+    def for_members(self, ids: Callable[[], Iterable[str]], *, allow_tls12: bool = False) -> Tls:
         """The same files, for a process that others are to take for members: a new certificate that
         they would refuse is used only if they would refuse the former one, too.
 
         Arguments:
             ids: Tells the ids of these members; called in any thread.
+            allow_tls12: Accept TLS 1.2 as well, for a port that serves third-party clients.
         """
         found = copy(self)
         for made in ("_newest", "_protocols"):
             vars(found).pop(made, None)
         vars(found)["_members"] = ids
+        vars(found)["_allows_tls12"] = allow_tls12
         return found
 
     def name_of(self, member_id: str) -> str:
@@ -321,6 +324,10 @@ class Tls:
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         if context.protocol == ssl.PROTOCOL_TLS_SERVER:
             context.num_tickets = 0  # who resumes a session would not be examined again
+            if self._allows_tls12:
+                context.minimum_version = ssl.TLSVersion.TLSv1_2
+                context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
+                context.set_ciphers("@SECLEVEL=2:ECDHE+AESGCM:ECDHE+CHACHA20")
         if protocols:
             context.set_alpn_protocols(list(protocols))
         certificate, key, authority = self._paths

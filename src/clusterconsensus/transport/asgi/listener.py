@@ -240,7 +240,12 @@ class Listener:
             )
         except OSError as error:
             accepted.close()
-            self._admission.log.warn(host, "greet", f"did not get through to us: {error!r}")
+            advice = self._handshake_advice(error)
+            self._admission.log.warn(host, "greet", f"failed to connect: {error!r}{advice}")
+
+    def _handshake_advice(self, error: OSError) -> str:
+        """Return a remedy to append to the log line of a failed handshake, or ""."""
+        return ""
 
     def _connection(self) -> HttpConnection:
         return HttpConnection(

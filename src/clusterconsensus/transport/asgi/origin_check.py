@@ -62,7 +62,7 @@ def only_by_own_name(app: ASGIApp) -> ASGIApp:
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
-            for host in _hosts(scope["headers"]):
+            for host in hosts_in(scope["headers"]):
                 if not is_loopback(host):
                     shown = printable(host, 100)
                     denied = DeniedError(
@@ -77,7 +77,7 @@ def only_by_own_name(app: ASGIApp) -> ASGIApp:
     return guarded
 
 
-def _hosts(headers: Headers) -> list[str]:
+def hosts_in(headers: Headers) -> list[str]:
     """Which hosts a request is for, without their ports: one, or none from an old program."""
     found = []
     for name, value in headers:
