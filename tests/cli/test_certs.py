@@ -60,8 +60,8 @@ def test_members_and_clients_meet_where_verification_is_strict(
     with pytest.raises(ssl.SSLError, match="unsuitable certificate purpose"):
         handshake(dialing, accepting, "a.member.clusterconsensus.internal")
     output = capsys.readouterr().out
-    assert "It speaks for a and B.c and for no other member." in output
-    assert "It may read and submit." in output
+    assert "It authenticates a and B.c and no other member." in output
+    assert "Permissions: read and submit." in output
     for line in re.findall(r"^(\S+): .*private key", output, re.MULTILINE):
         assert Path(line).stat().st_mode & 0o777 == 0o600
 
@@ -86,9 +86,9 @@ def test_nothing_is_overwritten_unasked(tmp_path: Path, capsys: Output) -> None:
     ("arguments", "reason"),
     [
         (["member", "{}", "a..b"], r"a certificate cannot hold 'a\.\.b\.member"),
-        (["member", "{}", "x" * 64], "between its dots stand 1 to 63"),
+        (["member", "{}", "x" * 64], "label must have 1 to 63"),
         (["member", "{}", "a", "--host", "bücher.example"], "cannot hold 'bücher"),
-        (["member", "{}", "a", "--days", "9999"], "the authority itself ends on"),
+        (["member", "{}", "a", "--days", "9999"], "the CA certificate expires on"),
         (["member", "{}/nowhere", "a"], r"authority\.pem cannot be read: No such file"),
         (["show", "{}/authority.key"], "it holds no certificate but: private key"),
     ],
@@ -128,8 +128,8 @@ def test_show(tmp_path: Path, capsys: Output) -> None:
     capsys.readouterr()
     assert certs("show", tmp_path / "member-a.pem") == 0
     told = capsys.readouterr().out
-    assert re.match(r"CN=a: good until \d{4}-\d\d-\d\d, 29 days from now\n", told)
-    assert told.endswith("  speaks for the member a\n  host ::1\n")
+    assert re.match(r"CN=a: valid until \d{4}-\d\d-\d\d, 29 days from now\n", told)
+    assert told.endswith("  authenticates member a\n  host ::1\n")
     assert certs("show", tmp_path / "member-a.pem", "--days", "31") == 1
     both = tmp_path / "both.pem"
     both.write_text(
@@ -139,9 +139,9 @@ def test_show(tmp_path: Path, capsys: Output) -> None:
     assert certs("show", both) == 0
     told = capsys.readouterr().out
     assert "CN=shop" in told
-    assert "  an authority: signs certificates\n" in told
-    assert "  a client that may admin\n" in told
+    assert "  a certificate authority (CA)\n" in told
+    assert "  client permission: admin\n" in told
     assert certs("member", tmp_path, "old", "--days", "0") == 0
     capsys.readouterr()
     assert certs("show", tmp_path / "member-old.pem") == 1
-    assert "ENDED on" in capsys.readouterr().out
+    assert "EXPIRED on" in capsys.readouterr().out

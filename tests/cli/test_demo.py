@@ -66,7 +66,7 @@ def test_a_run_loses_nothing_and_keeps_what_it_is_told_to(temporary: Path) -> No
         "member-c",
     }
     records = [record for path in directory.glob("*.journal") for record in read_journal(path)]
-    acknowledged = [key for fate, key in records if fate is TransferOutcome.ACKNOWLEDGED]
+    acknowledged = [key for outcome, key in records if outcome is TransferOutcome.ACKNOWLEDGED]
     assert len(acknowledged) == report.acknowledged
 
 

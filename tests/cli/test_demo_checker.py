@@ -9,7 +9,7 @@ import pytest
 
 from clusterconsensus import Context
 from clusterconsensus.cli.demo.bank import ACCOUNTS, Bank, Book, book_of, transfer_of
-from clusterconsensus.cli.demo.checker import JournalError, Verdict, check, fates_of
+from clusterconsensus.cli.demo.checker import JournalError, Verdict, check, outcomes_of
 from clusterconsensus.cli.demo.plan import FaultKind, plan_faults
 from clusterconsensus.cli.demo.report import Failover, Report, report_of
 from clusterconsensus.cli.demo.writer import Journal, TransferOutcome, read_journal
@@ -134,7 +134,7 @@ def test_a_journal_says_what_was_written_into_it(tmp_path: Path) -> None:
 
 def test_two_records_of_one_transfer_are_an_error() -> None:
     with pytest.raises(JournalError, match=r"w0\.0\.1 is recorded twice"):
-        fates_of([(TransferOutcome.UNKNOWN, "w0.0.1"), (TransferOutcome.ACKNOWLEDGED, "w0.0.1")])
+        outcomes_of([(TransferOutcome.UNKNOWN, "w0.0.1"), (TransferOutcome.ACKNOWLEDGED, "w0.0.1")])
 
 
 def test_the_bank_counts_each_application_and_moves_the_money_each_time() -> None:

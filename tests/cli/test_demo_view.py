@@ -122,7 +122,7 @@ def test_a_loss_is_told() -> None:
     console = a_console(80)
     view.print_report(a_report(lost=5), console)
     text = text_of(console)
-    assert "broken its promise" in text
+    assert "violated its guarantees" in text
     assert "w0.0.1" in text
     assert "nothing was lost" not in text
 

@@ -168,7 +168,7 @@ def test_members_and_masters_are_changed(
             assert "priority 0" in err
             assert await command("master", "transfer", "b") == (0, "handed over to b\n", "")
             _, out, _ = await command("master", "show")
-            assert out.startswith(f"b ({held.member('b').address}) leads; proven in ")
+            assert out.startswith(f"b ({held.member('b').address}) is master; confirmed in ")
             _, out, _ = await command("master", "show", "--output", "json")
             assert json.loads(out)["master"]["id"] == "b"
             assert await command("member", "demote", "c") == (0, "demoted c\n", "")

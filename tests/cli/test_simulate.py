@@ -46,18 +46,18 @@ from tests.patience import PATIENCE
         (["--state", "nowhere:State", "--workload", "x:y"], "there is no module 'nowhere'"),
         (["--state", "collections:Counter"], "without the method apply"),
         (["--mutant", "no-such-bug"], "--mutant: no mutant 'no-such-bug'"),
-        (["--actions", "1,2"], "--actions: only with --seed"),
-        (["--until", "2"], "--until: only with --seed"),
-        (["--verbose"], "--verbose: only with --seed"),
+        (["--actions", "1,2"], "--actions: requires --seed"),
+        (["--until", "2"], "--until: requires --seed"),
+        (["--verbose"], "--verbose: requires --seed"),
         (["--seed", "1", "--actions", "1,x"], "--actions: must be numbers such as 2,5 or none"),
         (["--seed", "1", "--actions", "9999"], "the plan of seed 1 has no action 9999"),
-        (["--seed", "1", "--seeds", "2"], "--seeds: not with --seed"),
-        (["--seed", "1", "--first-seed", "0"], "--first-seed: not with --seed"),
-        (["--seed", "1", "--keep-going"], "--keep-going: not with --seed"),
-        (["--seed", "1", "--verbose", "--json"], "--verbose: not with --json"),
-        (["--seeds", "1", "--minutes", "1"], "--minutes: not with --seeds"),
-        (["--story", "figure_8", "--seed", "1"], "--seed: not with --story"),
-        (["--story", "figure_8", "--members", "3"], "--members: not with --story"),
+        (["--seed", "1", "--seeds", "2"], "--seeds: not allowed with --seed"),
+        (["--seed", "1", "--first-seed", "0"], "--first-seed: not allowed with --seed"),
+        (["--seed", "1", "--keep-going"], "--keep-going: not allowed with --seed"),
+        (["--seed", "1", "--verbose", "--json"], "--verbose: not allowed with --json"),
+        (["--seeds", "1", "--minutes", "1"], "--minutes: not allowed with --seeds"),
+        (["--story", "figure_8", "--seed", "1"], "--seed: not allowed with --story"),
+        (["--story", "figure_8", "--members", "3"], "--members: not allowed with --story"),
         (["--story", "no_such_story"], "--story: no file 'no_such_story'"),
         (["--report", "/nowhere/at/all.html"], "--report: there is no directory /nowhere/at"),
         (["--report", "/"], "--report: / is a directory"),
@@ -164,7 +164,7 @@ def test_a_long_run_must_have_come_by_rare_paths(
     assert run("--seeds", "19") == 0
     assert "never reached: adoption\n" in capsys.readouterr().out
     assert run("--seeds", "20") == 5
-    assert "proves less than it should" in capsys.readouterr().out
+    assert "coverage is incomplete" in capsys.readouterr().out
     assert run("--seeds", "20", "--no-require-rare") == 0
     assert run("--seeds", "20", "--faults", "cut") == 0
     assert run("--seeds", "2", "--faults", "cut", "--require-rare") == 5
@@ -200,8 +200,8 @@ def test_one_seed_is_told_in_full(capsys: pytest.CaptureFixture[str], tmp_path: 
 def test_a_seed_can_be_run_with_fewer_actions(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("--seed", "2", *QUICK, "--actions", "none", "--until", "0.5") == 0
     text = capsys.readouterr().out
-    assert "0.5 s of trouble" in text
-    assert "nothing goes wrong" in text
+    assert "0.5 s of faults" in text
+    assert "no faults" in text
     assert run("--seed", "2", *QUICK, "--actions", "1") == 0
     assert "       1    0.000  loss " in capsys.readouterr().out
 

@@ -76,7 +76,7 @@ def test_a_story_that_catches_a_bug_is_run_first_and_drawn(
     assert "--story promise_survives_a_restart" in html
     (command,) = first_failure(text)
     assert main(shlex.split(command)[1:]) == 1
-    assert "does not hold: line 7, win c with b: D2: b promises 2:c, durable 1:a" in (
+    assert "failed: line 7, win c with b: D2: b promises 2:c, durable 1:a" in (
         " ".join(capsys.readouterr().out.split())
     )
 
@@ -112,7 +112,7 @@ def test_a_check_that_cannot_be_drawn_leaves_the_page_to_the_seeds(
     monkeypatch.setattr(mutants, "kill", lambda mutant: Kill("drill gate", "I-4", "so", 0.1, 1))
     page = tmp_path / "why.html"
     assert run("--seeds", "9", *FRAGILE, "--mutant", bug, "--report", str(page)) == 1
-    assert "cannot be drawn; looking for a seed that can" in capsys.readouterr().out
+    assert "has no timeline; searching for a seed" in capsys.readouterr().out
     assert "violated at" in page.read_text()
 
 
@@ -124,7 +124,7 @@ def test_a_story_is_told(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> 
     assert main(["simulate", "--story", "figure_8", "--report", str(page)]) == 0
     text = capsys.readouterr().out
     recorded = stories.find("figure_8")
-    assert text == recorded + f"  drawn in: {page}\n"
+    assert text == recorded + f"  report:   {page}\n"
     assert "No violation was found" in page.read_text()
 
 
@@ -155,7 +155,7 @@ def test_a_story_that_makes_no_sense_is_refused(
     with pytest.raises(SystemExit) as exit_info:
         main(["simulate", "--story", str(path)])
     assert exit_info.value.code == 2
-    assert "--story: line 2, wait long: makes no sense" in capsys.readouterr().err
+    assert "--story: line 2, wait long: invalid command" in capsys.readouterr().err
 
 
 # -- the explorer
@@ -166,10 +166,10 @@ SMALL = ["--changes", "1", "--crashes", "0", "--hangs", "0", "--losses", "0", "-
 def test_the_explorer_tells_what_it_has_seen(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["explore", "--members", "1", *SMALL]) == 0
     text = capsys.readouterr().out
-    assert text.startswith("no state is wrong, and there are no others within the bounds\n")
+    assert text.startswith("no violation; all states within the bounds were visited\n")
     assert "states/s" in text
     assert main(["explore", "--states", "500"]) == 0
-    assert "there are more\n500 states, " in capsys.readouterr().out
+    assert "to visit more\n500 states, " in capsys.readouterr().out
     assert main(["explore", "--states", "500", "--json", "--reorder", "--ballots", "1"]) == 0
     (found,) = lines_of(capsys.readouterr().out)
     assert found["states"] == 500
@@ -239,4 +239,4 @@ def test_an_interrupted_exploration_says_how_far_it_came(
 
     monkeypatch.setattr(explore, "explore", interrupted)
     assert main(["explore"]) == 130
-    assert capsys.readouterr().err == "interrupted after 12,345 states; none is wrong\n"
+    assert capsys.readouterr().err == "interrupted after 12,345 states; no violation so far\n"

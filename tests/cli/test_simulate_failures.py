@@ -46,7 +46,7 @@ def test_a_failure_is_explained_and_can_be_replayed(
     assert "What it means: " in text
     assert "never reached" not in text
     full, smaller = first_failure(text)
-    assert f"drawn in: {page}" in text
+    assert f"report:   {page}" in text
     assert "--actions " in smaller
     assert "--actions " not in full
     html = page.read_text()
@@ -211,4 +211,4 @@ def test_a_state_that_answers_differently_is_told_what_to_change(
     assert run("--seed", "1", *QUICK, *own) in (1, 4)
     text = capsys.readouterr().out
     assert "I-13 is violated (safety)" in text
-    assert "What to change: Your state gives different answers" in text
+    assert "What to change: Your state returns different results" in text

@@ -44,7 +44,7 @@ def test_a_master_that_has_just_been_lost_is_not_heard() -> None:
     }
     data["status"] |= {**told, "master_seconds": None}
     seen.take("state", data)
-    assert seen.cells(seen.members["b"])["master heard"] == ("a, not now", True)
+    assert seen.cells(seen.members["b"])["master seen"] == ("a, no contact", True)
 
 
 def test_who_was_removed_goes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -65,7 +65,10 @@ def test_who_said_nothing_in_the_end_does_not_answer() -> None:
     assert seen.known is None
     seen.take("state", state("b", "b", "a", "b"))
     seen.end()
-    assert {name: each.silent for name, each in seen.members.items()} == {"a": "no answer", "b": ""}
+    assert {name: each.silent for name, each in seen.members.items()} == {
+        "a": "no response",
+        "b": "",
+    }
 
 
 def test_a_master_that_hangs_is_none_when_another_member_is_asked() -> None:

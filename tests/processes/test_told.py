@@ -68,7 +68,7 @@ def test_strangers_and_missing_members(tmp_path: Path) -> None:
         served.until("a", is_well)
         told = served.command("status")
         assert (told.returncode, "store: all is well" in told.stdout) == (0, True)
-        assert "not reached" not in told.stdout, "all three live on one host"
+        assert "unreachable" not in told.stdout, "all three live on one host"
 
         start_the_master_twice(served, tmp_path / "empty")
         start_the_master_twice(served, tmp_path / "copy", has_a_copy=True)
@@ -257,7 +257,7 @@ def test_members_that_hang_are_told_by_the_others(tmp_path: Path) -> None:
             told = served.command("status")
             assert (told.returncode, "all is well" in told.stdout) == (1, False), told
             rows = [line.split() for line in told.stdout.splitlines()]
-            assert [row[1] for row in rows if row and row[0] == "a"][-1] == "not", told
+            assert [row[1] for row in rows if row and row[0] == "a"][-1] == "unreachable", told
             for cluster in ((), ("--cluster", "store")):
                 listed = json.loads(
                     served.command("member", "list", "--output", "json", *cluster).stdout
@@ -270,7 +270,7 @@ def test_members_that_hang_are_told_by_the_others(tmp_path: Path) -> None:
                 served.processes[name].send_signal(signal.SIGSTOP)
             told = served.command("status", "--timeout", "0.5")
             assert (told.returncode, told.stdout) == (3, "")
-            assert told.stderr.count("no answer in 500 ms") == 3
+            assert told.stderr.count("timed out after 500 ms") == 3
         finally:
             for process in served.processes.values():
                 process.send_signal(signal.SIGCONT)

@@ -11,7 +11,7 @@ from typing import cast
 import msgspec
 import pytest
 
-from clusterconsensus.cli.commands.inspect import run
+from clusterconsensus.cli import main
 from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.consensus.types import Entry, EntryKind
 from clusterconsensus.errors import DamagedError
@@ -95,7 +95,7 @@ def test_a_torn_write_is_told_and_left(tmp_path: Path) -> None:
     assert "crash tore" in report.torn
     assert report.last_seq == 5
     assert content(tmp_path) == before
-    assert run(str(tmp_path), False, False) == 0
+    assert main(["inspect", str(tmp_path)]) == 0
 
 
 def test_a_damaged_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -110,7 +110,7 @@ def test_a_damaged_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str])
     assert "journal-00000001.log" in report.damage[0]
     with pytest.raises(DamagedError):
         list(entries(str(tmp_path)))
-    assert run(str(tmp_path), False, True) == 1
+    assert main(["inspect", str(tmp_path), "--entries"]) == 1
     assert "damaged" in capsys.readouterr().out
 
 
@@ -130,8 +130,8 @@ def test_not_ours(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "notes.txt").write_text("mine")
     assert inspect(str(tmp_path)).verdict == FOREIGN
     assert inspect(str(tmp_path / "missing")).verdict == FOREIGN
-    assert run(str(tmp_path), False, True) == 2
-    assert run(str(tmp_path / "missing"), True, True) == 2
+    assert main(["inspect", str(tmp_path), "--entries"]) == 2
+    assert main(["inspect", str(tmp_path / "missing"), "--json", "--entries"]) == 2
     assert "neither an identity nor a journal" in capsys.readouterr().out.replace("\n", " ")
 
 
@@ -139,12 +139,12 @@ def test_printed_and_as_json(tmp_path: Path, capsys: pytest.CaptureFixture[str])
     directory, journal = made(str(tmp_path))
     journal.close(10)
     directory.close()
-    assert run(str(tmp_path), False, True) == 0
+    assert main(["inspect", str(tmp_path), "--entries"]) == 0
     shown = capsys.readouterr().out
     for expected in ("whole", "shop (c1, founded here)", DISK, "3 of a", "journal-00000002.log"):
         assert expected in shown
     assert "10@3:a" in shown or "3:a" in shown
-    assert run(str(tmp_path), True, True) == 0
+    assert main(["inspect", str(tmp_path), "--json", "--entries"]) == 0
     lines = capsys.readouterr().out.splitlines()
     report = json.loads(lines[0])
     assert report["verdict"] == WHOLE

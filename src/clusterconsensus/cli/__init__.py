@@ -1,4 +1,4 @@
-"""The command ``clusterconsensus``: the demonstration, and a look into a member's directory."""
+"""The ``clusterconsensus`` command. ``parsers`` defines the options and ``commands`` runs them."""
 
 from __future__ import annotations
 

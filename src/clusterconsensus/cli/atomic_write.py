@@ -1,4 +1,4 @@
-"""Writing a file so that it is there whole or not at all."""
+"""Atomic file writes."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import NoReturn
 
 
-def check_place(path: Path, option: str, refuse: Callable[[str], NoReturn]) -> None:
-    """See before a long run that a file can be written behind it."""
+def check_writable(path: Path, option: str, refuse: Callable[[str], NoReturn]) -> None:
+    """Check before a long run that its output file can be written."""
     directory = path.parent
     if path.is_dir():
         refuse(f"{option}: {path} is a directory")
@@ -21,10 +21,10 @@ def check_place(path: Path, option: str, refuse: Callable[[str], NoReturn]) -> N
 
 
 def write_text(path: Path, text: str, mode: int = 0o666) -> None:
-    """Write a file anew; until the last moment the old one stays. ``mode`` as for ``os.open``.
+    """Replace a file atomically. ``mode`` has the same meaning as for ``os.open``.
 
     Raises:
-        OSError: it cannot be written; nothing is left behind.
+        OSError: the write failed; the temporary file was removed.
     """
     temporary = path.with_name(f".{path.name}.{os.getpid()}.new")
     try:

@@ -1,8 +1,8 @@
-"""A private authority and the certificates that it signs, for clusters without one of their own.
+"""A private certificate authority (CA), for clusters that have no other.
 
-What every TLS library takes, also where it is strict (``ssl.VERIFY_X509_STRICT``, Python's default
-from 3.13 on): version 3, key identifiers, key usage, and what is critical marked so. The keys are
-on the curve P-256, which all of them know.
+Certificates satisfy strict TLS libraries (``ssl.VERIFY_X509_STRICT`` is the default from Python
+3.13): version 3, key identifiers, key usage, and critical extensions marked as such. Keys use the
+P-256 curve, which all libraries support.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from clusterconsensus.errors import TransportError
 from clusterconsensus.transport.certificate_files import CERTIFICATE, KEY, fault_in
 
 CLOCK_TOLERANCE = timedelta(minutes=10)
-"""A certificate is good this long before it is made, for hosts whose clocks are behind."""
+"""Certificates are backdated by this much, for hosts whose clocks are slow."""
 
 
 @dataclass(frozen=True)
@@ -33,11 +33,11 @@ class Issued:
     key: ec.EllipticCurvePrivateKey
 
     def certificate_pem(self) -> str:
-        """What is shown to everybody."""
+        """Return the certificate in PEM format."""
         return self.certificate.public_bytes(serialization.Encoding.PEM).decode()
 
     def key_pem(self) -> str:
-        """What nobody else may have."""
+        """Return the unencrypted private key in PEM format."""
         return self.key.private_bytes(
             serialization.Encoding.PEM,
             serialization.PrivateFormat.PKCS8,
@@ -46,7 +46,7 @@ class Issued:
 
 
 def make_authority(name: str, days: int) -> Issued:
-    """A new authority. Nobody believes it who does not have its certificate."""
+    """Create a self-signed CA certificate and its key."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _named(name)
     builder = (
@@ -69,15 +69,15 @@ def issue(
     hosts: Sequence[str] = (),
     listens: bool,
 ) -> Issued:
-    """A certificate for whoever dials, and with ``listens`` also for whoever is dialed.
+    """Issue a certificate for client authentication, and with ``listens`` for a server too.
 
     Arguments:
-        name: For people to read.
-        dns_names: What it may do (``transport.tls``).
-        hosts: Host names and IP addresses, for programs that compare these.
+        name: The common name, used only for display.
+        dns_names: Names that encode the identity and permissions (see ``transport.tls``).
+        hosts: Host names and IP addresses, for clients that verify them.
 
     Raises:
-        TransportError: a name cannot stand in a certificate, or the authority ends before.
+        TransportError: a name is invalid, or the CA would expire before the certificate.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     names: list[x509.GeneralName] = [_dns_name(dns_name) for dns_name in dns_names]
@@ -89,7 +89,7 @@ def issue(
     last = authority.certificate.not_valid_after_utc
     if datetime.now(UTC) + timedelta(days=days) > last:
         raise TransportError(
-            f"the authority itself ends on {last:%Y-%m-%d}, which is in less than {days} days"
+            f"the CA certificate expires on {last:%Y-%m-%d}, which is in less than {days} days"
         )
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if listens:
@@ -109,10 +109,10 @@ def issue(
 
 
 def read_authority(certificate: Path, key: Path) -> Issued:
-    """What ``make_authority`` made.
+    """Load a CA that ``make_authority`` created.
 
     Raises:
-        TransportError: a file is missing, is something else, or does not belong to the other.
+        TransportError: a file is missing or invalid, or the key does not match the certificate.
     """
     found = read_certificates(certificate)[0]
     try:
@@ -130,10 +130,10 @@ def read_authority(certificate: Path, key: Path) -> Issued:
 
 
 def read_certificates(path: Path) -> list[x509.Certificate]:
-    """All certificates in a PEM file.
+    """Load all certificates from a PEM file.
 
     Raises:
-        TransportError: it cannot be read, or there is none in it.
+        TransportError: the file is unreadable or contains no certificate.
     """
     try:
         return x509.load_pem_x509_certificates(path.read_bytes())
@@ -147,7 +147,7 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
 def _begun(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: int
 ) -> x509.CertificateBuilder:
-    """What every certificate has."""
+    """Return a builder with the fields that all certificates share."""
     now = datetime.now(UTC)
     return (
         x509.CertificateBuilder()
@@ -169,8 +169,8 @@ def _dns_name(name: str) -> x509.DNSName:
     labels = name.split(".")
     if not name.isascii() or len(name) > 253 or not all(0 < len(label) < 64 for label in labels):
         raise TransportError(
-            f"a certificate cannot hold {name!r}: between its dots stand 1 to 63 ASCII characters, "
-            "and at most 253 in all"
+            f"a certificate cannot hold {name!r}: each dot-separated label must have 1 to 63 "
+            "ASCII characters, and the name at most 253"
         )
     return x509.DNSName(name)
 

@@ -1,4 +1,4 @@
-"""A running cluster as its admin listeners tell it, gathered for a table."""
+"""The state of a running cluster, assembled from its admin event stream."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from clusterconsensus.errors import NotAppliedError
 from clusterconsensus.runtime.logger import duration
 
 COMPLETE_SECONDS = 5.0
-"""How long others are waited for, once a member has said something."""
+"""Time to wait for the other members after the first one has reported."""
 KEPT_SECONDS = 300
 KEPT_NOTICES = 100
 GONE_SECONDS = 20.0
@@ -21,19 +21,19 @@ GONE_SECONDS = 20.0
 COLUMNS = {
     "member": 0,
     "role": 0,
-    "master heard": 46,
+    "master seen": 46,
     "behind": 56,
     "committed": 68,
     "disk p99": 80,
-    "loop late p99": 94,
+    "loop lag p99": 94,
     "running for": 106,
     "address": 124,
 }
-"""What is told of each member, and how wide a terminal must be for it."""
+"""Columns of the member table, with the minimum terminal width for each."""
 
 
 class MemberView:
-    """One member: what it last said of itself, or why it says nothing."""
+    """The last status that a member reported, or the reason why it is unreachable."""
 
     def __init__(self, member_id: str) -> None:
         self.id = member_id
@@ -43,108 +43,107 @@ class MemberView:
         self.fields: list[str] = []
         self.heard_at = 0.0
         self.row: dict[str, Any] = {}
-        """The latest numbers of a second."""
+        """The most recent one-second sample of the member's metrics."""
 
 
 class ClusterView:
-    """Takes the events of a stream (see ``admin.watching``) and knows what they come to."""
+    """The cluster state that results from the events of ``admin.event_stream``."""
 
     def __init__(self) -> None:
         self.cluster = ""
         self.members: dict[str, MemberView] = {}
         self.notices: deque[dict[str, Any]] = deque(maxlen=KEPT_NOTICES)
         self.rates: deque[float] = deque(maxlen=KEPT_SECONDS)
-        """Changes per second, as the master said."""
+        """Changes per second, as reported by the master."""
 
     def take(self, event: str, data: dict[str, Any]) -> None:
-        """Take one event."""
+        """Update the view with one event."""
         self.cluster = data["cluster"]
-        seen = self.members.setdefault(data["member"], MemberView(data["member"]))
-        seen.heard_at = monotonic()
+        member = self.members.setdefault(data["member"], MemberView(data["member"]))
+        member.heard_at = monotonic()
         if event == "history":
-            seen.fields = data["fields"]
+            member.fields = data["fields"]
             for row in data["rows"]:
-                self._add(seen, row)
+                self._add(member, row)
             self.notices.extend(data["notices"])
         elif event == "state":
-            seen.status, seen.findings, seen.silent = data["status"], data["findings"], ""
+            member.status, member.findings, member.silent = data["status"], data["findings"], ""
             if data["row"] is not None:
-                self._add(seen, data["row"])
+                self._add(member, data["row"])
         elif event == "notice":
             self.notices.append(data["notice"])
         elif event == "silent":
-            seen.status, seen.silent = None, data["reason"]
-            seen.findings = data.get("findings", [])
-        self._forget(seen.heard_at)
+            member.status, member.silent = None, data["reason"]
+            member.findings = data.get("findings", [])
+        self._forget(member.heard_at)
 
     def lose(self) -> None:
-        """The stream has ended: what was told of each member may not be so any more."""
-        for seen in self.members.values():
-            seen.status, seen.findings = None, []
+        """Discard all statuses, because the stream has ended and they may be stale."""
+        for member in self.members.values():
+            member.status, member.findings = None, []
 
     def end(self) -> None:
-        """Nothing more will be taken: whoever belongs to the cluster and has not said how it is
-        does not answer."""
+        """Mark every member that has not reported as unreachable."""
         for name in self._seats() | self.members.keys():
-            seen = self.members.setdefault(name, MemberView(name))
-            if seen.status is None:
-                seen.silent = seen.silent or "no answer"
+            member = self.members.setdefault(name, MemberView(name))
+            if member.status is None:
+                member.silent = member.silent or "no response"
 
     def _forget(self, now: float) -> None:
-        """Who has no seat and tells nothing any more was removed."""
+        """Drop members that have left the configuration and stopped reporting."""
         seats = self._seats()
-        for name, seen in tuple(self.members.items()):
-            if name not in seats and now - seen.heard_at > GONE_SECONDS:
+        for name, member in tuple(self.members.items()):
+            if name not in seats and now - member.heard_at > GONE_SECONDS:
                 del self.members[name]
 
     def _seats(self) -> set[str]:
-        """Who belongs to the cluster, as the master says, or else anybody."""
-        known = [self.master] if self.master is not None else self._told()
+        """Return the member ids according to the master, or else according to any member."""
+        known = [self.master] if self.master is not None else self._statuses()
         return {seat["id"] for status in known for seat in status["members"]}
 
-    def _add(self, seen: MemberView, row: list[Any]) -> None:
-        seen.row = dict(zip(seen.fields, row, strict=False))
-        if seen.row["master"] == seen.id:
-            self.rates.append(seen.row["changes_per_second"])
+    def _add(self, member: MemberView, row: list[Any]) -> None:
+        member.row = dict(zip(member.fields, row, strict=False))
+        if member.row["master"] == member.id:
+            self.rates.append(member.row["changes_per_second"])
 
     @property
     def is_complete(self) -> bool:
-        """Whether every member has said something, or is known not to."""
+        """Whether every member has reported or is known to be unreachable."""
         wanted = self._seats()
         return bool(wanted) and all(
             name in self.members and (self.members[name].status or self.members[name].silent)
             for name in wanted
         )
 
-    def _told(self) -> list[dict[str, Any]]:
-        return [seen.status for seen in self.members.values() if seen.status is not None]
+    def _statuses(self) -> list[dict[str, Any]]:
+        return [member.status for member in self.members.values() if member.status is not None]
 
     @property
     def master(self) -> dict[str, Any] | None:
-        """The status of whoever leads: of two that say so, of the one with the higher ballot."""
-        masters = [status for status in self._told() if status["role"] == "master"]
+        """The master's status. If two members claim to be master, the higher ballot wins."""
+        masters = [status for status in self._statuses() if status["role"] == "master"]
         return max(masters, key=lambda status: int(status["ballot"]["instance"]), default=None)
 
     @property
     def known(self) -> dict[str, Any] | None:
-        """The status that knows most of the cluster: the master's, or else anybody's."""
-        return self.master or next(iter(self._told()), None)
+        """The master's status, or any member's if there is no master."""
+        return self.master or next(iter(self._statuses()), None)
 
     @property
     def findings(self) -> list[dict[str, str]]:
-        """What is wrong, errors first."""
-        found = [finding for seen in self.members.values() for finding in seen.findings]
+        """The problems that members report, errors first."""
+        found = [finding for member in self.members.values() for finding in member.findings]
         return sorted(found, key=lambda finding: finding["level"])
 
     @property
     def summary(self) -> str:
-        """Who leads, in a sentence."""
+        """One sentence that names the master."""
         known = self.known
         if known is None:
-            return "no member has told how it is"
+            return "no member has reported its status"
         since = duration(known["master_unchanged_seconds"])
         if known["master"] is None:
-            return f"nobody has led for {since}"
+            return f"no master for {since}"
         return f"{known['master']['id']} has led for {since}, with ballot " + ballot(known)
 
     def as_dict(self) -> dict[str, object]:
@@ -155,44 +154,44 @@ class ClusterView:
         }
         return {"cluster": self.cluster, "findings": self.findings, "members": members}
 
-    def cells(self, seen: MemberView) -> dict[str, tuple[str, bool]]:
-        """What a table says of a member, by column, and whether that is bad."""
-        master, status = self.master, seen.status
-        silent = master["followers_seconds"].get(seen.id) if master else None
+    def cells(self, member: MemberView) -> dict[str, tuple[str, bool]]:
+        """Return each column's text for a member, and whether to highlight it as a problem."""
+        master, status = self.master, member.status
+        silent = master["followers_seconds"].get(member.id) if master else None
         lag = None
-        if master is not None and (held := master["followers"].get(seen.id)):
+        if master is not None and (held := master["followers"].get(member.id)):
             lag = master["last_sequence"] - held
-        cells = {"member": (seen.id, False), "behind": (_number(lag), False)}
+        cells = {"member": (member.id, False), "behind": (_number(lag), False)}
         if status is None:
-            cells["role"] = ("not reached", True)
+            cells["role"] = ("unreachable", True)
             if silent is not None:
-                cells["master heard"] = (f"silent for {duration(silent)}", silent > 1)
-            cells["address"] = (seen.silent, False)
+                cells["master seen"] = (f"silent for {duration(silent)}", silent > 1)
+            cells["address"] = (member.silent, False)
             return cells
-        heard = ("nobody", True)
+        heard = ("none", True)
         if status["role"] == "master":
             heard = ("itself", False)
             cells["behind"] = ("0", False)
         elif status["master"] is not None:
             seconds = status["master_seconds"]
-            when = "not now" if seconds is None else f"{duration(seconds)} ago"
+            when = "no contact" if seconds is None else f"{duration(seconds)} ago"
             heard = (f"{status['master']['id']}, {when}", seconds is None)
         return cells | {
             "role": ("stopped", True) if status["stopped"] else (status["role"], False),
-            "master heard": heard,
+            "master seen": heard,
             "committed": (_number(status["commit_sequence"]), False),
-            "disk p99": (_seconds(seen.row.get("sync_p99")), False),
-            "loop late p99": (_seconds(seen.row.get("lag_p99")), False),
+            "disk p99": (_seconds(member.row.get("sync_p99")), False),
+            "loop lag p99": (_seconds(member.row.get("lag_p99")), False),
             "running for": (duration(status["running_seconds"]), False),
             "address": (status["member"]["address"], False),
         }
 
 
 async def fetch_view(admin: AdminClient, *, all_members: bool = True) -> ClusterView:
-    """What members say now: all, as far as they say something in time, or the first.
+    """Collect the status of all members that respond in time, or only of the first.
 
     Raises:
-        NotAppliedError: nobody says anything.
+        NotAppliedError: no member responded.
     """
     view = ClusterView()
     clock = asyncio.get_running_loop().time
@@ -214,7 +213,7 @@ async def fetch_view(admin: AdminClient, *, all_members: bool = True) -> Cluster
 
 
 def ballot(status: dict[str, Any]) -> str:
-    """A ballot as the log has it: ``3:b``."""
+    """Format a ballot as in log messages: ``3:b``."""
     owner = status["ballot"]["owner"].partition("@")[0]
     return f"{status['ballot']['instance']}:{owner}"
 

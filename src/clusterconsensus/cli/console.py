@@ -1,4 +1,4 @@
-"""The terminal: how large it is, and lines of bars."""
+"""Terminal size detection and sparklines."""
 
 from __future__ import annotations
 
@@ -16,38 +16,38 @@ ASCII_BARS = ".:-=+*#@"
 
 
 class PipeConsole(Console):
-    """A console that lets its caller know when nobody reads any more."""
+    """A console that raises ``BrokenPipeError`` when its reader closes the pipe."""
 
     def on_broken_pipe(self) -> None:
-        """Not rich's way, which is to leave the program at once: there may be things to tidy up."""
+        """Raise instead of exiting as rich does, so that the caller can clean up."""
         raise BrokenPipeError("the standard output is closed")
 
 
 def make_console() -> Console:
-    """A console on the standard output whose width makes sense."""
+    """Create a console for standard output, with a usable width."""
     console = PipeConsole(highlight=False)
     size = terminal_size()
     if size is not None:
         console.size = size
-    if console.width <= 0:  # COLUMNS=0 says nothing
+    if console.width <= 0:  # COLUMNS=0 means unknown
         console.width = USUAL_SIZE.width
     console.width = max(console.width, MIN_COLUMNS)
     return console
 
 
 def terminal_size() -> ConsoleDimensions | None:
-    """Of the terminal behind the standard output; None if that is none."""
+    """Return the terminal's size, or None if standard output is not a terminal."""
     try:
         size = os.get_terminal_size(sys.stdout.fileno())
     except (OSError, ValueError):
         return None
-    if size.columns <= 0 or size.lines <= 0:  # a terminal that nobody has told its size
+    if size.columns <= 0 or size.lines <= 0:  # the terminal's size was never set
         return USUAL_SIZE
     return ConsoleDimensions(size.columns, size.lines)
 
 
 def bars(values: Iterable[float], width: int, console: Console) -> str:
-    """The latest values, each as a bar beside the highest of them."""
+    """Draw the latest values as a sparkline, scaled to the highest of them."""
     steps = ASCII_BARS if console.options.ascii_only else BARS
     shown = list(values)[-width:] if width > 0 else []
     highest = max(shown, default=0.0) or 1.0

@@ -1,4 +1,4 @@
-"""What a person is told of a simulated run: its plan, what went wrong, and how to see it again."""
+"""Text report of a simulated run: its fault plan, the violation, and how to reproduce it."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ KEPT_LINES = 200_000
 
 NOT_EQUAL = ("I-13", "I-14")
 STATE_ADVICE = (
-    "Your state gives different answers to the same changes, or its snapshot forgets something. "
-    "Let apply depend on the change, the context and the state alone: use context.time and no "
-    "clock, put random numbers into the change, sort a set before you go through it. Let snapshot "
-    "hold every field and install replace every field."
+    "Your state returns different results for the same changes, or its snapshot is incomplete. "
+    "Make apply depend only on the change, the context and the state: use context.time instead "
+    "of a clock, put random numbers into the change, and sort a set before iterating over it. "
+    "Make snapshot save every field and install replace every field."
 )
 
 
 class NotRepeatedError(Exception):
-    """A run that was repeated was another one."""
+    """Running the same seed again gave a different trace."""
 
 
-def tell(text: str, out: TextIO, indent: int = 0) -> None:
+def print_paragraph(text: str, out: TextIO, indent: int = 0) -> None:
     """Print a paragraph that fits the terminal."""
     width = max(30, min(WIDEST_COLUMNS, shutil.get_terminal_size().columns))
     pad = " " * indent
@@ -57,28 +57,28 @@ def tell(text: str, out: TextIO, indent: int = 0) -> None:
 
 
 def head(violation: Violation) -> str:
-    """A violation in a few words."""
+    """Return a one-line summary of a violation."""
     when = f" at {violation.at:.6f} s" if violation.at else ""
     if violation.kind == "crash":
         return f"crash{when}: {violation.rule}"
     return f"{violation.rule} is violated ({violation.kind}){when}"
 
 
-def tell_explanation(violation: Violation, out: TextIO) -> None:
-    """What the rule means, for somebody who has never read the protocol."""
+def print_explanation(violation: Violation, out: TextIO) -> None:
+    """Print an explanation of the violated rule for readers who do not know the protocol."""
     promise, meaning, _ = explain("crash" if violation.kind == "crash" else violation.rule)
-    tell(f"What should hold: {promise}", out, 2)
-    tell(f"What it means: {meaning}", out, 2)
+    print_paragraph(f"What should hold: {promise}", out, 2)
+    print_paragraph(f"What it means: {meaning}", out, 2)
 
 
-def tell_plan(plan: Plan, out: TextIO) -> None:
-    """All that a seed is going to do."""
+def print_plan(plan: Plan, out: TextIO) -> None:
+    """Print the settings and the faults that a seed will use."""
     settings = plan.settings
     spare = f", {plan.spare} to spare" if plan.spare else ""
     members = "1 member" if plan.members == 1 else f"{plan.members} members"
     print(
         f"seed {plan.seed}: {members}{spare}, workload {plan.workload} of {plan.clients} clients, "
-        f"{plan.seconds:g} s of trouble",
+        f"{plan.seconds:g} s of faults",
         file=out,
     )
     print(
@@ -88,7 +88,7 @@ def tell_plan(plan: Plan, out: TextIO) -> None:
         file=out,
     )
     if not plan.actions:
-        print("  nothing goes wrong", file=out)
+        print("  no faults", file=out)
         return
     print("  action   at       fault", file=out)
     for action in plan.actions:
@@ -100,16 +100,16 @@ def tell_plan(plan: Plan, out: TextIO) -> None:
 
 
 def record(seed: int, options: Options, plan: Plan, expected: Result) -> Recording:
-    """Run a seed once more and write everything down.
+    """Run a seed again and record all its events.
 
     Arguments:
-        seed: Which one.
-        options: Those of the run.
-        plan: What was run.
-        expected: What it did.
+        seed: The seed.
+        options: The options of the original run.
+        plan: The fault plan of the original run.
+        expected: The result of the original run.
 
     Raises:
-        NotRepeatedError: it did something else this time.
+        NotRepeatedError: the trace differs from the original.
     """
     recorder = Recorder(
         title=f"seed {seed}, {expected.workload} on {plan.members} members",
@@ -129,16 +129,16 @@ def record(seed: int, options: Options, plan: Plan, expected: Result) -> Recordi
 
 
 def write_page(path: Path, recording: Recording, out: TextIO) -> None:
-    """Draw a run.
+    """Write the HTML report of a run.
 
     Raises:
         OSError: the file cannot be written.
     """
     write_text(path, render(recording))
-    print(f"  drawn in: {path}", file=out)
+    print(f"  report:   {path}", file=out)
 
 
-def tell_failure(
+def print_failure(
     result: Result,
     options: Options,
     out: TextIO,
@@ -146,37 +146,37 @@ def tell_failure(
     report: Path | None,
     may_shrink: bool,
 ) -> None:
-    """Tell a failed seed, make it smaller, and draw what is left.
+    """Print a failed seed, minimize its fault plan, and write the HTML report.
 
     Arguments:
-        result: With a violation.
-        options: Those of the run.
-        out: Where to.
-        report: Where the page goes, if one is wanted.
-        may_shrink: Whether a smaller plan is looked for.
+        result: A result that has a violation.
+        options: The options of the run.
+        out: The output stream.
+        report: The path of the HTML report, or None for no report.
+        may_shrink: Whether to minimize the fault plan.
 
     Raises:
-        NotRepeatedError: it does not fail in the same way again.
+        NotRepeatedError: the failure was not reproducible.
         OSError: the page cannot be written.
     """
     violation = result.violation
     assert violation is not None
     print(f"seed {result.seed}: {head(violation)}", file=out)
-    tell(violation.text, out, 2)
+    print_paragraph(violation.text, out, 2)
     print(file=out)
-    tell_explanation(violation, out)
+    print_explanation(violation, out)
     if options.state and violation.rule in NOT_EQUAL:
-        tell(f"What to change: {STATE_ADVICE}", out, 2)
+        print_paragraph(f"What to change: {STATE_ADVICE}", out, 2)
     print(file=out)
     print(f"  replay:   {options.command(result.seed)}", file=out, flush=True)
     if violation.rule == DIED or not result.trace:
-        print("  (it ended its process, so it is neither made smaller nor drawn)", file=out)
+        print("  (the seed crashed its process, so it cannot be minimized or reported)", file=out)
         return
     plan = options.plan(result.seed)
     if may_shrink:
         plan, result = _shrink(plan, result, options, out)
     if report is None:
-        print("  --report FILE.html behind it draws the run", file=out)
+        print("  add --report FILE.html for a timeline of the run", file=out)
         return
     write_page(report, record(result.seed, options, plan, result), out)
 
@@ -186,7 +186,7 @@ def _shrink(plan: Plan, result: Result, options: Options, out: TextIO) -> tuple[
     assert violation is not None
     seed = result.seed
     if sys.stdout.isatty():
-        print(f"  (looking for less, in {BUDGET_RUNS} runs at most)", file=out, flush=True)
+        print(f"  (minimizing the fault plan, in at most {BUDGET_RUNS} runs)", file=out, flush=True)
     try:
         smaller, found = shrink(
             plan, violation, lambda candidate: run_seed(seed, options, plan=candidate)
@@ -194,11 +194,11 @@ def _shrink(plan: Plan, result: Result, options: Options, out: TextIO) -> tuple[
     except ValueError as error:
         raise NotRepeatedError(str(error)) from error
     if smaller == plan:
-        print("  nothing can be left out", file=out)
+        print("  the fault plan is already minimal", file=out)
         return plan, result
     kinds = ", ".join(dict.fromkeys(action.fault for action in smaller.actions))
     print(f"  smaller:  {options.command(seed, smaller)}", file=out)
-    tell(
+    print_paragraph(
         f"which takes {len(smaller.actions)} of {len(plan.actions)} actions"
         f"{f' ({kinds})' if kinds else ''} and {smaller.seconds:g} of {plan.seconds:g} s",
         out,

@@ -1,4 +1,4 @@
-"""``snapshot save`` without a directory: a running member gives its state."""
+"""Downloads a snapshot from a running member, for ``snapshot save``."""
 
 from __future__ import annotations
 
@@ -16,23 +16,22 @@ from clusterconsensus.storage.files import LargeFile, RealFiles
 
 
 def fetch(options: argparse.Namespace) -> backup.BackupReport:
-    """Write a fresh snapshot of a running member to a file, which appears whole and verified, or
-    not at all.
+    """Download a fresh snapshot. The file appears atomically, after it has been verified.
 
     Raises:
         SnapshotError: the file exists or cannot be written.
-        DamagedError: what came is damaged.
-        ConsensusError: nobody gave a snapshot.
+        DamagedError: the downloaded snapshot is corrupt.
+        ConsensusError: no member sent a snapshot.
     """
     files, file = RealFiles(), Path(options.file)
     if os.path.lexists(file):
         raise SnapshotError(f"{file} exists already")
     temporary = file.with_name(f".{file.name}.{os.getpid()}.new")
     try:
-        temporary.touch(0o600, exist_ok=False)  # nobody else may read the state
+        temporary.touch(0o600, exist_ok=False)  # only the owner may read the state
         asyncio.run(_receive(options, LargeFile(files, str(temporary))))
         backup.inspect_backup(files, str(temporary))
-        os.link(temporary, file)  # refuses to replace what came to be there meanwhile
+        os.link(temporary, file)  # fails if the file was created in the meantime
         files.sync_directory(str(file.parent))
     except OSError as error:
         raise SnapshotError(f"{file} cannot be written: {error.strerror}") from error
@@ -44,7 +43,7 @@ def fetch(options: argparse.Namespace) -> backup.BackupReport:
 
 async def _receive(options: argparse.Namespace, file: LargeFile) -> None:
     with contextlib.closing(file):
-        async with admin_client(options) as reach, aclosing(reach.snapshot()) as pieces:
-            async for piece in pieces:
-                file.append(piece)
+        async with admin_client(options) as admin, aclosing(admin.snapshot()) as chunks:
+            async for chunk in chunks:
+                file.append(chunk)
             file.sync()

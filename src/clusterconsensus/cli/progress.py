@@ -1,7 +1,7 @@
-"""How far a long run has come: a bar on a terminal, a line now and then elsewhere.
+"""Progress display for long runs: a bar on a terminal, and periodic lines elsewhere.
 
-The bar needs ``rich`` and a standard output that is a terminal. It is drawn by whoever reports the
-progress and by no thread of its own: a simulated world may run in this very process.
+The bar needs ``rich``. The caller's thread draws it, because a background thread would disturb a
+simulation that runs in this process.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from collections.abc import Iterator
 from typing import Protocol
 
 LINE_SECONDS = 10.0
-"""A line of progress at most so often where there is no bar."""
+"""Minimum interval between progress lines when there is no bar."""
 
 DRAW_SECONDS = 0.1
 MIN_BAR_COLUMNS = 60
-"""In a narrower terminal there is only the text."""
+"""A narrower terminal shows only the text."""
 
 
 class Progress(Protocol):
-    """Is told how far the run has come."""
+    """A display for the progress of a run."""
 
     def show(self, done: float, text: str) -> None:
-        """So much of the total is done; ``text`` says it in words."""
+        """Show that ``done`` units of the total are complete, with ``text`` as the label."""
         ...
 
 
@@ -41,15 +41,15 @@ class _Lines:
 
 class _Nothing:
     def show(self, done: float, text: str) -> None:
-        """Programs read the output."""
+        """Show nothing, because the output is machine-readable."""
 
 
 @contextlib.contextmanager
 def progress(total: float, *, quiet: bool = False) -> Iterator[Progress]:
-    """Show progress for a while.
+    """Provide a progress display for the duration of a ``with`` block.
 
     Arguments:
-        total: What ``done`` is measured by.
+        total: The value of ``done`` at which the run is complete.
         quiet: Show nothing at all.
     """
     if quiet:
@@ -74,7 +74,7 @@ def progress(total: float, *, quiet: bool = False) -> Iterator[Progress]:
         return
 
     class Bar:
-        """One line at the foot of the terminal."""
+        """A progress bar on the last line of the terminal."""
 
         def __init__(self, live: Live) -> None:
             self._live = live

@@ -11,10 +11,10 @@ from clusterconsensus.cli.console import make_console
 from clusterconsensus.printable import LONGEST_ERROR, printable
 
 NARROWEST_TABLE = 130
-"""Where the output is no terminal, a table may be so wide."""
+"""Minimum table width when the output is not a terminal."""
 
 LEVELS = {"error": "bold red", "warning": "yellow"}
-RIGHT = ("behind", "committed", "disk p99", "loop late p99", "running for")
+RIGHT = ("behind", "committed", "disk p99", "loop lag p99", "running for")
 
 
 def table_console() -> Console:
@@ -25,7 +25,7 @@ def table_console() -> Console:
 
 
 def plain_text(value: object, style: str = "") -> Text:
-    """What a member has said, as text: no markup, and no command to the terminal."""
+    """Return untrusted text with markup disabled and control characters escaped."""
     return Text(printable(value, LONGEST_ERROR), style)
 
 
@@ -54,7 +54,7 @@ def plain_table(*columns: str) -> Table:
 
 
 def member_table(view: ClusterView, width: int) -> Table:
-    """Who does what. A narrow terminal shows fewer columns instead of broken ones."""
+    """Build the member table. A narrow terminal gets fewer columns instead of wrapped ones."""
     table = plain_table(*(name for name, needed in COLUMNS.items() if width >= needed))
     for name in sorted(view.members):
         cells = view.cells(view.members[name])

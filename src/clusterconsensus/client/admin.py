@@ -1,7 +1,7 @@
-"""Finds an admin listener that answers, among those that a command line names.
+"""A client for admin listeners, used by the command line.
 
-A member that hangs takes connections and says nothing. So nobody waits for it alone: the next one
-is asked as well.
+A frozen member accepts connections but never responds. Requests are therefore staggered: the next
+address is tried while the earlier attempt is still pending.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from clusterconsensus.transport.http.paths import KEEP_ALIVE_SECONDS
 from clusterconsensus.transport.tls import Tls
 
 NEXT_SECONDS = 1.0
-"""So long a listener may say nothing until the next one is asked as well."""
+"""Delay before the next address is tried in parallel."""
 SILENT_SECONDS = KEEP_ALIVE_SECONDS + 1.0
-"""A stream that tells nothing for this long has a member that hangs."""
+"""A member whose event stream is silent for this long is considered frozen."""
 SNAPSHOT_SECONDS = 600.0
-"""How long a member may take until its snapshot is there."""
-PIECE_BYTES = 256 * 1024
+"""Maximum time that a member may take to produce a snapshot."""
+CHUNK_BYTES = 256 * 1024
 
 AnswerT = TypeVar("AnswerT")
-Told = tuple[str, dict[str, Any]]
-"""An event of a stream: its name and its content."""
+StreamEvent = tuple[str, dict[str, Any]]
+"""The name and data of one stream event."""
 
 
 class NoResponseError(Exception):
-    """A listener does not answer as it should; the message says why."""
+    """A listener failed to give a valid response."""
 
 
 class AdminClient:
@@ -75,46 +75,45 @@ class AdminClient:
         return f"{'http' if self.tls is None else 'https'}://{address}/{path}"
 
     async def cluster(self) -> str:
-        """The name of the cluster that is meant.
+        """Return the cluster's name, requesting it from a listener if none was given.
 
         Raises:
-            NotAppliedError: nobody answers.
-            SettingsError: there are several, and none was named.
+            NotAppliedError: no listener responded.
+            SettingsError: no name was given, and the listener does not serve exactly one cluster.
         """
         if self._cluster is None:
             found = await self._clusters()
             if len(found) != 1:
                 names = ", ".join(found) or "none has started yet"
-                raise SettingsError(f"which cluster? Name it with --cluster: {names}")
+                raise SettingsError(f"select a cluster with --cluster: {names}")
             self._cluster = found[0]
         return self._cluster
 
     async def _clusters(self) -> list[str]:
-        """The names of those that the first listener serves that answers."""
+        """Return the names of the clusters that the first responding listener serves."""
 
         async def ask(address: str) -> list[str]:
             try:
-                async with self._session.get(self._url(address, "status")) as said:
-                    content = await said.read()
-                    if said.status == 200:
+                async with self._session.get(self._url(address, "status")) as response:
+                    content = await response.read()
+                    if response.status == 200:
                         return [status["cluster"] for status in msgspec.json.decode(content)]
-                    if said.status == 403:
+                    if response.status == 403:
                         raise DeniedError(msgspec.json.decode(content)["detail"])
-                    raise NoResponseError(f"answered {said.status}")
+                    raise NoResponseError(f"HTTP status {response.status}")
             except (aiohttp.ClientError, ConnectError, OSError, msgspec.MsgspecError) as error:
                 raise NoResponseError(reason_of(error)) from error
 
         return await self._first(ask)
 
     async def _first(self, ask: Callable[[str], Coroutine[Any, Any, AnswerT]]) -> AnswerT:
-        """What the first listener says that answers. From then on it is asked first, and those that
-        were silent last.
+        """Return the first response. Later requests try that listener first and silent ones last.
 
         Raises:
-            NotAppliedError: nobody answers in time.
-            ConsensusError: what ``ask`` raises, except an ``NoResponseError``.
+            NotAppliedError: no listener responded in time.
+            ConsensusError: raised by ``ask``.
         """
-        reasons = dict.fromkeys(self.addresses, f"no answer in {duration(self._timeout)}")
+        reasons = dict.fromkeys(self.addresses, f"timed out after {duration(self._timeout)}")
         left = list(reasons)
         asked: dict[asyncio.Task[AnswerT], str] = {}
         try:
@@ -144,33 +143,36 @@ class AdminClient:
             for task in asked:
                 task.cancel()
             await asyncio.gather(*asked, return_exceptions=True)
-        told = self._told([f"{address}: {reason}" for address, reason in reasons.items()])
-        raise NotAppliedError(f"no admin listener answers: {told}")
+        failures = self._describe_failures(
+            [f"{address}: {reason}" for address, reason in reasons.items()]
+        )
+        raise NotAppliedError(f"no admin listener responded: {failures}")
 
-    def _told(self, reasons: list[str]) -> str:
-        """Why nobody answers, by address."""
+    def _describe_failures(self, reasons: list[str]) -> str:
+        """Join the failure reasons of all addresses, and mention an expired certificate."""
         return "; ".join(reasons) + ("" if self.tls is None else self.tls.expired())
 
     async def client(self, *addresses: str) -> Client:
-        """What can ask the cluster for anything, or only those at some addresses; to be entered."""
+        """Create a ``Client`` for the given addresses, or for all. Use it with ``async with``."""
         cluster, seconds = await self.cluster_and_timeout()
         return Client(addresses or self.addresses, cluster, tls=self.tls, timeout=seconds)
 
     async def cluster_and_timeout(self) -> tuple[str, float]:
-        """The name of the cluster, and how many seconds are left to ask it."""
+        """Return the cluster's name and the seconds of the timeout that remain."""
         began = time.monotonic()
         cluster = await self.cluster()
         left = self._timeout - (time.monotonic() - began)
         return cluster, max(left, min(self._timeout, NEXT_SECONDS))
 
     async def snapshot(self) -> AsyncGenerator[bytes, None]:
-        """A fresh snapshot of the first member that gives one, in pieces.
+        """Yield a fresh snapshot in chunks, from the first member that sends one.
 
         Raises:
-            NotAppliedError: nobody answers, or the connection broke: what has come is of no use.
-            ConsensusError: the member's own reason.
+            NotAppliedError: no member responded, or the connection broke; discard earlier chunks.
+            ConsensusError: the member rejected the request.
         """
-        await self._clusters()  # whoever hangs is not asked first: a snapshot may take long
+        # moves frozen members to the end, since the snapshot timeout is long
+        await self._clusters()
         asked = {"cluster": await self.cluster()}
         limits = aiohttp.ClientTimeout(
             total=None, sock_connect=self._timeout, sock_read=SNAPSHOT_SECONDS
@@ -181,30 +183,30 @@ class AdminClient:
             try:
                 async with self._session.get(
                     self._url(address, "snapshot"), params=asked, timeout=limits
-                ) as said:
-                    if said.status != 200:
-                        raise calls.error(msgspec.json.decode(await said.read(), type=Failure))
-                    async for piece in said.content.iter_chunked(PIECE_BYTES):
+                ) as response:
+                    if response.status != 200:
+                        raise calls.error(msgspec.json.decode(await response.read(), type=Failure))
+                    async for chunk in response.content.iter_chunked(CHUNK_BYTES):
                         begun = True
-                        yield piece
+                        yield chunk
                     return
             except (aiohttp.ClientError, ConnectError, OSError, msgspec.MsgspecError) as error:
                 reasons.append(f"{address}: {reason_of(error)}")
                 if begun:
                     break
-        raise NotAppliedError(f"no snapshot was received: {self._told(reasons)}")
+        raise NotAppliedError(f"no snapshot was received: {self._describe_failures(reasons)}")
 
-    async def watch(self) -> AsyncGenerator[Told]:
-        """What the first listener tells that answers, until it ends.
+    async def watch(self) -> AsyncGenerator[StreamEvent]:
+        """Yield the events of the first listener that responds, until its stream ends.
 
         Raises:
-            NotAppliedError: nobody answers, or the one that did has fallen silent.
-            ConsensusError: what is asked for is refused.
+            NotAppliedError: no listener responded, or the stream timed out.
+            ConsensusError: the listener rejected the request.
         """
         cluster = await self.cluster()
         async with AsyncExitStack() as streams:
 
-            async def begin(address: str) -> tuple[str, AsyncGenerator[Told], Told]:
+            async def begin(address: str) -> tuple[str, AsyncGenerator[StreamEvent], StreamEvent]:
                 events = self._events(address, cluster)
                 await streams.enter_async_context(aclosing(events))
                 async for event in events:
@@ -220,12 +222,12 @@ class AdminClient:
             except StopAsyncIteration:
                 return
             except TimeoutError:
-                raise NotAppliedError(f"{address} has fallen silent") from None
+                raise NotAppliedError(f"the event stream of {address} timed out") from None
             except NoResponseError as error:
                 raise NotAppliedError(f"{address}: {error}") from error
 
-    async def _events(self, address: str, cluster: str) -> AsyncGenerator[Told]:
-        """What one listener tells."""
+    async def _events(self, address: str, cluster: str) -> AsyncGenerator[StreamEvent]:
+        """Yield the events of one listener."""
         try:
             async for event in follow(
                 self._session, self._url(address, "watch"), {"cluster": cluster}

@@ -1,7 +1,7 @@
-"""``clusterconsensus certs``: makes certificates, and says what is in them.
+"""``clusterconsensus certs``: create and inspect certificates.
 
-An authority is a directory with two files; whatever it signs is written beside them. Files appear
-whole or not at all, keys can be read by their owner alone, and nothing is overwritten unasked.
+A CA is a directory with two files, and the certificates that it issues are written there too. Files
+are written atomically, only the owner can read keys, and overwriting needs ``--replace``.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ AUTHORITY = "authority"
 
 
 def run(options: argparse.Namespace) -> int:
-    """Do what a command line asks for (``certs``).
+    """Run the command.
 
     Returns:
-        The exit status: 0 done, 1 a certificate that is shown is not good, 2 refused.
+        The exit status: 0 success, 1 a shown certificate is invalid or expires soon, 2 failure.
     """
     try:
         action = {
@@ -46,9 +46,9 @@ def run(options: argparse.Namespace) -> int:
         }[options.action]
         return action(options)
     except (TransportError, OSError) as error:
-        told = printable(error, LONGEST_ERROR)
+        message = printable(error, LONGEST_ERROR)
     sys.stdout.flush()
-    sys.stderr.write(f"clusterconsensus: {told}\n")
+    sys.stderr.write(f"clusterconsensus: {message}\n")
     return REFUSED
 
 
@@ -58,8 +58,8 @@ def _authority(options: argparse.Namespace) -> int:
     directory = Path(options.directory)
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     _write(options, AUTHORITY, ca.make_authority(options.name, options.days))
-    _say(
-        "Whoever has authority.key can make members: keep it, but not on their hosts.",
+    _print_lines(
+        "Anyone with authority.key can issue member certificates: keep it off the members' hosts.",
         f"Next, for each member: clusterconsensus certs member {directory} ID",
     )
     return DONE
@@ -69,9 +69,10 @@ def _member(options: argparse.Namespace) -> int:
     names = [MEMBER_NAME.replace("{id}", member) for member in options.ids]
     stem = f"member-{options.ids[0]}"
     _sign(options, stem, options.ids[0], names, hosts=options.host, listens=True)
-    _say(
-        f"It speaks for {_listed(options.ids)} and for no other member.",
-        f"Bring both and {AUTHORITY}.pem to the member's host, and give its transport",
+    _print_lines(
+        f"It authenticates {_listed(options.ids)} and no other member.",
+        f"Copy both files and {AUTHORITY}.pem to the member's host, and pass this to its "
+        "transport:",
         f'  tls=Tls(certificate="{stem}.pem", key="{stem}.key", authority="{AUTHORITY}.pem")',
     )
     return DONE
@@ -79,14 +80,16 @@ def _member(options: argparse.Namespace) -> int:
 
 def _client(options: argparse.Namespace) -> int:
     if not options.permissions:
-        options.refuse("what may it do? At least one of --submit, --read and --admin is needed")
+        options.refuse(
+            "no permission given: at least one of --submit, --read and --admin is needed"
+        )
     permissions = sorted(set(options.permissions))
     names = [CLIENT_NAME.format(permission=permission) for permission in permissions]
     stem = f"client-{options.name}"
     _sign(options, stem, options.name, names, listens=False)
-    _say(
-        f"It may {_listed(permissions)}.",
-        f"The program needs both and {AUTHORITY}.pem.",
+    _print_lines(
+        f"Permissions: {_listed(permissions)}.",
+        f"The client needs both files and {AUTHORITY}.pem.",
     )
     return DONE
 
@@ -109,16 +112,18 @@ def _sign(
 
 
 def _write(options: argparse.Namespace, stem: str, issued: Issued) -> None:
-    """Write a certificate and its key, and say so."""
+    """Write a certificate and its key, and print their paths."""
     certificate, key = (Path(options.directory) / f"{stem}.{kind}" for kind in ("pem", "key"))
     for path in (certificate, key):
         if path.exists() and not options.replace:
             raise TransportError(f"{path} exists already; --replace overwrites it")
-    # Whoever uses both meanwhile finds that they do not fit, and tries again.
+    # A process that reloads between the two writes sees a mismatch and retries.
     write_text(key, issued.key_pem(), mode=0o600)
     write_text(certificate, issued.certificate_pem())
-    _say(f"{certificate}: made, good until {issued.certificate.not_valid_after_utc:%Y-%m-%d}")
-    _say(f"{key}: its private key")
+    _print_lines(
+        f"{certificate}: created, valid until {issued.certificate.not_valid_after_utc:%Y-%m-%d}"
+    )
+    _print_lines(f"{key}: its private key")
 
 
 def _show(options: argparse.Namespace) -> int:
@@ -129,14 +134,16 @@ def _show(options: argparse.Namespace) -> int:
     for certificate in ca.read_certificates(Path(options.file)):
         begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
         if now < begin:
-            ends = f"not good before {begin:%Y-%m-%d %H:%M} UTC"
+            ends = f"not valid before {begin:%Y-%m-%d %H:%M} UTC"
         elif now > end:
-            ends = f"ENDED on {end:%Y-%m-%d}"
+            ends = f"EXPIRED on {end:%Y-%m-%d}"
         else:
-            ends = f"good until {end:%Y-%m-%d}, {(end - now).days} days from now"
+            ends = f"valid until {end:%Y-%m-%d}, {(end - now).days} days from now"
         if not begin <= now <= end - timedelta(days=options.days):
             status = ENDS_SOON
-        _say(f"{_subject(certificate)}: {ends}", *(f"  {line}" for line in _abilities(certificate)))
+        _print_lines(
+            f"{_subject(certificate)}: {ends}", *(f"  {line}" for line in _abilities(certificate))
+        )
     return status
 
 
@@ -145,24 +152,24 @@ def _subject(certificate: x509.Certificate) -> str:
 
 
 def _abilities(certificate: x509.Certificate) -> list[str]:
-    """What a certificate may do, a line each."""
+    """Return one line for each identity or permission in a certificate."""
     from cryptography import x509
 
     extensions = certificate.extensions
     try:
         if extensions.get_extension_for_class(x509.BasicConstraints).value.ca:
-            return ["an authority: signs certificates"]
+            return ["a certificate authority (CA)"]
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
-        return ["speaks for nobody: it has no subject alternative names"]
+        return ["no identity: the certificate has no subject alternative names"]
     before, _, after = MEMBER_NAME.partition("{id}")
     clients = {CLIENT_NAME.format(permission=item): item for item in Permission}
     lines = []
     for name in names.get_values_for_type(x509.DNSName):
         if name in clients:
-            lines.append(f"a client that may {clients[name]}")
+            lines.append(f"client permission: {clients[name]}")
         elif name.startswith(before) and name.endswith(after):
-            lines.append(f"speaks for the member {name[len(before) : -len(after)]}")
+            lines.append(f"authenticates member {name[len(before) : -len(after)]}")
         else:
             lines.append(f"host {name}")
     lines += [f"host {address}" for address in names.get_values_for_type(x509.IPAddress)]
@@ -170,9 +177,9 @@ def _abilities(certificate: x509.Certificate) -> list[str]:
 
 
 def _listed(names: Sequence[str]) -> str:
-    """``a``, ``a and b``, ``a, b and c``."""
+    """Join names as in ``a, b and c``."""
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
-def _say(*lines: str) -> None:
+def _print_lines(*lines: str) -> None:
     sys.stdout.write("".join(f"{line}\n" for line in lines))

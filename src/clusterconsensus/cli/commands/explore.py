@@ -1,5 +1,4 @@
-"""``clusterconsensus explore``: every interleaving of a small cluster, and a short way to what
-is wrong, as a story."""
+"""``clusterconsensus explore``: model-check a small cluster and print any counterexample."""
 
 from __future__ import annotations
 
@@ -11,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from clusterconsensus.cli.atomic_write import check_place, write_text
+from clusterconsensus.cli.atomic_write import check_writable, write_text
 from clusterconsensus.cli.progress import progress
 from clusterconsensus.verification.explorer import Bounds, Exploration, Progress, explore
 
@@ -20,10 +19,10 @@ INTERRUPTED = 130
 
 
 def run(options: argparse.Namespace) -> int:
-    """Explore and tell what was found.
+    """Explore the state space and print the result.
 
     Returns:
-        0 if no state is wrong, 1 if one is, 130 after Ctrl-C.
+        0 if there is no violation, 1 if there is one, 130 after Ctrl-C.
     """
     bounds = Bounds(
         members=options.members,
@@ -37,9 +36,9 @@ def run(options: argparse.Namespace) -> int:
         reorder=options.reorder,
         states=options.states,
     )
-    place = None if options.story is None else Path(options.story)
-    if place is not None:
-        check_place(place, "--story", options.refuse)
+    path = None if options.story is None else Path(options.story)
+    if path is not None:
+        check_writable(path, "--story", options.refuse)
     bug: AbstractContextManager[None] = nullcontext()
     if options.mutant is not None:
         from clusterconsensus.verification import mutants
@@ -62,18 +61,18 @@ def run(options: argparse.Namespace) -> int:
 
             found = explore(bounds, on_progress)
     except KeyboardInterrupt:
-        print(f"interrupted after {states:,} states; none is wrong", file=sys.stderr)
+        print(f"interrupted after {states:,} states; no violation so far", file=sys.stderr)
         return INTERRUPTED
     story = "" if found.violation is None else found.violation.story()
     if options.json:
         sys.stdout.write(msgspec.json.encode(_for_programs(found, story)).decode() + "\n")
     else:
         _print(found, story)
-    if story and place is not None:
-        write_text(place, story)
+    if story and path is not None:
+        write_text(path, story)
         mutant = f" --mutant {options.mutant}" if options.mutant else ""
         print(
-            f"replay: clusterconsensus simulate --story {shlex.quote(str(place))}{mutant}",
+            f"replay: clusterconsensus simulate --story {shlex.quote(str(path))}{mutant}",
             file=sys.stderr if options.json else sys.stdout,
         )
     return FOUND if story else 0
@@ -99,16 +98,16 @@ def _print(found: Exploration, story: str) -> None:
     if found.violation is not None:
         verdict = f"{found.violation.rule} is violated: {found.violation.text}"
     elif found.exhausted:
-        verdict = "no state is wrong, and there are no others within the bounds"
+        verdict = "no violation; all states within the bounds were visited"
     else:
-        verdict = "no state is wrong of those that were seen; there are more"
+        verdict = "no violation in the visited states; raise --states to visit more"
     print(verdict)
     print(
         f"{found.states:,} states, {found.transitions:,} moves, up to {found.depth} moves from the "
         f"start; {found.seconds:.1f} s, {found.states_per_second:,.0f} states/s"
     )
     if found.sometimes:
-        print("on the way:")
+        print("conditions reached:")
         width = max(len(f"{count:,}") for count in found.sometimes.values())
         for name, count in sorted(found.sometimes.items()):
             print(f"  {count:>{width},}  {name}")

@@ -1,6 +1,6 @@
-"""``clusterconsensus inspect DIRECTORY``: what a member's directory holds, and whether it is whole.
+"""``clusterconsensus inspect``: verify and describe a data directory.
 
-Nothing is written and no lock is taken, so a directory in use may be looked at too.
+The command writes nothing and takes no lock, so the member may be running.
 """
 
 from __future__ import annotations
@@ -63,34 +63,35 @@ def _print(console: Console, report: DirectoryReport) -> None:
         console.print(f"  {escape(report.torn)}; it was never acknowledged", soft_wrap=True)
     if report.in_use_by:
         holder = escape(describe_holder(report.in_use_by))
-        console.print(f"  in use by {holder}: a picture of this moment", soft_wrap=True)
+        console.print(f"  in use by {holder}: the contents may change", soft_wrap=True)
     if report.given_up:
         console.print(
-            "  given up: `recover` has made a new cluster of it; no member starts with it"
+            "  retired: `recover` created a new cluster from this directory, so no member can "
+            "start on it"
         )
     facts = Table.grid(padding=(0, 2))
     identity = report.identity
     if identity is not None:
         cluster_id = identity.cluster_id or "none yet"
-        founder = ", founded here" if identity.founder else ""
+        founder = ", created by this member" if identity.founder else ""
         facts.add_row("member", escape(identity.member_id))
         facts.add_row("cluster", escape(f"{identity.cluster} ({cluster_id}{founder})"))
         facts.add_row("disk", escape(identity.disk_id))
     facts.add_row("promised", _ballot(report.promised_instance, report.promised_owner))
     kinds = ", ".join(f"{count} {kind}" for kind, count in report.entries.items())
     if report.recovering:
-        facts.add_row("recovering", "[yellow]yes: it was damaged, and does not vote[/]")
+        facts.add_row("recovering", "[yellow]yes: its log was corrupt, and it does not vote yet[/]")
     facts.add_row(
         "log", f"{report.first_seq} to {report.last_seq}" if report.first_seq else "empty"
     )
     if report.base_seq:
         ballot = _ballot(report.base_instance, report.base_owner)
-        facts.add_row("before it, in a snapshot", f"up to {report.base_seq}, ballot {ballot}")
+        facts.add_row("compacted into a snapshot", f"up to {report.base_seq}, ballot {ballot}")
     facts.add_row("entries", f"{kinds or 'none'}; {report.payload_bytes:,} bytes of payload")
-    facts.add_row("chosen at least to", str(report.commit_hint))
-    facts.add_row("closed in good order", "yes" if report.closed_cleanly else "no")
+    facts.add_row("committed at least to", str(report.commit_hint))
+    facts.add_row("closed cleanly", "yes" if report.closed_cleanly else "no")
     if report.set_aside:
-        facts.add_row("set aside, damaged", escape(", ".join(report.set_aside)))
+        facts.add_row("corrupt files set aside", escape(", ".join(report.set_aside)))
     for snapshot in report.snapshots:
         state = "[red]damaged[/]" if snapshot.damage else "whole"
         ballot = _ballot(snapshot.instance, snapshot.owner)

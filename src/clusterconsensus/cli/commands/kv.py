@@ -1,4 +1,4 @@
-"""``clusterconsensus kv``: the keys of a store, for shells and people."""
+"""``clusterconsensus kv``: read, write and watch the keys of a store."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 async def _perform(store: StoreClient, options: argparse.Namespace) -> int:
-    """Do what the command line asks for; returns the exit status."""
+    """Perform the requested action and return the exit status."""
     key = encoded(options.named)
     match options.action:
         case "get":
@@ -73,21 +73,21 @@ def _kind(event: Event) -> str:
 
 def _line(kv: KeyValue, kind: str, as_json: bool) -> str:
     if as_json:
-        told: dict[str, object] = {
+        fields: dict[str, object] = {
             "key": kv.key.decode("utf-8", "backslashreplace"),
             "revision": kv.mod_revision,
         }
         if kind == "delete":
-            told["deleted"] = True
+            fields["deleted"] = True
         else:
-            told |= {"value": b64encode(kv.value).decode(), "version": kv.version}
-        return json.dumps(told)
+            fields |= {"value": b64encode(kv.value).decode(), "version": kv.version}
+        return json.dumps(fields)
     key = _shown(kv.key)
     return f"{key} deleted" if kind == "delete" else f"{key} {_shown(kv.value)}"
 
 
 def _shown(text: bytes) -> str:
-    """On one line, whatever is in it."""
+    """Return bytes as one line of text, with anything unprintable escaped."""
     return printable(text.decode("utf-8", "backslashreplace"), limit=sys.maxsize)
 
 
@@ -96,7 +96,7 @@ def _write_line(line: str) -> None:
 
 
 def _write_value(value: bytes) -> None:
-    """Bytes as they are into a file or a pipe; fit for a terminal into one."""
+    """Write a value unchanged to a file or pipe, or escaped to a terminal."""
     if sys.stdout.isatty():
         for line in value.decode("utf-8", "backslashreplace").split("\n"):
             _write_line(printable(line, limit=sys.maxsize))

@@ -34,7 +34,7 @@ async def _perform(admin: AdminClient, options: argparse.Namespace) -> int:
 
 
 async def master(client: Client, *, as_json: bool) -> int:
-    """Print who leads, after a majority has proven it."""
+    """Print the master, after a majority has confirmed it."""
     seconds = await client.ping_master()
     found = await client.status()
     leader = found["master"] or {"id": "", "address": ""}
@@ -42,18 +42,18 @@ async def master(client: Client, *, as_json: bool) -> int:
         print_json(master=leader, ballot=found["ballot"], seconds=seconds)
     else:
         leader = f"{printable(leader['id'])} ({printable(leader['address'])})"
-        print(f"{leader} leads; proven in {duration(seconds)}")
+        print(f"{leader} is master; confirmed in {duration(seconds)}")
     return 0
 
 
 async def elect(admin: AdminClient, *, as_json: bool) -> int:
-    """Have the first member lead that can, and print who does.
+    """Start an election on each member in turn until one wins, and print the master.
 
     Raises:
-        ElectionError: none can.
-        OutcomeUnknownError: none does, and one that was asked has not answered.
+        ElectionError: no member could be elected.
+        OutcomeUnknownError: no member was elected, and at least one did not respond.
     """
-    await admin.cluster()  # whoever answers is asked first
+    await admin.cluster()  # moves a responsive member to the front
     refusals = []
     kind: type[ElectionError | OutcomeUnknownError] = ElectionError
     for address in tuple(admin.addresses):

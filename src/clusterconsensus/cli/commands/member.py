@@ -46,28 +46,28 @@ async def _perform(admin: AdminClient, options: argparse.Namespace) -> int:
 
 
 async def members(admin: AdminClient, *, as_json: bool) -> int:
-    """Print who belongs to the cluster.
+    """Print the members of the cluster.
 
     Raises:
-        NotAppliedError: no member says it.
+        NotAppliedError: no member reported its status.
     """
     view = await fetch_view(admin, all_members=False)
     if view.known is None:
-        raise NotAppliedError(f"{view.summary}, nor who belongs to the cluster")
+        raise NotAppliedError(f"failed to list the members: {view.summary}")
     seats: list[dict[str, Any]] = view.known["members"]
     if as_json:
         print_json(cluster=view.cluster, members=seats)
         return 0
     table = plain_table("member", "address", "standing", "priority")
     for seat in seats:
-        standing = "learner, to be a voter" if seat["promoting"] else seat["standing"]
+        standing = "learner, being promoted" if seat["promoting"] else seat["standing"]
         table.add_row(*map(plain_text, (seat["id"], seat["address"], standing, seat["priority"])))
     table_console().print(table)
     return 0
 
 
 def call_of(options: argparse.Namespace) -> calls.Call:
-    """What a command line asks a member for."""
+    """Build the membership request for the given options."""
     name = options.id
     match options.action:
         case "add":

@@ -1,8 +1,8 @@
-"""``clusterconsensus simulate --mutant``: the cheapest check that catches a deliberate bug.
+"""``clusterconsensus simulate --mutant``: run the fastest check that catches a deliberate bug.
 
-Random seeds catch the gross bugs and need luck for the fine ones. So each bug of the table names
-what catches it at once: a story, lives of a journal, a drill, schedules of bare cores. That is run
-first; seeds of whole clusters come afterwards, if they are still wanted.
+Random seeds need luck to catch subtle bugs. Each bug therefore names a check that catches it at
+once: a story, journal scenarios, a targeted check, or schedules of consensus cores. That check runs
+first, followed by full-cluster seeds if they are still needed.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from clusterconsensus.cli.commands import story
 from clusterconsensus.cli.failure_report import (
     CRASH,
     STATUS,
-    tell,
-    tell_explanation,
+    print_explanation,
+    print_paragraph,
     write_page,
 )
 from clusterconsensus.simulation.report.explanations import RULES
@@ -30,12 +30,14 @@ from clusterconsensus.verification.mutants import Kill, Mutant, StaleMutantError
 from clusterconsensus.verification.mutants.table import EXPECT
 
 SHOWN_LINES = 12
-"""How much of a story's end is shown."""
+"""Number of lines shown from the end of a story."""
 
 
 class Caught(msgspec.Struct, frozen=True):
-    """A deliberate bug was caught. ``plain`` is a page in words, where a picture was wanted and
-    this check has none; None otherwise."""
+    """The result of catching a deliberate bug.
+
+    ``plain`` is a text-only report, set if a report was requested and the check has no timeline.
+    """
 
     status: int
     plain: Recording | None
@@ -45,10 +47,10 @@ def kill(name: str, out: TextIO, report: Path | None, lines: TextIO | None) -> C
     """Run the cheapest check that is known to catch a deliberate bug.
 
     Arguments:
-        name: Of the bug.
-        out: Where people read.
-        report: Where a page goes that draws how it was caught, if that can be drawn.
-        lines: Where programs read.
+        name: The name of the bug.
+        out: The stream for human-readable output.
+        report: The path of the HTML report, or None.
+        lines: The stream for JSON lines, or None.
 
     Returns:
         None if there is no such check, or it did not catch the bug.
@@ -74,11 +76,11 @@ def kill(name: str, out: TextIO, report: Path | None, lines: TextIO | None) -> C
     print(f"  caught by {found.how} in {found.seconds:.2f} s", file=out)
     rule = "a story expects something else" if found.rule == EXPECT else found.rule
     text = found.text.removeprefix(f"{found.rule}: ")
-    tell(f"{rule} ({violation.kind}): {text}", out, 2)
+    print_paragraph(f"{rule} ({violation.kind}): {text}", out, 2)
     print(file=out)
     if mutant.story:
-        _tell_end(mutant, out)
-    tell_explanation(msgspec.structs.replace(violation, rule=_best_known(mutant, found)), out)
+        _print_end(mutant, out)
+    print_explanation(msgspec.structs.replace(violation, rule=_best_known(mutant, found)), out)
     if mutant.story:
         print(
             f"\n  replay:   clusterconsensus simulate --story {mutant.story} --mutant {name}",
@@ -87,14 +89,16 @@ def kill(name: str, out: TextIO, report: Path | None, lines: TextIO | None) -> C
     if report is not None:
         recording = _record(mutant, found)
         if recording is None:
-            print("  this check cannot be drawn; looking for a seed that can", file=out)
+            print(
+                "  this check has no timeline; searching for a seed that catches the bug", file=out
+            )
             return Caught(STATUS[violation.kind], _in_words(mutant, found, violation))
         write_page(report, recording, out)
     return Caught(STATUS[violation.kind], None)
 
 
 def _in_words(mutant: Mutant, found: Kill, violation: Violation) -> Recording:
-    """A page without a diagram: what the bug is, what caught it, and what that said."""
+    """Build a text-only report of the bug, the check that caught it, and its message."""
     command = f"clusterconsensus simulate --mutant {mutant.name}"
     recorder = Recorder(title=f"{mutant.name}, caught by {found.how}", command=command)
     recorder.axis = "steps"
@@ -106,40 +110,40 @@ def _in_words(mutant: Mutant, found: Kill, violation: Violation) -> Recording:
 
 
 def _kind(mutant: Mutant, found: Kill) -> FindingKind:
-    """Whether a promise was broken or nothing went on."""
+    """Classify a finding as a crash, a liveness violation or a safety violation."""
     if found.rule.endswith(("Error", "Exception")):
         return "crash"
     if found.rule == "I-22":
         return "liveness"
-    # A story that expects something else says so without a rule; the bug knows its own.
+    # A failed expectation names no rule, so use the rules that the bug is known to break.
     invariants = {rule for rule in mutant.violates if rule.startswith("I-")}
     return "liveness" if found.rule == EXPECT and invariants == {"I-22"} else "safety"
 
 
 def _best_known(mutant: Mutant, found: Kill) -> str:
-    """Of the rules that are broken, one that is explained in words of its own."""
+    """Return a violated rule that has its own explanation."""
     known = (found.rule, *mutant.violates)
     return next((rule for rule in known if rule in RULES or rule.startswith("I-")), known[1])
 
 
-def _tell_end(mutant: Mutant, out: TextIO) -> None:
-    told: list[str] = []
+def _print_end(mutant: Mutant, out: TextIO) -> None:
+    lines: list[str] = []
     with mutant.patch():
-        story.tell(story.find(mutant.story), told.append)
-    if len(told) > SHOWN_LINES:
-        print(f"  ({len(told) - SHOWN_LINES} earlier lines)", file=out)
-    for line in told[-SHOWN_LINES:]:
+        story.run_story(story.find(mutant.story), lines.append)
+    if len(lines) > SHOWN_LINES:
+        print(f"  ({len(lines) - SHOWN_LINES} earlier lines)", file=out)
+    for line in lines[-SHOWN_LINES:]:
         print(f"  {line}", file=out)
     print(file=out)
 
 
 def _record(mutant: Mutant, found: Kill) -> Recording | None:
-    """Run the check once more and write everything down; None where there is nothing to draw."""
+    """Run the check again and record it; return None if it has no timeline."""
     command = f"clusterconsensus simulate --mutant {mutant.name}"
     if mutant.story:
         recorder = story.make_recorder(mutant.story, f"{command} --story {mutant.story}")
         with mutant.patch():
-            story.tell(story.find(mutant.story), lambda line: None, recorder)
+            story.run_story(story.find(mutant.story), lambda line: None, recorder)
         return recorder.recording()
     if mutant.core_seeds is None or not found.how.startswith("core seeds"):
         return None

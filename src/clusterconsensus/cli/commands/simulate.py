@@ -1,8 +1,7 @@
-"""``clusterconsensus simulate``: many seeds, one seed, a deliberate bug, or one's own state.
+"""``clusterconsensus simulate``: run seeds, a deliberate bug, or a user's state machine.
 
-What comes out is for people, or with ``--json`` one object a line for programs; then everything for
-people goes to the standard error. The exit status tells a broken promise from missing progress, and
-both from a failure of the code.
+With ``--json``, standard output has one object per line and human-readable text goes to standard
+error. The exit status distinguishes safety violations, liveness violations and crashes.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from typing import TextIO
 import msgspec
 
 from clusterconsensus.cli import failure_report
-from clusterconsensus.cli.atomic_write import check_place
+from clusterconsensus.cli.atomic_write import check_writable
 from clusterconsensus.cli.failure_report import CRASH, SAFETY, STATUS, NotRepeatedError
 from clusterconsensus.cli.progress import progress
 from clusterconsensus.printable import LONGEST_ERROR, printable
@@ -43,11 +42,12 @@ INTERRUPTED = 130
 
 DEFAULT_SEEDS = 100
 RARE_SEEDS = 200
-"""From so many seeds on rare paths are required."""
+"""A run with at least this many seeds must reach every rare path."""
 
 RARE_NEW_SEEDS = 1000
-"""The same for seeds that nobody has chosen: the rarest path comes by in one seed of a hundred, and
-a run must not fail for bad luck."""
+"""The threshold of ``RARE_SEEDS`` for new seeds. About one seed in a hundred reaches the rarest
+path, and a run must not fail by chance.
+"""
 
 _SEEDS = ("seeds", "first_seed", "seed", "minutes")
 _ONE_SEED = ("actions", "until", "verbose")
@@ -56,11 +56,11 @@ _BATCH = ("keep_going", "require_rare", "jobs")
 
 
 def run(options: argparse.Namespace) -> int:
-    """Do what the command line says.
+    """Run the command.
 
     Returns:
-        0 if nothing is wrong, 1 if a promise was broken, 3 if what had to happen did not, 4 if the
-        code failed, 5 if a rare path was never reached.
+        0 for no violation, 1 for a safety violation, 3 for a liveness violation, 4 for a crash, 5
+        if a rare path was never reached.
     """
     if options.list_faults:
         for fault in FAULTS:
@@ -94,47 +94,47 @@ def _check_combinations(options: argparse.Namespace) -> None:
     refuse = options.refuse
     if options.story is not None:
         for name in _given(options, (*_SEEDS, *_PLAN, *_ONE_SEED, *_BATCH, "json")):
-            refuse(f"{name}: not with --story")
+            refuse(f"{name}: not allowed with --story")
     if options.seed is not None:
         others = ("seeds", "first_seed", "minutes", "keep_going", "require_rare")
         for name in _given(options, others):
-            refuse(f"{name}: not with --seed")
+            refuse(f"{name}: not allowed with --seed")
     else:
         for name in _given(options, _ONE_SEED):
-            refuse(f"{name}: only with --seed")
+            refuse(f"{name}: requires --seed")
     if options.seeds is not None and options.minutes is not None:
-        refuse("--minutes: not with --seeds")
+        refuse("--minutes: not allowed with --seeds")
     if options.verbose and options.json:
-        refuse("--verbose: not with --json")
+        refuse("--verbose: not allowed with --json")
     if options.report is not None:
-        check_place(Path(options.report), "--report", refuse)
+        check_writable(Path(options.report), "--report", refuse)
 
 
 def _hunks(options: argparse.Namespace) -> tuple[Hunk, ...]:
-    """The diff of the deliberate bug, if one is named."""
+    """Return the diff of the selected deliberate bug, if any."""
     if options.mutant is None:
         return ()
     from clusterconsensus.verification.mutants import MUTANTS
 
     if options.mutant not in MUTANTS:
-        options.refuse(f"--mutant: no mutant {options.mutant!r}; --list-mutants names all")
+        options.refuse(f"--mutant: no mutant {options.mutant!r}; see --list-mutants")
     return MUTANTS[options.mutant].hunks
 
 
 class _Run:
-    """One command."""
+    """One invocation of ``simulate``."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.options = options
         self.settings = self._settings()
         self.out: TextIO = sys.stderr if options.json else sys.stdout
         self.lines: TextIO | None = sys.stdout if options.json else None
-        """Where programs read."""
+        """The stream for JSON lines, or None."""
         self.report = None if options.report is None else Path(options.report)
         self.jobs: int = options.jobs or default_jobs()
 
     def _settings(self) -> Options:
-        """What the seeds have in common; everything wrong is refused here."""
+        """Validate the command line and return the options that all seeds share."""
         options, refuse = self.options, self.options.refuse
         faults = options.faults
         if faults == ("all",):
@@ -198,14 +198,14 @@ class _Run:
         except OSError as error:
             if isinstance(error, BrokenPipeError):
                 raise
-            told = printable(error, LONGEST_ERROR)
-            print(f"clusterconsensus simulate: {told}", file=sys.stderr)
+            message = printable(error, LONGEST_ERROR)
+            print(f"clusterconsensus simulate: {message}", file=sys.stderr)
             return CRASH
 
-    # -- one's own state
+    # -- a user's state machine
 
     def _examine(self) -> bool:
-        """Look at a user's state by itself; whether the cluster is worth a try."""
+        """Check a user's state machine in isolation; return whether it passed."""
         from clusterconsensus.simulation.state_checks import check_state
 
         settings = self.settings
@@ -216,7 +216,7 @@ class _Run:
         return not findings.errors
 
     def _own_prints(self) -> contextlib.AbstractContextManager[object]:
-        """What a user's state prints must not come between lines for programs."""
+        """Keep anything that a user's state prints out of the JSON output."""
         if self.options.json:
             return contextlib.redirect_stdout(sys.stderr)
         return contextlib.nullcontext()
@@ -227,7 +227,7 @@ class _Run:
         settings, out = self.settings, self.out
         plan = settings.plan(seed)
         if not self.options.json:
-            failure_report.tell_plan(plan, out)
+            failure_report.print_plan(plan, out)
             print(file=out, flush=True)
         with self._own_prints():
             result = run_seed(seed, settings)
@@ -242,7 +242,7 @@ class _Run:
         if result.violation is not None:
             reduced = settings.actions is not None or settings.until is not None
             with self._own_prints():
-                failure_report.tell_failure(
+                failure_report.print_failure(
                     result,
                     settings,
                     out,
@@ -250,7 +250,7 @@ class _Run:
                     may_shrink=not reduced and (self.report is not None or not self.options.json),
                 )
             return STATUS[result.violation.kind]
-        _tell_result(result, out)
+        _print_result(result, out)
         if self.report is not None:
             with self._own_prints():
                 recording = failure_report.record(seed, settings, plan, result)
@@ -258,7 +258,7 @@ class _Run:
         return 0
 
     def _print_line(self, result: Result) -> None:
-        """One seed for programs."""
+        """Print the JSON line of one seed."""
         if self.lines is None:
             return
         line = {
@@ -311,12 +311,12 @@ class _Run:
                 file=sys.stderr,
             )
             return INTERRUPTED
-        self._tell_summary(summary, time.monotonic() - began)
+        self._print_summary(summary, time.monotonic() - began)
         gravest = summary.gravest
         if gravest is not None:
             assert gravest.violation is not None
             print(file=out)
-            failure_report.tell_failure(
+            failure_report.print_failure(
                 gravest,
                 self.settings,
                 out,
@@ -325,7 +325,7 @@ class _Run:
             )
             return STATUS[gravest.violation.kind]
         if self.settings.mutant:
-            failure_report.tell(
+            failure_report.print_paragraph(
                 f"the deliberate bug {self.settings.mutant} was NOT caught by these seeds", out
             )
             return 0
@@ -334,16 +334,16 @@ class _Run:
             enough = RARE_SEEDS if options.minutes is None else RARE_NEW_SEEDS
             required = self.settings.are_default and summary.seeds >= enough
         if required and summary.missing:
-            failure_report.tell(
-                "failed: no violation, but the run proves less than it should, because rare paths "
-                "were never reached",
+            failure_report.print_paragraph(
+                "failed: no violation, but coverage is incomplete because rare paths were never "
+                "reached",
                 out,
             )
             return RARE_MISSING
         return 0
 
     def _numbers(self) -> tuple[Iterable[int], float]:
-        """The seeds, and what progress is measured by."""
+        """Return the seeds to run and the total for the progress display."""
         options, out = self.options, self.out
         jobs = _count(self.jobs, "process", "processes")
         first = options.first_seed
@@ -360,7 +360,7 @@ class _Run:
         print(f"seeds {numbers[0]} to {numbers[-1]}, {jobs}", file=out, flush=True)
         return numbers, len(numbers)
 
-    def _tell_summary(self, summary: Summary, seconds: float) -> None:
+    def _print_summary(self, summary: Summary, seconds: float) -> None:
         out = self.out
         failed = len(summary.failures)
         verdict = f"{_count(failed, 'failure')}" if failed else "no violation"
@@ -371,16 +371,16 @@ class _Run:
         )
         healed, share = summary.healed_timeouts, summary.share_of_few_ballots
         if healed is not None and share is not None:
-            failure_report.tell(
+            failure_report.print_paragraph(
                 f"after healing a change was applied within {healed[0]:.2f} election timeouts "
                 f"(median), {healed[1]:.2f} (worst); {share:.1%} took at most 3 ballots",
                 out,
                 2,
             )
         if summary.failures and not self.options.keep_going:
-            return  # it has ended long before it could reach everything
+            return  # the run stopped early, so its coverage means nothing
         if summary.missing:
-            failure_report.tell(f"never reached: {'; '.join(summary.missing)}", out, 2)
+            failure_report.print_paragraph(f"never reached: {'; '.join(summary.missing)}", out, 2)
         else:
             print("  every rare path was reached", file=out)
 
@@ -397,7 +397,7 @@ def _count(number: float, noun: str, plural: str = "") -> str:
     return f"{text} {noun if number == 1 else plural or noun + 's'}"
 
 
-def _tell_result(result: Result, out: TextIO) -> None:
+def _print_result(result: Result, out: TextIO) -> None:
     healed = ""
     if result.healed_seconds is not None:
         healed = f"; a change was applied {result.healed_seconds:.3f} s after healing"

@@ -23,7 +23,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 async def status(admin: AdminClient, *, as_json: bool) -> int:
-    """Print how the cluster is; the exit status is 1 if a person is needed."""
+    """Print the cluster's health; return 1 if it needs an operator's attention."""
     view = await fetch_view(admin)
     serious = any(finding["level"] == "error" for finding in view.findings)
     if as_json:

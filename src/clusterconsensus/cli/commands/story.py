@@ -1,7 +1,7 @@
-"""``clusterconsensus simulate --story``: one story, told while it happens.
+"""``clusterconsensus simulate --story``: run one story and print its trace.
 
-A story is a script of commands against bare cores (``verification.cores.story`` has the commands).
-What the members say is told anew; only what is expected can fail, and what must always hold.
+A story is a script of commands for consensus cores (see ``verification.cores.story``). The recorded
+output in the file is ignored; only expectations and invariants can fail.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ from pathlib import Path
 
 import msgspec
 
-from clusterconsensus.cli.failure_report import CRASH, SAFETY, write_page
-from clusterconsensus.cli.failure_report import tell as tell_paragraph
+from clusterconsensus.cli.failure_report import CRASH, SAFETY, print_paragraph, write_page
 from clusterconsensus.simulation.checkers.invariants import BrokenError
 from clusterconsensus.simulation.report.recording import FindingKind, Recorder
 from clusterconsensus.verification import mutants, stories
@@ -29,17 +28,17 @@ SHIPPED = Path(stories.__file__).parent
 
 
 class UnreadableError(ValueError):
-    """A story cannot be read, or has a line that makes no sense."""
+    """A story file is unreadable or contains an invalid command."""
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """How a story ended that did not hold.
+    """The failure that ended a story.
 
     Attributes:
-        line: The number of the line that does not hold, and its text.
+        line: The number and text of the failing line.
         rule: The rule that is broken; "" for an expectation.
-        text: What is wrong.
-        is_crash: Whether the code failed and nothing was checked.
+        text: The failure message.
+        is_crash: Whether the failure was an unexpected exception instead of a failed check.
     """
 
     line: str
@@ -49,18 +48,18 @@ class Ended(msgspec.Struct, frozen=True):
 
 
 def names() -> tuple[str, ...]:
-    """The stories of this package."""
+    """Return the names of the built-in stories."""
     return tuple(sorted(path.stem for path in SHIPPED.glob("*.txt")))
 
 
 def find(name: str) -> str:
-    """The text of a story.
+    """Return the text of a story.
 
     Arguments:
-        name: A file, or the name of a story of this package.
+        name: A file path, or the name of a built-in story.
 
     Raises:
-        UnreadableError: there is neither.
+        UnreadableError: the story does not exist or is unreadable.
     """
     path = Path(name)
     if not path.is_file():
@@ -73,19 +72,21 @@ def find(name: str) -> str:
         raise UnreadableError(f"{path} cannot be read: {error}") from error
 
 
-def tell(text: str, say: Callable[[str], None], recorder: Recorder | None = None) -> Ended | None:
-    """Let a story happen.
+def run_story(
+    text: str, say: Callable[[str], None], recorder: Recorder | None = None
+) -> Ended | None:
+    """Run a story.
 
     Arguments:
-        text: Of the story.
-        say: Gets every line of it, with what was really said.
-        recorder: Writes everything down; times are steps then.
+        text: The story's script.
+        say: Called with each line of the script and of the members' actual output.
+        recorder: Records the events, with step numbers as times.
 
     Returns:
-        What does not hold; None if all does.
+        The failure, or None if the story passed.
 
     Raises:
-        UnreadableError: a command makes no sense.
+        UnreadableError: a command is invalid.
     """
     story = Story()
     notes = story.cluster.notes = None if recorder is None else Notes(recorder)
@@ -99,7 +100,7 @@ def tell(text: str, say: Callable[[str], None], recorder: Recorder | None = None
             notes.recorder.did(notes.step(), line[2:])
         place = f"line {number}, {line[2:]}"
         try:
-            said = story.command(line[2:])
+            output = story.command(line[2:])
         except Exception as error:
             for each in story.cluster.told:
                 say(f"    {each}")
@@ -109,7 +110,7 @@ def tell(text: str, say: Callable[[str], None], recorder: Recorder | None = None
                 rule = ended.rule or "expect"
                 notes.recorder.violated(notes.step(), rule, kind, ended.text)
             return ended
-        for each in said:
+        for each in output:
             say(f"    {each}")
         if notes is not None and line == "> heal":
             for member in story.cluster.by_id:
@@ -128,15 +129,15 @@ def _judge(place: str, error: Exception) -> Ended:
         return Ended(place, rule if is_rule else "", rest if is_rule else text)
     frames = traceback.extract_tb(error.__traceback__)
     if frames and frames[-1].filename == scripts.__file__:
-        raise UnreadableError(f"{place}: makes no sense ({type(error).__name__}: {error})")
+        raise UnreadableError(f"{place}: invalid command ({type(error).__name__}: {error})")
     return Ended(place, type(error).__name__, f"{type(error).__name__}: {text}", is_crash=True)
 
 
 def run(options: argparse.Namespace) -> int:
-    """Tell the story of the command line, with its deliberate bug if it names one.
+    """Run the selected story, with the selected deliberate bug if there is one.
 
     Returns:
-        0 if everything holds, 1 if something does not, 4 if the code fails.
+        0 if the story passed, 1 if a check failed, 4 after an unexpected exception.
     """
     try:
         text = find(options.story)
@@ -148,12 +149,12 @@ def run(options: argparse.Namespace) -> int:
                 f"clusterconsensus simulate --story {shlex.quote(options.story)}{bug}",
             )
         with mutants.apply(options.mutant) if options.mutant else nullcontext():
-            ended = tell(text, print, recorder)
+            ended = run_story(text, print, recorder)
     except UnreadableError as error:
         options.refuse(f"--story: {error}")
     if ended is not None:
         print()
-        tell_paragraph(f"does not hold: {told(ended)}", sys.stdout)
+        print_paragraph(f"failed: {describe(ended)}", sys.stdout)
     if recorder is not None:
         write_page(Path(options.report), recorder.recording(), sys.stdout)
     if ended is None:
@@ -162,11 +163,11 @@ def run(options: argparse.Namespace) -> int:
 
 
 def make_recorder(name: str, command: str) -> Recorder:
-    """One for a story."""
+    """Create a recorder for a story."""
     return Recorder(title=f"story {Path(name).stem}", command=command, axis="steps")
 
 
-def told(ended: Ended) -> str:
-    """What does not hold, in a sentence."""
+def describe(ended: Ended) -> str:
+    """Describe a story's failure in one line."""
     rule = f"{ended.rule}: " if ended.rule and not ended.is_crash else ""
     return f"{ended.line}: {rule}{ended.text}"

@@ -74,7 +74,7 @@ async def _follow(admin: AdminClient, show: Callable[[ClusterView, str], None]) 
 
 
 def picture(view: ClusterView, console: Console) -> RenderableType:
-    """As much as fits the terminal: what is wrong, the members, the rate, the latest events."""
+    """Render the problems, members, change rate and as many recent events as fit the terminal."""
     width = console.width
     rate = view.rates[-1] if view.rates else 0.0
     label = f"{rate:,.0f} changes a second  "

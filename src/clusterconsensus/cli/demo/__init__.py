@@ -1,14 +1,13 @@
-"""``clusterconsensus demo``: a real cluster on this machine, killed again and again.
+"""``clusterconsensus demo``: a real local cluster whose master is killed repeatedly.
 
-Several processes are members of one cluster and replicate a small bank. Other processes write to
-it. The supervisor kills and freezes whoever is master, starts the killed again, and at the end
-compares what the members hold with what the writers wrote down. It is a demonstration that can
-fail: members that acknowledge too early (there is a switch for tests) are found out by it.
+Member processes replicate a small bank, and writer processes submit transfers. The supervisor kills
+or freezes the master, restarts it, and finally compares the members' states with the writers'
+records. The check can fail: a hidden test option makes members acknowledge too early, and it
+detects that.
 
-Reading order: ``bank`` (the state machine), ``plan`` (options and faults), ``protocol`` (how
-writers speak to members), ``child`` (how each process begins and ends), ``member``, ``writer``,
-``processes``, ``cluster``, ``supervisor`` (the story), ``checker``, ``report``, ``view_model`` and
-``view`` (what there is to see).
+Reading order: ``bank`` (the state machine), ``plan`` (options and faults), ``protocol`` (requests
+to members), ``child`` (process entry point), ``member``, ``writer``, ``processes``, ``cluster``,
+``supervisor`` (the scenario), ``checker``, ``report``, ``view_model`` and ``view`` (the display).
 """
 
 from __future__ import annotations
@@ -39,7 +38,9 @@ RICH_MISSING = (
     "clusterconsensus demo: its display needs rich: pip install 'clusterconsensus[cli]' "
     "(--json works without)"
 )
-HTTP_MISSING = "clusterconsensus demo: --dashboard needs more: pip install 'clusterconsensus[http]'"
+HTTP_MISSING = (
+    "clusterconsensus demo: --dashboard needs an extra: pip install 'clusterconsensus[http]'"
+)
 INTERRUPTED = 130
 
 

@@ -1,12 +1,12 @@
-"""The state machine of the demonstration: a bank that can tell when something went wrong.
+"""The demo's state machine: a bank that makes lost and duplicated transfers visible.
 
-Every transfer has an id of its own. The bank counts how often it has applied each id and moves the
-money every time, so a transfer that a consensus library applies twice is seen twice: as a count of
-two, and as balances that no longer fit. Accounts may be overdrawn: the balances then depend only on
-*which* transfers were applied and not on their order, so they can be computed again from the ids.
+Every transfer has a unique id. The bank counts how often it applied each id and moves the money
+every time, so a duplicate shows in both the count and the balances. Accounts may be overdrawn, so
+balances depend only on which transfers were applied, not on their order, and can be recomputed from
+the ids.
 
-What a transfer does is computed from its id and the seed. The check at the end thus knows what each
-id had to do without believing any member.
+A transfer's accounts and amount are derived from its id and the seed, so the final check need not
+trust any member.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ MAX_AMOUNT = 100
 
 
 class Transfer(msgspec.Struct, frozen=True, array_like=True):
-    """Money from one account to another: a change."""
+    """A change that moves money between two accounts."""
 
     id: str
     source: int
@@ -34,7 +34,7 @@ class Transfer(msgspec.Struct, frozen=True, array_like=True):
 
 
 def transfer_of(transfer_id: str, seed: int) -> Transfer:
-    """What an id stands for: the same for the writer that issues it and for the check."""
+    """Derive a transfer from its id, identically for the writer and the checker."""
     number = crc32(f"{seed} {transfer_id}".encode())
     number, source = divmod(number, ACCOUNTS)
     number, distance = divmod(number, ACCOUNTS - 1)
@@ -43,18 +43,18 @@ def transfer_of(transfer_id: str, seed: int) -> Transfer:
 
 
 class Book(msgspec.Struct):
-    """What a bank knows: the balances, and how often each transfer was applied."""
+    """The bank's state: the balances, and how often each transfer was applied."""
 
     balances: list[int] = msgspec.field(default_factory=lambda: [OPENING_BALANCE] * ACCOUNTS)
     applied: dict[str, int] = msgspec.field(default_factory=dict)
 
     @property
     def total(self) -> int:
-        """All money there is. Transfers only move it."""
+        """The sum of all balances, which transfers never change."""
         return sum(self.balances)
 
     def enter(self, transfer: Transfer) -> int:
-        """Do a transfer, whether or not it was done before, and return how often it is done now."""
+        """Apply a transfer, even a duplicate, and return how often its id has been applied."""
         times = self.applied.get(transfer.id, 0) + 1
         self.applied[transfer.id] = times
         self.balances[transfer.source] -= transfer.amount
@@ -62,12 +62,12 @@ class Book(msgspec.Struct):
         return times
 
     def copy(self) -> Book:
-        """A book of its own, which later transfers leave as it is."""
+        """Return an independent copy."""
         return Book(list(self.balances), dict(self.applied))
 
 
 def book_of(applied: Iterable[tuple[str, int]], seed: int) -> Book:
-    """The book that a bank must have after these transfers, each so many times."""
+    """Compute the expected book from pairs of transfer id and application count."""
     book = Book()
     for transfer_id, times in applied:
         for _ in range(times):
@@ -76,13 +76,13 @@ def book_of(applied: Iterable[tuple[str, int]], seed: int) -> Book:
 
 
 class Bank:
-    """The replicated state machine: three methods, as every ``State`` has them."""
+    """The replicated state machine, with the three methods of ``State``."""
 
     def __init__(self) -> None:
         self.book = Book()
 
     def apply(self, change: Transfer, context: Context) -> int:
-        """Do one transfer; its result is how often this id is done now, which should be 1."""
+        """Apply a transfer and return how often its id has been applied, which should be 1."""
         return self.book.enter(change)
 
     def snapshot(self) -> bytes:

@@ -1,18 +1,17 @@
-"""The check at the end: the writers' own lists against what every member holds.
+"""The final check, which compares the writers' records with every member's state.
 
-The writers' lists say what was promised; the books say what the cluster has made of it. Nothing
-that a member claims about itself enters, so the check cannot be fooled by a member that is wrong in
-the same way twice. For every book:
+The expected result comes only from the writers, so a member that is consistently wrong cannot pass.
+Each member's book is checked for the following:
 
 * *lost*: an acknowledged transfer is not in it;
 * *applied twice*: any transfer, acknowledged or not, is in it more than once;
-* *wrongly refused*: a transfer that was said never to be applied is in it;
+* *wrongly refused*: a transfer that was reported as not applied is in it;
 * *made up*: a transfer is in it that no writer ever issued;
 * the total is what it was at the beginning, and the balances are those that the book's own list of
   transfers leads to;
 * and all books are equal.
 
-A transfer of unknown fate may be in the books once, or not: either is right, if all agree.
+A transfer with an unknown outcome may appear once or not at all, provided that all members agree.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ from clusterconsensus.cli.demo.writer import TransferOutcome
 
 
 class JournalError(Exception):
-    """The writers' own lists contradict themselves: a defect of the demonstration."""
+    """The writers' records contradict each other, which is a bug in the demo."""
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """What the check has found. The lists hold ids, in order, each once."""
+    """The result of the check. The tuples hold sorted, unique transfer ids."""
 
     acknowledged: int
     unknown: int
@@ -45,7 +44,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def fault_found(self) -> bool:
-        """Whether anything at all is not as it must be."""
+        """Whether any check failed."""
         return bool(
             self.lost
             or self.doubled
@@ -55,27 +54,27 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def fates_of(records: Iterable[tuple[TransferOutcome, str]]) -> dict[str, TransferOutcome]:
-    """The one fate of each id.
+def outcomes_of(records: Iterable[tuple[TransferOutcome, str]]) -> dict[str, TransferOutcome]:
+    """Return the recorded outcome of each transfer id.
 
     Raises:
         JournalError: an id has two records.
     """
-    fates: dict[str, TransferOutcome] = {}
-    for fate, transfer_id in records:
-        if transfer_id in fates:
+    outcomes: dict[str, TransferOutcome] = {}
+    for outcome, transfer_id in records:
+        if transfer_id in outcomes:
             raise JournalError(f"transfer {transfer_id} is recorded twice")
-        fates[transfer_id] = fate
-    return fates
+        outcomes[transfer_id] = outcome
+    return outcomes
 
 
-def check(fates: Mapping[str, TransferOutcome], books: Iterable[Book], seed: int) -> Verdict:
-    """Compare.
+def check(outcomes: Mapping[str, TransferOutcome], books: Iterable[Book], seed: int) -> Verdict:
+    """Compare the members' books with the writers' records.
 
     Arguments:
-        fates: What the writers recorded of each transfer they issued.
+        fates: The outcome that the writers recorded for each transfer.
         books: Every state that was read from a member. At least one.
-        seed: The one that the transfers were computed from.
+        seed: The seed from which the transfers were derived.
 
     Raises:
         ValueError: there is no book.
@@ -85,12 +84,14 @@ def check(fates: Mapping[str, TransferOutcome], books: Iterable[Book], seed: int
     wrongly_refused: set[str] = set()
     made_up: set[str] = set()
     total_kept = balances_right = members_agree = True
-    acknowledged = {key for key, fate in fates.items() if fate is TransferOutcome.ACKNOWLEDGED}
+    acknowledged = {
+        key for key, outcome in outcomes.items() if outcome is TransferOutcome.ACKNOWLEDGED
+    }
     opening = Book()
     first: Book | None = None
     for book in books:
         if book == first:
-            continue  # and so would everything be that is found in it
+            continue  # an equal book gives the same findings
         if first is None:
             first = book
         else:
@@ -98,9 +99,9 @@ def check(fates: Mapping[str, TransferOutcome], books: Iterable[Book], seed: int
         lost.update(acknowledged - book.applied.keys())
         doubled.update(key for key, times in book.applied.items() if times > 1)
         wrongly_refused.update(
-            key for key in book.applied if fates.get(key) is TransferOutcome.REFUSED
+            key for key in book.applied if outcomes.get(key) is TransferOutcome.REFUSED
         )
-        made_up.update(book.applied.keys() - fates.keys())
+        made_up.update(book.applied.keys() - outcomes.keys())
         total_kept = total_kept and book.total == opening.total
         expected = book_of(book.applied.items(), seed)
         balances_right = balances_right and book.balances == expected.balances
@@ -108,8 +109,8 @@ def check(fates: Mapping[str, TransferOutcome], books: Iterable[Book], seed: int
         raise ValueError("there is no book to check")
     return Verdict(
         acknowledged=len(acknowledged),
-        unknown=sum(fate is TransferOutcome.UNKNOWN for fate in fates.values()),
-        refused=sum(fate is TransferOutcome.REFUSED for fate in fates.values()),
+        unknown=sum(outcome is TransferOutcome.UNKNOWN for outcome in outcomes.values()),
+        refused=sum(outcome is TransferOutcome.REFUSED for outcome in outcomes.values()),
         lost=tuple(sorted(lost)),
         doubled=tuple(sorted(doubled)),
         wrongly_refused=tuple(sorted(wrongly_refused)),

@@ -1,7 +1,6 @@
-"""The member processes as one cluster: how it is founded, watched, and found to be whole again.
+"""The demo's member processes: creating the cluster, polling it, and waiting for recovery.
 
-Everything here asks and waits; nothing here decides. A wait has a limit, and reaching it ends the
-demonstration with a sentence that says what did not come about.
+Every wait has a timeout, which ends the demo with a message that names the unmet condition.
 """
 
 from __future__ import annotations
@@ -15,20 +14,20 @@ from pathlib import Path
 from typing import TypeVar
 
 from clusterconsensus.cli.demo.bank import Book
-from clusterconsensus.cli.demo.child import MemberOrder
+from clusterconsensus.cli.demo.plan import MemberArguments
 from clusterconsensus.cli.demo.processes import Child, DemoError, ProcessState, free_ports
 from clusterconsensus.cli.demo.protocol import (
     HOST,
     Add,
-    AnyAnswer,
-    AnyQuestion,
-    BookTold,
+    AnyRequest,
+    AnyResponse,
+    BookResponse,
+    Bootstrap,
     Done,
-    Found,
+    GetBook,
+    GetStatus,
     Status,
-    TellBook,
-    TellStatus,
-    ask_once,
+    request_once,
 )
 
 LOOK_SECONDS = 0.05
@@ -49,30 +48,30 @@ FoundT = TypeVar("FoundT")
 class ClusterMember:
     """One member: its process and how to reach it."""
 
-    def __init__(self, order: MemberOrder, log: Path, ended: asyncio.Future[str]) -> None:
+    def __init__(self, order: MemberArguments, log: Path, ended: asyncio.Future[str]) -> None:
         self.id = order.id
         self.address = order.address
         self.port = order.port
         self.process = Child(f"member {order.id}", order, log, ended)
 
     async def status(self) -> Status | None:
-        """What it says of itself, None if it does not answer."""
+        """Return the member's status, or None if it does not respond."""
         if self.process.state is not ProcessState.UP:
             return None
-        answer = await ask_once(self.port, TellStatus(), STATUS_TIMEOUT_SECONDS)
+        answer = await request_once(self.port, GetStatus(), STATUS_TIMEOUT_SECONDS)
         return answer if isinstance(answer, Status) else None
 
 
 async def until(what: str, seconds: float, look: Callable[[], Awaitable[FoundT | None]]) -> FoundT:
-    """Look again and again until there is something.
+    """Poll until ``look`` returns a value, and return that value.
 
     Arguments:
-        what: What is waited for, to complete "... within 5 s: ".
-        seconds: How long at most.
-        look: Returns what it found, or None.
+        what: The start of the error message, which ends with "within 5 s".
+        seconds: The timeout.
+        look: Returns a value, or None to keep waiting.
 
     Raises:
-        DemoError: the time is up.
+        DemoError: the wait timed out.
     """
     deadline = time.monotonic() + seconds
     while True:
@@ -85,36 +84,36 @@ async def until(what: str, seconds: float, look: Callable[[], Awaitable[FoundT |
 
 
 class Cluster:
-    """All members.
+    """All member processes of the demo.
 
     Arguments:
-        directory: Where each gets a directory of its own, and a file for what it says.
-        count: How many.
+        directory: The parent of the members' data directories and log files.
+        count: The number of members.
         chance: Chooses the ports.
-        unsafe_acknowledge_early: Members are to break their promise.
-        ended: Done with a text as soon as a member ends that nobody told to.
-        dashboard: Members are to have admin listeners.
+        unsafe_acknowledge_early: Whether members acknowledge transfers before they are durable.
+        ended: Resolved with a message when a member exits unexpectedly.
+        dashboard: Whether members run admin listeners.
     """
 
     def __init__(
         self,
         directory: Path,
         count: int,
-        chance: random.Random,
+        rng: random.Random,
         unsafe_acknowledge_early: bool,
         ended: asyncio.Future[str],
         *,
         dashboard: bool = False,
     ) -> None:
-        ports = free_ports(3 * count, chance)
+        ports = free_ports(3 * count, rng)
         dashboards = {
             name: f"{HOST}:{port}" for name, port in zip(IDS, ports[2 * count :], strict=False)
         }
         self.dashboards = dashboards if dashboard else {}
-        """Where each member has its admin listener, by id."""
+        """The admin listener address of each member, by id."""
         self.members = [
             ClusterMember(
-                MemberOrder(
+                MemberArguments(
                     id=name,
                     address=f"{HOST}:{ports[2 * index]}",
                     port=ports[2 * index + 1],
@@ -139,30 +138,32 @@ class Cluster:
         for member in self.members:
             await until(f"member {member.id} did not come up", START_TIMEOUT_SECONDS, member.status)
         first, *others = self.members
-        await self._order(first, Found())
+        await self._order(first, Bootstrap())
         for other in others:
             await self._order(first, Add(other.id, other.address))
         await self.until_agreed()
 
-    async def _order(self, member: ClusterMember, order: AnyQuestion) -> None:
-        answer = await ask_once(member.port, order, ORDER_TIMEOUT_SECONDS)
+    async def _order(self, member: ClusterMember, order: AnyRequest) -> None:
+        answer = await request_once(member.port, order, ORDER_TIMEOUT_SECONDS)
         if not isinstance(answer, Done):
-            raise DemoError(f"member {member.id} did not do {order}: {answer or 'no answer'}")
+            raise DemoError(
+                f"request {order} to member {member.id} failed: {answer or 'no response'}"
+            )
 
     async def statuses(self) -> list[Status | None]:
-        """What each member says of itself now."""
+        """Return the current status of each member."""
         return list(await asyncio.gather(*(member.status() for member in self.members)))
 
     async def master(self) -> ClusterMember:
-        """The member that leads.
+        """Wait for a master and return it.
 
         Raises:
-            DemoError: nobody leads for a long time.
+            DemoError: the wait timed out.
         """
 
         async def look() -> ClusterMember | None:
             for member, status in zip(self.members, await self.statuses(), strict=True):
-                # The others must say so too: one that was just woken may still believe it leads.
+                # Require a majority: a member that was just resumed may still claim to be master.
                 if status is not None and status.role == "master" and await self._heard(status.id):
                     return member
             return None
@@ -176,7 +177,7 @@ class Cluster:
         return heard > len(self.members) // 2
 
     async def until_back(self, member: ClusterMember) -> None:
-        """Wait until a member follows (or leads) again and holds all that was chosen so far."""
+        """Wait until a member has rejoined and applied everything committed so far."""
         target = max((status.commit for status in await self.statuses() if status), default=0)
 
         async def look() -> Status | None:
@@ -191,7 +192,7 @@ class Cluster:
         """Wait until all members are up, one leads, and all have applied the same log to its end.
 
         Raises:
-            DemoError: they do not, for a long time.
+            DemoError: the wait timed out.
         """
         before: list[tuple[int, str]] = []
         names = [member.id for member in self.members]
@@ -209,7 +210,8 @@ class Cluster:
                 and all(sorted(status.members) == names for status in now)
                 and not any(status.waiting for status in now)
             )
-            if agreed and marks == before:  # twice, for the statuses are not of one moment
+            # require it twice, because the statuses are not simultaneous
+            if agreed and marks == before:
                 return True
             before = marks if agreed else []
             return None
@@ -217,18 +219,18 @@ class Cluster:
         await until("the members did not agree", AGREE_TIMEOUT_SECONDS, look)
 
     async def books(self) -> list[Book]:
-        """Every member's state: by a linearizable read through it, and as it has it by itself.
+        """Read the state through every member, both linearizably and locally.
 
         Raises:
-            DemoError: a member does not tell.
+            DemoError: a read failed.
         """
         books = []
         for member in self.members:
             for linearizable in (True, False):
-                answer: AnyAnswer | None = await ask_once(
-                    member.port, TellBook(linearizable), BOOK_TIMEOUT_SECONDS
+                answer: AnyResponse | None = await request_once(
+                    member.port, GetBook(linearizable), BOOK_TIMEOUT_SECONDS
                 )
-                if not isinstance(answer, BookTold):
+                if not isinstance(answer, BookResponse):
                     raise DemoError(
                         f"member {member.id} could not be read: {answer or 'no answer'}"
                     )

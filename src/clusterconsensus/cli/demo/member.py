@@ -1,9 +1,8 @@
-"""A member process: one participant with the bank, and a loopback port for those who use it.
+"""A member process: a participant with the bank, and a loopback server for the writers.
 
-This is what an application that embeds the library looks like: it starts a participant on its
-directory and hands changes to it. Everything else here is the small server that lets writers in
-other processes do so too. What it answers is exactly what the participant says: *done* for a
-result, *refused* for an error that says the change was not applied, *unknown* for the rest.
+Like any application that embeds the library, it starts a participant and submits changes. The
+server passes on the participant's outcome: *done* for a result, *refused* if the change was not
+applied, and *unknown* otherwise.
 """
 
 from __future__ import annotations
@@ -24,23 +23,23 @@ from clusterconsensus import (
     TcpTransport,
 )
 from clusterconsensus.cli.demo.bank import Bank, Book, Transfer
-from clusterconsensus.cli.demo.child import MemberOrder
+from clusterconsensus.cli.demo.plan import MemberArguments
 from clusterconsensus.cli.demo.protocol import (
     HOST,
     MAX_LINE_BYTES,
     Add,
-    AnyAnswer,
-    AnyQuestion,
-    BookTold,
+    AnyRequest,
+    AnyResponse,
+    BookResponse,
+    Bootstrap,
     Done,
     DoTransfer,
-    Found,
+    GetBook,
+    GetStatus,
     Refused,
     Status,
-    TellBook,
-    TellStatus,
     Unknown,
-    decode_question,
+    decode_request,
     line_of,
 )
 
@@ -52,10 +51,10 @@ MAX_EARLY = 10_000
 
 
 class EarlyAcknowledger:
-    """Breaks the promise of durability on purpose, so that a test can see the check fail.
+    """A deliberate durability bug, so that a test can see the check fail.
 
-    A transfer is acknowledged as soon as it stands in this queue; only later is it handed to the
-    participant. Whatever still waits when the process is killed was acknowledged and is lost.
+    A transfer is acknowledged when it is queued and submitted only later. Killing the process loses
+    the queued transfers.
     """
 
     def __init__(self, participant: Participant[Bank]) -> None:
@@ -65,15 +64,15 @@ class EarlyAcknowledger:
 
     @property
     def waiting(self) -> int:
-        """How many acknowledged transfers no majority holds yet."""
+        """The number of acknowledged transfers that are not yet committed."""
         return self._queue.qsize() + self._handing_over
 
     async def submit(self, transfer: Transfer) -> None:
-        """Return at once, unless the queue is full."""
+        """Queue a transfer; wait only if the queue is full."""
         await self._queue.put(transfer)
 
     async def run(self) -> None:
-        """Hand over what has gathered, again and again."""
+        """Submit the queued transfers periodically."""
         while True:
             await asyncio.sleep(EARLY_SECONDS)
             changes = [self._queue.get_nowait() for _ in range(self._queue.qsize())]
@@ -84,11 +83,11 @@ class EarlyAcknowledger:
 
 
 class MemberServer:
-    """Answers questions about, and for, one participant.
+    """The request handler of one member.
 
     Arguments:
-        participant: Started.
-        early: Acknowledges too early in its place, None for an honest member.
+        participant: A started participant.
+        early: The deliberate bug, or None for a correct member.
     """
 
     def __init__(self, participant: Participant[Bank], early: EarlyAcknowledger | None) -> None:
@@ -96,39 +95,39 @@ class MemberServer:
         self._early = early
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection: a question, its answer, the next question."""
-        with contextlib.suppress(OSError):  # whoever asked has gone; nobody waits for the answer
+        """Serve the requests of one connection, one at a time."""
+        with contextlib.suppress(OSError):  # the client disconnected
             try:
                 while line := await reader.readline():
-                    writer.write(line_of(await self.answer(decode_question(line))))
+                    writer.write(line_of(await self.answer(decode_request(line))))
                     await writer.drain()
             finally:
                 writer.close()
 
-    async def answer(self, question: AnyQuestion) -> AnyAnswer:
-        """Do what is asked, and turn an error into what it says of the outcome."""
+    async def answer(self, request: AnyRequest) -> AnyResponse:
+        """Handle a request, converting an error to ``Refused`` or ``Unknown``."""
         try:
-            return await self._answer(question)
+            return await self._answer(request)
         except ConsensusError as error:
             reason = f"{type(error).__name__}: {error}"
             if error.outcome is Outcome.NOT_APPLIED:
                 return Refused(reason)
             return Unknown(reason)
 
-    async def _answer(self, question: AnyQuestion) -> AnyAnswer:
+    async def _answer(self, request: AnyRequest) -> AnyResponse:
         participant = self._participant
-        match question:
+        match request:
             case DoTransfer(transfer=transfer):
                 submitter = participant if self._early is None else self._early
                 await submitter.submit(transfer)
                 return Done()
-            case TellStatus():
+            case GetStatus():
                 return self._status()
-            case TellBook(linearizable=False):
-                return BookTold(participant.state.book)
-            case TellBook():
-                return BookTold(await participant.read(_copy_of_book))
-            case Found():
+            case GetBook(linearizable=False):
+                return BookResponse(participant.state.book)
+            case GetBook():
+                return BookResponse(await participant.read(_copy_of_book))
+            case Bootstrap():
                 await participant.init_master()
                 return Done()
             case Add(id=member_id, address=address):
@@ -157,7 +156,7 @@ def _copy_of_book(bank: Bank) -> Book:
 def _dashboard(
     participant: Participant[Bank], dashboards: dict[str, str]
 ) -> contextlib.AbstractAsyncContextManager[object]:
-    """An admin listener, if one is wanted."""
+    """Return the admin listener's context manager, or a no-op without ``--dashboard``."""
     if not dashboards:
         return contextlib.nullcontext()
     from clusterconsensus.admin import Admin  # needs the extra ``http``
@@ -165,7 +164,7 @@ def _dashboard(
     return Admin(participant, address=dashboards[participant.member.id], others=dashboards)
 
 
-async def _run(order: MemberOrder) -> int:
+async def _run(order: MemberArguments) -> int:
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     participant = Participant(
@@ -198,8 +197,8 @@ async def _run(order: MemberOrder) -> int:
         return STOPPED_BY_ITSELF
 
 
-def run(order: MemberOrder) -> None:
-    """Be a member until SIGTERM. Ends the process with status 70 if the participant stops."""
+def run(order: MemberArguments) -> None:
+    """Run a member until SIGTERM. Exit with status 70 if the participant stops by itself."""
     logging.basicConfig(
         level=logging.INFO,
         format="%(asctime)s %(levelname)s %(name)s: %(message)s",

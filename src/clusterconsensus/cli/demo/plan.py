@@ -1,4 +1,4 @@
-"""What is asked of a run, and which faults it will meet: decided before anything starts."""
+"""The demo's options, the arguments of its processes, and its fault plan."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from enum import StrEnum
 import msgspec
 
 SECONDS_PER_FAULT = 4.0
-"""Room for a fault, the fail-over, the restart of its victim, and some undisturbed writing."""
+"""Time allowed for one fault, the failover, the restart, and some undisturbed writes."""
 
 FIRST_FAULT_SECONDS = 1.0
 
@@ -25,34 +25,56 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     unsafe_acknowledge_early: bool = False
 
 
+class MemberArguments(msgspec.Struct, frozen=True, kw_only=True, tag="member"):
+    """The arguments of a member process."""
+
+    id: str
+    address: str
+    port: int
+    """The loopback port to which writers and the supervisor connect."""
+    directory: str
+    dashboards: dict[str, str]
+    """The admin listener address of each member, by id; empty without ``--dashboard``."""
+    unsafe_acknowledge_early: bool
+
+
+class WriterArguments(msgspec.Struct, frozen=True, kw_only=True, tag="writer"):
+    """The arguments of a writer process."""
+
+    name: str
+    lanes: int
+    seed: int
+    ports: list[int]
+    journal: str
+
+
 class FaultKind(StrEnum):
-    """What happens to whoever is master."""
+    """A fault that is injected into the current master."""
 
     KILL = "SIGKILL"
-    """It dies without a word and is started again on the same directory."""
+    """The master is killed and restarted on the same directory."""
     STOP = "SIGSTOP"
-    """It stands still, believing itself master, and is woken when another one leads."""
+    """The master is frozen, and resumed after another member has become master."""
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """One fault: when (seconds after the writers began), and what."""
+    """A planned fault and its time, in seconds after the writers start."""
 
     at_seconds: float
     kind: FaultKind
 
 
 def plan_faults(seconds: float, seed: int) -> tuple[Fault, ...]:
-    """The faults of a run, in order; at least one, and the first is a kill.
+    """Return the faults of a run in order. There is at least one, and the first is a kill.
 
-    The more of them the longer the run; of any four, one is a stop. The same seed gives the same
-    faults.
+    Longer runs get more faults, and every fourth is a freeze. The same seed gives the same faults.
     """
-    chance = random.Random(f"faults {seed}")
+    rng = random.Random(f"faults {seed}")
     count = max(1, round(seconds / SECONDS_PER_FAULT))
     room = (seconds - FIRST_FAULT_SECONDS) / count
     faults = []
     for index in range(count):
-        at_seconds = FIRST_FAULT_SECONDS + room * (index + 0.4 * chance.random())
+        at_seconds = FIRST_FAULT_SECONDS + room * (index + 0.4 * rng.random())
         kind = FaultKind.STOP if index % 4 == 2 else FaultKind.KILL
         faults.append(Fault(at_seconds, kind))
     return tuple(faults)

@@ -1,9 +1,8 @@
 """Starting, freezing and killing the processes of a run, each by its own process id.
 
-A child gets an order (see ``child``) and two things from its parent: a pipe as standard input,
-whose end tells it that the parent is gone, and a file for whatever it has to say. It is put into a
-process group of its own, so that Ctrl-C in the terminal reaches only the supervisor, which then
-ends its children itself.
+A child gets its arguments (see ``child``), a log file, and a pipe as standard input that closes
+when the parent exits. It has its own process group, so that Ctrl-C reaches only the supervisor,
+which then stops the children.
 """
 
 from __future__ import annotations
@@ -20,12 +19,11 @@ from pathlib import Path
 
 import msgspec
 
-from clusterconsensus.cli.demo.child import MemberOrder, WriterOrder
+from clusterconsensus.cli.demo.plan import MemberArguments, WriterArguments
 from clusterconsensus.cli.demo.protocol import HOST
 
 PORTS = range(20_000, 32_000)
-"""Below the range from which systems take the ports of outgoing connections. A killed member's port
-is then still free when it starts again."""
+"""Ports below the ephemeral range, so that a killed member's port is still free at its restart."""
 
 MAX_PORT_TRIES = 1_000
 
@@ -40,7 +38,7 @@ class DemoError(Exception):
 
 
 class ProcessState(StrEnum):
-    """What the supervisor has made of a process."""
+    """The state of a child process."""
 
     UP = "up"
     STOPPED = "stopped"
@@ -48,17 +46,21 @@ class ProcessState(StrEnum):
 
 
 class Child:
-    """One child process, which may be started again after its end.
+    """A child process that can be restarted.
 
     Arguments:
-        name: For messages, ``"member a"``.
-        order: What it is to be.
+        name: The name used in messages, such as ``"member a"``.
+        order: The arguments of the process.
         log: The file that its standard error is appended to.
-        ended: Done with a text as soon as any child ends that nobody told to.
+        ended: Resolved with a message when any child exits unexpectedly.
     """
 
     def __init__(
-        self, name: str, order: MemberOrder | WriterOrder, log: Path, ended: asyncio.Future[str]
+        self,
+        name: str,
+        order: MemberArguments | WriterArguments,
+        log: Path,
+        ended: asyncio.Future[str],
     ) -> None:
         self.name = name
         self.state = ProcessState.DOWN
@@ -67,7 +69,7 @@ class Child:
         self._ended = ended
         self._process: asyncio.subprocess.Process | None = None
         self._watch: asyncio.Task[None] | None = None
-        self._told_to_end = False
+        self._exit_expected = False
 
     @property
     def pid(self) -> int | None:
@@ -80,7 +82,7 @@ class Child:
         """Start the process.
 
         Raises:
-            DemoError: the system refuses.
+            DemoError: the process failed to start.
         """
         # sys.path is handed over as it is, and -P keeps the current directory out of it: a child
         # imports the very same package as this process, wherever the command was given.
@@ -97,35 +99,35 @@ class Child:
                 )
         except OSError as error:
             raise DemoError(f"{self.name} cannot be started: {error}") from error
-        self._told_to_end = False
+        self._exit_expected = False
         self.state = ProcessState.UP
         self._watch = asyncio.create_task(self._report_end(self._process))
 
     async def _report_end(self, process: asyncio.subprocess.Process) -> None:
         status = await process.wait()
         self.state = ProcessState.DOWN
-        if not self._told_to_end and not self._ended.done():
-            if status < 0:  # then its last words tell nothing
+        if not self._exit_expected and not self._ended.done():
+            if status < 0:  # its last log line would not explain a signal
                 text = f"{self.name} was ended by a signal from elsewhere ({-status})"
             else:
-                text = f"{self.name} ended by itself with status {status}: {self.last_words()}"
+                text = f"{self.name} ended by itself with status {status}: {self.last_log_line()}"
             self._ended.set_result(text)
 
-    def last_words(self) -> str:
-        """The last line that the process has said."""
+    def last_log_line(self) -> str:
+        """Return the last line of the process's log."""
         with contextlib.suppress(OSError):
             lines = self._log.read_text(encoding="utf-8", errors="replace").split("\n")
             for line in reversed(lines):
                 if line.strip():
                     return line.strip()
-        return "it said nothing"
+        return "no output"
 
     def send_signal(self, number: signal.Signals) -> None:
         """Send a signal, if the process still runs."""
         if self._process is None or self.pid is None:
             return
         if number in (signal.SIGKILL, signal.SIGTERM):
-            self._told_to_end = True
+            self._exit_expected = True
         with contextlib.suppress(ProcessLookupError):
             self._process.send_signal(number)
         if number == signal.SIGSTOP:
@@ -134,24 +136,24 @@ class Child:
             self.state = ProcessState.UP
 
     async def kill(self) -> None:
-        """SIGKILL, and wait until the system has taken everything back."""
+        """Send SIGKILL and wait for the process to exit."""
         self.send_signal(signal.SIGKILL)
         await self.wait()
 
     async def wait(self) -> None:
-        """Until the process has ended. Returns at once if none runs."""
+        """Wait for the process to exit, if it is running."""
         if self._watch is not None:
             await self._watch
 
 
-def free_ports(count: int, chance: random.Random) -> list[int]:
-    """Ports that nobody listens on now.
+def free_ports(count: int, rng: random.Random) -> list[int]:
+    """Return ports that are currently unused.
 
     Raises:
-        DemoError: there are too few.
+        DemoError: too few ports are free.
     """
     found: list[int] = []
-    for port in chance.sample(PORTS, MAX_PORT_TRIES):
+    for port in rng.sample(PORTS, MAX_PORT_TRIES):
         if len(found) == count:
             break
         with socket.socket() as trial:
@@ -160,5 +162,7 @@ def free_ports(count: int, chance: random.Random) -> list[int]:
                 trial.bind((HOST, port))
                 found.append(port)
     if len(found) < count:
-        raise DemoError(f"no {count} free ports from {PORTS.start} to {PORTS.stop} on {HOST}")
+        raise DemoError(
+            f"failed to find {count} free ports from {PORTS.start} to {PORTS.stop} on {HOST}"
+        )
     return found

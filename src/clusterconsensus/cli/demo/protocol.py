@@ -1,8 +1,8 @@
-"""What writers and the supervisor say to a member: one JSON line, answered by one JSON line.
+"""The demo's protocol: each request and each response is one line of JSON.
 
-The address is loopback and every program here is started by the same supervisor, so there is
-neither authentication nor a version. What matters is what a lost answer means: the question may or
-may not have been acted upon. ``Connection.ask`` therefore never repeats anything by itself.
+All processes run on loopback under one supervisor, so there is no authentication or versioning. If
+a response is lost, the request may or may not have taken effect, so ``Connection.ask`` never
+retries.
 """
 
 from __future__ import annotations
@@ -21,62 +21,62 @@ MAX_LINE_BYTES = 512 * 1024 * 1024
 """The largest line, a whole book at the end of a very long run. Longer ones end the connection."""
 
 
-class Question(msgspec.Struct, frozen=True, tag=True):
-    """Something that is asked of a member."""
+class Request(msgspec.Struct, frozen=True, tag=True):
+    """Base class of requests to a member."""
 
 
-class DoTransfer(Question, frozen=True, tag="transfer"):
-    """Submit this transfer. Answered by Done, Refused or Unknown."""
+class DoTransfer(Request, frozen=True, tag="transfer"):
+    """A request to submit a transfer. The response is ``Done``, ``Refused`` or ``Unknown``."""
 
     transfer: Transfer
 
 
-class TellStatus(Question, frozen=True, tag="status"):
-    """Answered by Status, without asking anybody else."""
+class GetStatus(Request, frozen=True, tag="status"):
+    """A request for the member's local ``Status``."""
 
 
-class TellBook(Question, frozen=True, tag="book"):
-    """Answered by BookTold: by a linearizable read, or as this member has it by itself."""
+class GetBook(Request, frozen=True, tag="book"):
+    """A request for the bank's state, read linearizably or locally."""
 
     linearizable: bool
 
 
-class Found(Question, frozen=True, tag="found"):
-    """Begin a new cluster with this member. Answered by Done or Refused."""
+class Bootstrap(Request, frozen=True, tag="found"):
+    """A request to create a new cluster. The response is ``Done`` or ``Refused``."""
 
 
-class Add(Question, frozen=True, tag="add"):
-    """Add a member to the cluster. Answered by Done, Refused or Unknown."""
+class Add(Request, frozen=True, tag="add"):
+    """A request to add a member. The response is ``Done``, ``Refused`` or ``Unknown``."""
 
     id: str
     address: str
 
 
-AnyQuestion = DoTransfer | TellStatus | TellBook | Found | Add
+AnyRequest = DoTransfer | GetStatus | GetBook | Bootstrap | Add
 
 
-class Answer(msgspec.Struct, frozen=True, tag=True):
-    """What a member answers."""
+class Response(msgspec.Struct, frozen=True, tag=True):
+    """Base class of a member's responses."""
 
 
-class Done(Answer, frozen=True, tag="done"):
-    """It has happened, and a majority holds it."""
+class Done(Response, frozen=True, tag="done"):
+    """The request was committed."""
 
 
-class Refused(Answer, frozen=True, tag="refused"):
-    """It has not happened and never will."""
-
-    reason: str
-
-
-class Unknown(Answer, frozen=True, tag="unknown"):
-    """Nobody can tell whether it happened, or yet may."""
+class Refused(Response, frozen=True, tag="refused"):
+    """The request was not applied and never will be."""
 
     reason: str
 
 
-class Status(Answer, frozen=True, tag="status"):
-    """How a member sees itself and the cluster."""
+class Unknown(Response, frozen=True, tag="unknown"):
+    """The outcome is unknown: the request may have been applied, or may be later."""
+
+    reason: str
+
+
+class Status(Response, frozen=True, tag="status"):
+    """A member's view of itself and the cluster."""
 
     id: str
     role: str
@@ -91,28 +91,28 @@ class Status(Answer, frozen=True, tag="status"):
     unless members were told to acknowledge too early."""
 
 
-class BookTold(Answer, frozen=True, tag="book"):
+class BookResponse(Response, frozen=True, tag="book"):
     """A member's state."""
 
     book: Book
 
 
-AnyAnswer = Done | Refused | Unknown | Status | BookTold
+AnyResponse = Done | Refused | Unknown | Status | BookResponse
 
 _encode = msgspec.json.Encoder().encode
-_questions: msgspec.json.Decoder[AnyQuestion] = msgspec.json.Decoder(AnyQuestion)
-_answers: msgspec.json.Decoder[AnyAnswer] = msgspec.json.Decoder(AnyAnswer)
-decode_question = _questions.decode
-decode_answer = _answers.decode
+_questions: msgspec.json.Decoder[AnyRequest] = msgspec.json.Decoder(AnyRequest)
+_answers: msgspec.json.Decoder[AnyResponse] = msgspec.json.Decoder(AnyResponse)
+decode_request = _questions.decode
+decode_response = _answers.decode
 
 
-def line_of(message: AnyQuestion | AnyAnswer) -> bytes:
-    """A message as a line."""
+def line_of(message: AnyRequest | AnyResponse) -> bytes:
+    """Encode a message as one line."""
     return _encode(message) + b"\n"
 
 
 class Connection:
-    """A connection to a member; one question at a time.
+    """A connection to a member, with one request at a time.
 
     Use ``await Connection.open(port)``, then ``ask``; ``close`` never waits.
     """
@@ -123,52 +123,52 @@ class Connection:
 
     @classmethod
     async def open(cls, port: int) -> Self:
-        """Connect to the member behind a loopback port.
+        """Connect to the member on a loopback port.
 
         Raises:
-            OSError: nobody listens there.
+            OSError: the connection failed.
         """
         return cls(*await asyncio.open_connection(HOST, port, limit=MAX_LINE_BYTES))
 
-    async def ask(self, question: AnyQuestion) -> AnyAnswer:
-        """Ask and await the answer.
+    async def ask(self, request: AnyRequest) -> AnyResponse:
+        """Send a request and return the response.
 
-        **Cancellation**: the answer is lost, and the connection must be closed.
+        **Cancellation**: the response is lost, and the connection must be closed.
 
         Raises:
-            OSError: the connection broke. Whether the question was acted upon is not known.
+            OSError: the connection broke; the request's outcome is unknown.
         """
         try:
-            self._writer.write(line_of(question))
+            self._writer.write(line_of(request))
             line = await self._reader.readline()
             if not line.endswith(b"\n"):
                 raise ConnectionResetError("the member has closed the connection")
-            return decode_answer(line)
-        except ValueError as error:  # a line over the limit, or one that is no answer
-            raise ConnectionAbortedError(f"the member answered nonsense: {error}") from error
+            return decode_response(line)
+        except ValueError as error:  # the line is too long or not a valid response
+            raise ConnectionAbortedError(f"invalid response from the member: {error}") from error
 
     def close(self) -> None:
-        """Give the connection up."""
+        """Close the connection."""
         with contextlib.suppress(OSError, RuntimeError):
             self._writer.close()
 
 
-async def ask_once(port: int, question: AnyQuestion, timeout: float) -> AnyAnswer | None:
-    """Connect, ask, hang up.
+async def request_once(port: int, request: AnyRequest, timeout: float) -> AnyResponse | None:
+    """Send one request on a new connection.
 
     Arguments:
-        port: Of the member.
-        question: Must be harmless to lose and to repeat.
-        timeout: In seconds, for all of it.
+        port: The member's port.
+        question: An idempotent request.
+        timeout: Seconds allowed for connecting and for the response.
 
     Returns:
-        The answer, or None if there was none in time.
+        The response, or None if the request failed or timed out.
     """
     try:
         async with asyncio.timeout(timeout):
             connection = await Connection.open(port)
             try:
-                return await connection.ask(question)
+                return await connection.ask(request)
             finally:
                 connection.close()
     except (OSError, TimeoutError):

@@ -1,4 +1,4 @@
-"""What is left of a run: one struct, printed as JSON or, in ``view``, as a table."""
+"""The result of a run, printed as JSON or, by ``view``, as a table."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MAX_EXAMPLES = 10
 
 
 class Failover(msgspec.Struct, frozen=True, kw_only=True):
-    """One fault, and how long the cluster needed to take a write again."""
+    """One fault, and the time until the cluster accepted a write again."""
 
     kind: FaultKind
     victim: str
@@ -62,7 +62,7 @@ def report_of(
     faults: list[Failover],
     directory: str | None,
 ) -> Report:
-    """Put a verdict and the story of its run together."""
+    """Combine the check's result with the statistics of the run."""
     return Report(
         members=members,
         seed=seed,

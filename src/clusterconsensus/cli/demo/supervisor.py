@@ -1,12 +1,12 @@
-"""The story of a run: found a cluster, write to it, hurt it, and find out what it is worth.
+"""The demo's scenario: create a cluster, write to it, inject faults, and check the result.
 
-1. Members are started; the first founds the cluster, the others are added.
-2. Writers start. One fault after the other strikes whoever is master. In the moment of a fault the
-   supervisor hands a transfer of its own to each of the others: the first that is acknowledged ends
-   the fail-over. (A writer's transfer would not do, for its answer might have been under way.)
-3. Writers stop. The members are awaited to agree, their states are read; then all are killed at
-   once, started from disk, awaited and read again.
-4. The writers' lists are compared with all that was read.
+1. The members start. The first creates the cluster, and the others are added.
+2. The writers start, and faults hit the current master. At each fault the supervisor sends its own
+   transfer to every other member, and the first acknowledgement ends the failover. (A writer's
+   transfer would not do, because its response might already be in flight.)
+3. The writers stop. When the members agree, their states are read. Then all are killed at once,
+   restarted from disk, and read again.
+4. The writers' records are compared with all the states that were read.
 """
 
 from __future__ import annotations
@@ -20,10 +20,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from clusterconsensus.cli.demo.bank import Book, transfer_of
-from clusterconsensus.cli.demo.checker import Verdict, check, fates_of
-from clusterconsensus.cli.demo.child import WriterOrder
+from clusterconsensus.cli.demo.checker import Verdict, check, outcomes_of
 from clusterconsensus.cli.demo.cluster import Cluster, ClusterMember, until
-from clusterconsensus.cli.demo.plan import Fault, FaultKind, Options, plan_faults
+from clusterconsensus.cli.demo.plan import Fault, FaultKind, Options, WriterArguments, plan_faults
 from clusterconsensus.cli.demo.processes import Child, DemoError
 from clusterconsensus.cli.demo.report import Failover
 from clusterconsensus.cli.demo.view_model import MemberScene, Scene, View
@@ -35,27 +34,27 @@ FRAME_SECONDS = 0.25
 RATE_SECONDS = 1.0
 
 DOWN_SECONDS = 0.6
-"""A killed member stays away at least this long, to be seen missing."""
+"""Minimum downtime of a killed member, so that the display shows it as down."""
 DOWN_LONGEST_SECONDS = 4.0
-"""And no longer, though no other may lead: it may be needed for a majority."""
+"""Maximum downtime even if there is no new master, since the majority may need the member."""
 STILL_SECONDS = 0.6
-"""A frozen member sleeps this long after another one leads."""
+"""Time that a member stays frozen after a new master is elected."""
 STILL_LONGEST_SECONDS = 8.0
 SHORT_SLEEP_SECONDS = 1.0
-"""How long it sleeps where the others cannot go on without it."""
+"""Time that a member stays frozen if the others have no majority without it."""
 BETWEEN_FAULTS_SECONDS = 0.5
 FAILOVER_TIMEOUT_SECONDS = 30.0
 WRITERS_TIMEOUT_SECONDS = 20.0
 
 
 class Supervisor:
-    """One run.
+    """The controller of one demo run.
 
     Arguments:
-        options: What is asked for.
+        options: The demo's options.
         seed: Decides transfers and faults.
-        directory: Empty; everything goes there.
-        view: Shows what happens.
+        directory: An empty directory for all files of the run.
+        view: The display.
     """
 
     def __init__(self, options: Options, seed: int, directory: Path, view: View) -> None:
@@ -68,7 +67,7 @@ class Supervisor:
         self._cluster = Cluster(
             directory,
             options.members,
-            random.Random(),  # the seed must not choose ports: two runs with one seed may meet
+            random.Random(),  # unseeded, so that concurrent runs with one seed get different ports
             options.unsafe_acknowledge_early,
             self._ended,
             dashboard=options.dashboard,
@@ -89,7 +88,7 @@ class Supervisor:
 
     def _writer(self, index: int) -> Child:
         name = f"w{index}"
-        order = WriterOrder(
+        order = WriterArguments(
             name=name,
             lanes=LANES,
             seed=self._seed,
@@ -99,14 +98,14 @@ class Supervisor:
         return Child(f"writer {name}", order, self._directory / f"{name}.log", self._ended)
 
     async def run(self) -> Verdict:
-        """The whole story. All processes have ended when this returns or raises.
+        """Run the scenario. All processes have exited when this returns or raises.
 
         **Cancellation** ends all processes at once.
 
         Raises:
-            DemoError: the story could not be told to its end.
+            DemoError: the scenario could not be completed.
         """
-        story = asyncio.create_task(self._story())
+        story = asyncio.create_task(self._scenario())
         watch = asyncio.create_task(self._show())
         self._view.start(self.scene)
         try:
@@ -131,24 +130,24 @@ class Supervisor:
         await asyncio.gather(*(child.wait() for child in children))
         self._probe_journal.close()
 
-    def _tell(self, text: str) -> None:
+    def _report_event(self, text: str) -> None:
         self.scene.events.append((self.scene.seconds, text))
         self._view.event(self.scene)
 
-    # -- the story
+    # -- the scenario
 
-    async def _story(self) -> Verdict:
+    async def _scenario(self) -> Verdict:
         scene = self.scene
-        scene.phase = "founding the cluster"
+        scene.phase = "creating the cluster"
         await self._cluster.found()
-        self._tell("the cluster is founded, its members are " + ", ".join(self._names))
+        self._report_event("created a cluster with members " + ", ".join(self._names))
         for name, address in self._cluster.dashboards.items():
-            self._tell(f"see it at http://{address}/ while {name} lives")
+            self._report_event(f"admin page of {name}: http://{address}/")
         scene.phase = "writing"
         await asyncio.gather(*(writer.start() for writer in self._writers))
         began = time.monotonic()
         await until("no transfer was acknowledged", FAILOVER_TIMEOUT_SECONDS, self._first_write)
-        self._tell(f"{WRITERS} writers move money, {LANES} transfers at a time each")
+        self._report_event(f"{WRITERS} writers move money, {LANES} transfers at a time each")
         for fault in self._faults:
             await asyncio.sleep(max(0.0, began + fault.at_seconds - time.monotonic()))
             await self._strike(fault)
@@ -160,13 +159,13 @@ class Supervisor:
         scene.phase = "waiting until the members agree"
         await self._cluster.until_agreed()
         books = await self._cluster.books()
-        self._tell("all members agree; their states are read")
+        self._report_event("all members agree; their states are read")
         scene.phase = "restarting all members from disk"
         await self._cluster.restart_all()
-        self._tell("all members were killed at once and started from their disks")
+        self._report_event("all members were killed at once and started from their disks")
         await self._cluster.until_agreed()
         books += await self._cluster.books()
-        self._tell("they agree again; their states are read once more")
+        self._report_event("they agree again; their states are read once more")
         scene.phase = "comparing with the writers' lists"
         verdict = await asyncio.to_thread(self._check, books)
         scene.phase = "done"
@@ -174,7 +173,7 @@ class Supervisor:
 
     def _check(self, books: list[Book]) -> Verdict:
         records = itertools.chain.from_iterable(read_journal(path) for path in self._journals())
-        return check(fates_of(records), books, self._seed)
+        return check(outcomes_of(records), books, self._seed)
 
     def _journals(self) -> Iterator[Path]:
         return self._directory.glob("*.journal")
@@ -191,7 +190,7 @@ class Supervisor:
             async with asyncio.timeout(WRITERS_TIMEOUT_SECONDS):
                 await asyncio.gather(*waiting)
         except TimeoutError as error:
-            raise DemoError("the writers did not come to an end") from error
+            raise DemoError("timed out waiting for the writers to stop") from error
 
     # -- faults
 
@@ -199,7 +198,7 @@ class Supervisor:
         victim = await self._cluster.master()
         process = victim.process
         kind = fault.kind
-        self._tell(f"{kind} to {victim.id}, the master")
+        self._report_event(f"{kind} to {victim.id}, the master")
         struck = time.monotonic()
         process.send_signal(signal.SIGKILL if kind is FaultKind.KILL else signal.SIGSTOP)
         timing = asyncio.create_task(self._time_failover(victim, struck))
@@ -208,11 +207,11 @@ class Supervisor:
                 await process.wait()
                 await self._wait_at_most(timing, DOWN_LONGEST_SECONDS, DOWN_SECONDS)
                 await process.start()
-                self._tell(f"{victim.id} was started again on its directory")
+                self._report_event(f"{victim.id} was started again on its directory")
             else:
                 await self._wait_at_most(timing, STILL_LONGEST_SECONDS, STILL_SECONDS)
                 process.send_signal(signal.SIGCONT)
-                self._tell(f"{victim.id} was woken (SIGCONT)")
+                self._report_event(f"{victim.id} was resumed (SIGCONT)")
             seconds = await timing
         finally:
             timing.cancel()
@@ -222,7 +221,7 @@ class Supervisor:
     async def _wait_at_most(
         self, timing: asyncio.Task[float], longest: float, afterwards: float
     ) -> None:
-        """Until another member leads and a little longer; not long where none can."""
+        """Wait until shortly after a new master is elected, or only briefly if none can be."""
         if not self._cluster.majority_survives_one:
             longest = SHORT_SLEEP_SECONDS
         await asyncio.wait((timing,), timeout=longest)
@@ -230,7 +229,7 @@ class Supervisor:
             await asyncio.sleep(afterwards)
 
     async def _time_failover(self, victim: ClusterMember, struck: float) -> float:
-        """How long it takes until a transfer that was issued after the fault is acknowledged."""
+        """Measure the time until a transfer issued after the fault is acknowledged."""
         number = len(self.failovers) + 1
         others = [member for member in self._cluster.members if member is not victim]
         finish: asyncio.Future[tuple[float, str]] = asyncio.get_running_loop().create_future()
@@ -248,32 +247,34 @@ class Supervisor:
             ) from error
         seconds = acknowledged - struck
         self.scene.failover_seconds.append(seconds)
-        self._tell(f"{where} acknowledges a transfer again, {seconds:.3f} s after the fault")
+        self._report_event(
+            f"{where} acknowledges a transfer again, {seconds:.3f} s after the fault"
+        )
         return seconds
 
     async def _probe(
         self, name: str, member: ClusterMember, finish: asyncio.Future[tuple[float, str]]
     ) -> None:
-        """Hand transfers to one member until one is acknowledged, here or at another probe."""
+        """Send transfers to one member until any probe gets an acknowledgement."""
         home = self._cluster.members.index(member)
         lane = Lane(name, self._seed, self._ports, home, self._probe_journal)
         stop = asyncio.Event()
         finish.add_done_callback(lambda _: stop.set())
         for number in itertools.count(1):
             transfer = transfer_of(f"{name}.{number}", self._seed)
-            fate = await lane.settle(transfer, stop)
+            outcome = await lane.settle(transfer, stop)
             acknowledged = time.monotonic()
-            self._probe_journal.record(fate, transfer.id)
-            if fate is TransferOutcome.ACKNOWLEDGED and not finish.done():
+            self._probe_journal.record(outcome, transfer.id)
+            if outcome is TransferOutcome.ACKNOWLEDGED and not finish.done():
                 finish.set_result((acknowledged, self._names[lane.at]))
             if finish.done():
                 lane.hang_up()
                 return
 
-    # -- what there is to see
+    # -- display
 
     async def _show(self) -> None:
-        """Look at everything a few times a second."""
+        """Poll the members and journals, and refresh the display several times a second."""
         looked, counted = time.monotonic(), 0
         while True:
             await asyncio.sleep(FRAME_SECONDS)

@@ -1,8 +1,8 @@
-"""What a person sees: a live picture in a terminal, plain lines elsewhere, a table at the end.
+"""The demo's display: a live view on a terminal, plain lines elsewhere, and a final table.
 
-The live picture needs a terminal that can move its cursor and has some room. The size of the real
-terminal counts, not what ``COLUMNS`` says, for a line that is longer than the terminal would break
-the picture. Everywhere else (a pipe, a log, a very small or dumb terminal) each event is a line.
+The live view needs a large enough terminal with cursor control. It uses the real terminal size
+instead of ``COLUMNS``, because a wrapped line would break the layout. Pipes, logs and small or dumb
+terminals get one line per event.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ PROGRESS_SECONDS = 3.0
 
 SHOWN_EVENTS = 12
 
-COLUMNS = {"member": 0, "process": 0, "role": 0, "log": 46, "chosen": 58, "ballot": 68, "pid": 80}
-"""What is told of each member, and how wide a terminal must be for it."""
+COLUMNS = {"member": 0, "process": 0, "role": 0, "log": 46, "commit": 58, "ballot": 68, "pid": 80}
+"""Columns of the member table, with the minimum terminal width for each."""
 
 PROCESS_TEXTS = {
     ProcessState.UP: ("up", ""),
@@ -43,7 +43,7 @@ ROLE_STYLES = {"master": "bold green", "pending": "green", "candidate": "yellow"
 
 
 def make_view(console: Console) -> View:
-    """The live picture where there is room for it, plain lines elsewhere."""
+    """Return the live view if the terminal supports it, otherwise the line view."""
     size = terminal_size()
     if (
         size is not None
@@ -59,7 +59,9 @@ def make_view(console: Console) -> View:
 def _opening(scene: Scene) -> str:
     count = len(scene.members)
     members = "1 member" if count == 1 else f"{count} members"
-    patience = "" if count >= 3 else " None of them can be spared: a fault stops all writing."
+    patience = (
+        "" if count >= 3 else " The majority needs every member, so a fault stops all writes."
+    )
     faults = "1 fault" if scene.faults_planned == 1 else f"{scene.faults_planned} faults"
     return (
         f"{members} on this machine, a bank of {ACCOUNTS} accounts with {OPENING_BALANCE} each, "
@@ -68,7 +70,7 @@ def _opening(scene: Scene) -> str:
 
 
 class LinesView:
-    """Each event a line, and a line of progress now and then."""
+    """A display that prints one line per event, and progress periodically."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -97,7 +99,7 @@ class LinesView:
 
 
 class LiveView:
-    """A picture that is drawn over itself."""
+    """A display that is redrawn in place."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -121,7 +123,7 @@ class LiveView:
 
 
 def picture(scene: Scene, console: Console) -> RenderableType:
-    """The whole scene, as wide and as high as the console allows."""
+    """Render the scene to fit the console."""
     size = console.size
     events = max(1, min(SHOWN_EVENTS, size.height - len(scene.members) - 10))
     cut: OverflowMethod = "crop" if console.options.ascii_only else "ellipsis"
@@ -136,11 +138,11 @@ def picture(scene: Scene, console: Console) -> RenderableType:
 
 
 def _members_table(scene: Scene, width: int, cut: OverflowMethod) -> Table:
-    """Who does what. A narrow terminal shows fewer columns instead of broken ones."""
+    """Build the member table. A narrow terminal gets fewer columns instead of wrapped ones."""
     table = Table()
     for name, needed_width in COLUMNS.items():
         if width >= needed_width:
-            side: JustifyMethod = "right" if name in ("log", "chosen", "pid") else "left"
+            side: JustifyMethod = "right" if name in ("log", "commit", "pid") else "left"
             table.add_column(name, justify=side, no_wrap=True, overflow=cut)
     for member in scene.members:
         cells = _cells(member)
@@ -154,12 +156,12 @@ def _cells(member: MemberScene) -> dict[str, Text]:
     cells = {"member": Text(member.id), "process": Text(process, style)}
     cells["pid"] = Text("" if member.pid is None else str(member.pid))
     if status is None:
-        return cells | dict.fromkeys(("role", "log", "chosen", "ballot"), Text("-", "dim"))
+        return cells | dict.fromkeys(("role", "log", "commit", "ballot"), Text("-", "dim"))
     role = status.role.removesuffix(" master")
     return cells | {
         "role": Text(role, ROLE_STYLES.get(role, "")),
         "log": Text(f"{status.last_sequence:,}"),
-        "chosen": Text(f"{status.commit:,}"),
+        "commit": Text(f"{status.commit:,}"),
         "ballot": Text(status.ballot),
     }
 
@@ -172,11 +174,11 @@ def _throughput(scene: Scene, console: Console, cut: OverflowMethod) -> Text:
 
 
 def print_report(report: Report, console: Console) -> None:
-    """The table at the end, and one sentence that says it all."""
+    """Print the final table and a one-sentence verdict."""
     rate = f"{report.changes_per_second:,.0f} per second"
     findings = {
         "acknowledged": Text(f"{report.acknowledged:,} ({rate})"),
-        "unknown (either is right)": Text(f"{report.unknown:,}"),
+        "outcome unknown (allowed)": Text(f"{report.unknown:,}"),
         "acknowledged, but lost": _count(report.lost),
         "applied twice": _count(report.doubled),
         "refused, but applied": _count(report.wrongly_refused),
@@ -206,7 +208,7 @@ def print_report(report: Report, console: Console) -> None:
         failovers_text = "1 fail-over" if count == 1 else f"{count} fail-overs"
         console.print(f"{failovers_text}; nothing was lost and nothing was done twice.")
         return
-    console.print("The cluster has broken its promise.", style="bold red")
+    console.print("The check failed: the cluster violated its guarantees.", style="bold red")
     if report.lost_examples:
         console.print(f"Lost, for example: {', '.join(report.lost_examples)}", markup=False)
     if report.doubled_examples:

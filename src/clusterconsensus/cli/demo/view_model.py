@@ -1,4 +1,4 @@
-"""What there is to see of a run at one moment. The supervisor writes it, the views read it."""
+"""The data that the demo displays. The supervisor updates it, and the views read it."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ MAX_RATES = 600
 
 @dataclass
 class MemberScene:
-    """One member: what the supervisor did to its process, and what it last said of itself."""
+    """One member's process state and last reported status."""
 
     id: str
     process: ProcessState = ProcessState.DOWN
     pid: int | None = None
     status: Status | None = None
-    """None if it does not answer now."""
+    """The member's status, or None if it does not respond."""
 
 
 @dataclass
@@ -37,34 +37,34 @@ class Scene:
     faults_planned: int = 0
     failover_seconds: list[float] = field(default_factory=list)
     rates: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_RATES))
-    """Acknowledged transfers per second, one number for each look at the journals."""
+    """Acknowledged transfers per second, one sample per poll of the journals."""
     events: deque[tuple[float, str]] = field(default_factory=lambda: deque(maxlen=MAX_EVENTS))
-    """What happened, with the seconds since the start."""
+    """Event messages, each with the seconds since the start."""
     began: float = field(default_factory=time.monotonic)
 
     @property
     def seconds(self) -> float:
-        """Since the start."""
+        """Seconds since the run started."""
         return time.monotonic() - self.began
 
 
 class View(Protocol):
-    """Shows a scene, or does not."""
+    """A display for a scene."""
 
     def start(self, scene: Scene) -> None:
-        """The run begins."""
+        """Start the display."""
         ...
 
     def event(self, scene: Scene) -> None:
-        """Something happened: the last of ``scene.events``."""
+        """Show the newest entry of ``scene.events``."""
         ...
 
     def refresh(self, scene: Scene) -> None:
-        """Called a few times a second."""
+        """Update the display. Called several times a second."""
         ...
 
     def close(self, scene: Scene) -> None:
-        """Nothing more will be shown. Called once, also after an error."""
+        """Stop the display. Called once, also after an error."""
         ...
 
 

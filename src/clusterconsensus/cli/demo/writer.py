@@ -1,18 +1,17 @@
-"""A writer process: transfers money through the members, and keeps its own account of it.
+"""A writer process, which submits transfers and records their outcomes.
 
-A writer runs several *lanes*. Each lane has one transfer under way at a time, and before it begins
-the next it has written into the writer's journal what became of the last:
+A writer runs several *lanes*. Each lane has one transfer in flight, and records its outcome in the
+writer's journal before it starts the next:
 
-* ``acknowledged``: a member said that it is done. From here on it must never be lost.
-* ``unknown``: the connection broke, or no answer came in time. It may be done, and it is never
-  tried again: under the same id it could be done twice, under a new id too.
-* ``refused``: it was never handed to a member, or the member said that it was not and will not be
-  applied. After such a word the lane tries the *same* id again, here or elsewhere, as the library
-  says it may; a false word of this kind would show as a transfer that is applied twice. Only the
-  last transfer of a lane can end like this.
+* ``acknowledged``: a member reported success. The transfer must never be lost.
+* ``unknown``: the connection broke or the request timed out. The transfer may have been applied, so
+  it is never retried.
+* ``refused``: the transfer was never sent, or the member reported it as not applied. The lane then
+  retries the *same* id, so a false report would show as a duplicate. Only a lane's last transfer
+  can end with this outcome.
 
-The journal belongs to the writer alone, so the check at the end rests on nothing that a member says
-of itself. It needs no fsync: writers are never killed, and the machine is not switched off.
+Only the writer uses its journal, so the final check does not rely on the members. The journal needs
+no fsync, because writers are never killed and the machine keeps running.
 """
 
 from __future__ import annotations
@@ -26,22 +25,23 @@ from enum import StrEnum
 from pathlib import Path
 
 from clusterconsensus.cli.demo.bank import Transfer, transfer_of
-from clusterconsensus.cli.demo.child import WriterOrder
+from clusterconsensus.cli.demo.plan import WriterArguments
 from clusterconsensus.cli.demo.protocol import Connection, Done, DoTransfer, Refused
 
 PATIENCE_SECONDS = 3.0
-"""How long a lane waits for an answer. Longer than a fail-over after silence takes, so that only
-writes through the silent member itself stay unknown."""
+"""Response timeout. It exceeds the failover time after a freeze, so that only writes through the
+frozen member have an unknown outcome.
+"""
 
 PAUSE_SECONDS = 0.02
-"""Between two attempts when nobody takes a transfer."""
+"""Delay between attempts while no member accepts a transfer."""
 
 HOME_SECONDS = 1.0
-"""How long a lane stays away from its own member after that was out of reach."""
+"""Time for which a lane avoids its preferred member after a failure."""
 
 
 class TransferOutcome(StrEnum):
-    """What a writer knows of one of its transfers."""
+    """The outcome of a transfer, as the writer knows it."""
 
     ACKNOWLEDGED = "acknowledged"
     UNKNOWN = "unknown"
@@ -49,36 +49,36 @@ class TransferOutcome(StrEnum):
 
 
 class Journal:
-    """A writer's own list of what became of each transfer: one line each, written at once."""
+    """A writer's record of outcomes, with one unbuffered line per transfer."""
 
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 
-    def record(self, fate: TransferOutcome, transfer_id: str) -> None:
-        """Append a line; when this returns it is the operating system's."""
-        os.write(self._file, f"{fate} {transfer_id}\n".encode())
+    def record(self, outcome: TransferOutcome, transfer_id: str) -> None:
+        """Append a line and pass it to the operating system."""
+        os.write(self._file, f"{outcome} {transfer_id}\n".encode())
 
     def close(self) -> None:
         os.close(self._file)
 
 
 def read_journal(path: Path) -> Iterator[tuple[TransferOutcome, str]]:
-    """What a writer has recorded, in order."""
+    """Yield a journal's records in order."""
     with path.open(encoding="utf-8") as lines:
         for line in lines:
-            fate, _, transfer_id = line.rstrip("\n").partition(" ")
-            yield TransferOutcome(fate), transfer_id
+            outcome, _, transfer_id = line.rstrip("\n").partition(" ")
+            yield TransferOutcome(outcome), transfer_id
 
 
 class Lane:
-    """One transfer at a time.
+    """A sequential client that submits one transfer at a time.
 
     Arguments:
         name: Part of the ids, unique in the run.
-        seed: What the transfers are computed from.
-        ports: Of all members.
+        seed: The seed from which the transfers are derived.
+        ports: The ports of all members.
         home: Index of the member that this lane uses while it can.
-        journal: Where fates go.
+        journal: The journal that receives the outcomes.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class Lane:
         self._connection: Connection | None = None
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Do transfers until told to stop; the one under way is brought to an end."""
+        """Submit transfers until ``stop`` is set, finishing the one in flight."""
         number = 0
         while not stop.is_set():
             number += 1
@@ -104,13 +104,13 @@ class Lane:
         self.hang_up()
 
     async def settle(self, transfer: Transfer, stop: asyncio.Event) -> TransferOutcome:
-        """Bring one transfer to an end, and return what is known of it."""
+        """Submit one transfer, retrying while that is safe, and return its outcome."""
         while True:
             connection = await self._connect()
             if connection is not None:
-                fate = await self._ask(connection, transfer)
-                if fate is not TransferOutcome.REFUSED:
-                    return fate
+                outcome = await self._ask(connection, transfer)
+                if outcome is not TransferOutcome.REFUSED:
+                    return outcome
             if stop.is_set():
                 return TransferOutcome.REFUSED
             await asyncio.sleep(PAUSE_SECONDS)
@@ -142,7 +142,7 @@ class Lane:
         return self._connection
 
     def _move_on(self) -> None:
-        """To the next member; back to the own one after a while."""
+        """Switch to the next member; the lane returns to its preferred member later."""
         self.hang_up()
         if self.at == self._home:
             self._away_until = asyncio.get_running_loop().time() + HOME_SECONDS
@@ -155,7 +155,7 @@ class Lane:
             self._connection = None
 
 
-async def _run(order: WriterOrder) -> None:
+async def _run(order: WriterArguments) -> None:
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     journal = Journal(Path(order.journal))
@@ -167,6 +167,6 @@ async def _run(order: WriterOrder) -> None:
                 lanes.create_task(lane.run(stop))
 
 
-def run(order: WriterOrder) -> None:
-    """Write until SIGTERM, then bring what is under way to its end and return."""
+def run(order: WriterArguments) -> None:
+    """Submit transfers until SIGTERM, then finish those in flight."""
     asyncio.run(_run(order))
