@@ -21,17 +21,18 @@ needs_compiler = pytest.mark.skipif(
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
-    """What a wheel is made from, apart: the build replaces the library in its place."""
-    for name in ("pyproject.toml", "hatch_build.py", "README.md", "LICENSE"):
+    """A copy of the sources, with the library of an editable installation."""
+    for name in ("pyproject.toml", "hatch_build.py", "README.md", "LICENSE", ".gitignore"):
         shutil.copy(ROOT / name, tmp_path / name)
     unwanted = shutil.ignore_patterns("__pycache__", "verification", "*.so")
     shutil.copytree(ROOT / "src", tmp_path / "src", ignore=unwanted)
+    (tmp_path / "src" / LIBRARY).write_text("editable")
     return tmp_path
 
 
-def build(checkout: Path, **environment: str) -> tuple[int, str, list[Path]]:
+def build(checkout: Path, target: str = "wheel", **environment: str) -> tuple[int, str, list[Path]]:
     found = subprocess.run(
-        [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", "made"],
+        [sys.executable, "-m", "hatchling", "build", "-t", target, "-d", "made"],
         cwd=checkout,
         env={**os.environ, "CLUSTERCONSENSUS_COMPILED": "", **environment},
         capture_output=True,
@@ -49,8 +50,15 @@ def test_a_wheel_carries_the_compiled_part_and_names_its_platform(checkout: Path
         assert archive.read(LIBRARY).startswith(b"\x7fELF")
 
 
-def test_without_a_compiler_the_wheel_is_for_every_platform(checkout: Path) -> None:
-    status, trouble, [wheel] = build(checkout, CC="/missing/cc")
+@pytest.mark.parametrize("target", ["sdist", "wheel"])
+def test_build_keeps_the_library_of_an_editable_installation(checkout, target):
+    assert build(checkout, target, CC="false")[0] == 0
+    assert (checkout / "src" / LIBRARY).read_text() == "editable"
+
+
+@pytest.mark.parametrize("compiler", ["/missing/cc", "false", "true"])
+def test_wheel_is_pure_python_if_the_compiler_fails(checkout: Path, compiler: str) -> None:
+    status, trouble, [wheel] = build(checkout, CC=compiler)
     assert status == 0, trouble
     assert wheel.name.endswith("-py3-none-any.whl")
     with zipfile.ZipFile(wheel) as archive:

@@ -36,6 +36,14 @@ spec:
     spec:
       securityContext: {fsGroup: 1000}
       terminationGracePeriodSeconds: 20
+      # One member per node where there are enough nodes, so that a failed node leaves a majority.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {app: store}
       containers:
         - name: store
           image: clusterconsensus
