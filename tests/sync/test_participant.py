@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import signal
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from types import FrameType
 
@@ -320,3 +322,41 @@ def test_a_call_that_cannot_even_begin_ends_with_its_error(tmp_path: Path) -> No
         with pytest.raises(TypeError):
             participant._bridge.call(participant._async.submit)  # type: ignore[arg-type]
         assert participant.submit(["x", 1]) == 1
+
+
+def test_event_stream_times_out_and_stays_open(tmp_path):
+    with founded(tmp_path) as participant:
+        events = participant.events(commits=True)
+        with pytest.raises(TimeoutError):
+            events.next(timeout=0.01)
+        participant.submit(["x", 1])
+        assert next(events).changes == [["x", 1]]
+
+
+# -- a directory that is in use
+
+
+def test_start_waits_for_the_directory_until_it_is_free_or_closed(tmp_path, caplog):
+    caplog.set_level("INFO")
+    with closing(Ports()) as ports:
+        new, closed = (make(tmp_path, ports, directory_timeout=math.inf) for _ in range(2))
+        with founded(tmp_path) as old:
+            starting, abandoned = Background(new.start), Background(closed.start)
+            until(lambda: caplog.text.count("waiting up to") == 2)
+            closed.close()
+            assert isinstance(abandoned.outcome(), ParticipantClosedError)
+            old.submit(["x", 1])
+        with closing(new):
+            assert starting.outcome() is None
+            assert new.submit(["x", 1]) == 2
+
+
+def test_close_is_harmless_after_the_directory_wait_timed_out(tmp_path):
+    with closing(Ports()) as ports, founded(tmp_path):
+        with pytest.raises(SettingsError, match="directory_timeout"):
+            make(tmp_path, ports, directory_timeout=math.nan)
+        late = make(tmp_path, ports, directory_timeout=0.05, loop_thread=LoopThread())
+        with pytest.raises(DirectoryInUseError):
+            late.start()
+        late.close()
+    assert loop_threads() == []

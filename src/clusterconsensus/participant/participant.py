@@ -37,6 +37,7 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.participant.client_access import ClientAccess
 from clusterconsensus.participant.client_handler import ParticipantClientHandler
+from clusterconsensus.participant.directory_wait import check_directory_timeout, start_when_free
 from clusterconsensus.participant.validation import (
     check_address,
     check_member,
@@ -101,6 +102,7 @@ class Participant(Generic[StateT]):
         codec: Encodes changes and results; MessagePack of plain data by default.
         event_handler: Is told of masterships and commits; see ``EventHandler``.
         environment: The machine's ports; for simulators.
+        directory_timeout: Seconds that ``start`` waits for a directory that is in use.
 
     Raises:
         SettingsError: a name or a setting is out of its bounds.
@@ -119,6 +121,7 @@ class Participant(Generic[StateT]):
         codec: Codec | None = None,
         event_handler: EventHandler | None = None,
         environment: Environment | None = None,
+        directory_timeout: float = 0.0,
     ) -> None:
         check_name("cluster", cluster)
         own, expected = listed(member, members)
@@ -147,6 +150,8 @@ class Participant(Generic[StateT]):
         self._expected = expected
         self._state = state
         self._directory = settled(directory, "the member's directory")
+        check_directory_timeout(directory_timeout)
+        self._directory_timeout = directory_timeout
         self._transport = transport
         if codec is None:
             codec = MsgpackCodec()
@@ -185,6 +190,9 @@ class Participant(Generic[StateT]):
                 ``repair`` is switched off.
             TransportError: the address cannot be listened on.
         """
+        await start_when_free(self._start, self._directory_timeout)
+
+    async def _start(self) -> None:
         if self._started or self._closing is not None:
             # Not after a failure either: the state may hold a part of the log already.
             raise ParticipantClosedError(
@@ -209,8 +217,9 @@ class Participant(Generic[StateT]):
                 environment=self._environment or Environment(),
                 transport=self._transport,
             )
-        except DirectoryInUseError:
-            self._started = False
+        except BaseException as error:
+            self._started = not isinstance(error, DirectoryInUseError)
+            self._check_loop = self._check_process = _started_nowhere  # any loop may close it
             raise
         try:
             if self._closing is not None:
@@ -223,6 +232,7 @@ class Participant(Generic[StateT]):
             if isinstance(self._transport, ServingTransport):
                 self._transport.serve(self._cluster, ParticipantClientHandler(self))
         except BaseException:
+            self._check_loop = self._check_process = _started_nowhere
             await opened.aclose()
             raise
         self._ended = asyncio.get_running_loop().create_future()

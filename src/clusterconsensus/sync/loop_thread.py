@@ -5,11 +5,15 @@ parent would keep the port listening, and keep open the connections whose end sh
 members that the parent is gone (E13). The epoll instance is even shared: the parent would miss
 events for any descriptor that the child unregisters. The child therefore drops them before anything
 else runs. (``storage/files`` does the same for locks and journals.)
+
+The loop pauses between two callbacks while the process forks, so that the child does not inherit a
+lock that the loop's thread holds, such as that of ``sys.stderr`` or of an import.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import selectors
 import socket
@@ -21,7 +25,10 @@ from types import TracebackType
 from typing import Any
 
 from clusterconsensus.sync.call_queue import CallQueue, NotStartedError
-from clusterconsensus.sync.threads import start_thread
+from clusterconsensus.sync.threads import Latch, start_thread, uses_gevent
+
+PAUSE_SECONDS = 0.25
+"""The longest that a fork waits for a loop to pause, and that the loop stays paused."""
 
 
 class _Loop(asyncio.SelectorEventLoop):
@@ -41,6 +48,17 @@ class _Loop(asyncio.SelectorEventLoop):
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if not self._is_inherited:  # the parent's open tasks and sessions are not leaks of a child
             super().call_exception_handler(context)
+
+    def pause(self, until: Latch) -> None:
+        paused = Latch()
+
+        def wait() -> None:
+            paused.set()
+            until.wait(PAUSE_SECONDS)
+
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self.call_soon_threadsafe(wait)
+            paused.wait(PAUSE_SECONDS)
 
     def drop_descriptors(self) -> None:
         self._is_inherited = True
@@ -139,14 +157,25 @@ class LoopThread:
             loop.drop_descriptors()
 
 
+def _before_fork() -> None:
+    _forking.done = Latch()
+    if not uses_gevent():  # waiting would let other greenlets run in the middle of the fork
+        for loop in filter(None, [each._loop for each in list(_all)]):
+            if loop is not asyncio._get_running_loop():
+                loop.pause(_forking.done)
+
+
 def _on_forked() -> None:
     for each in list(_all):
         each.on_forked()
 
 
 _all: weakref.WeakSet[LoopThread] = weakref.WeakSet()
+_forking = threading.local()
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_on_forked)
+    os.register_at_fork(
+        before=_before_fork, after_in_parent=lambda: _forking.done.set(), after_in_child=_on_forked
+    )
 
 DEFAULT = LoopThread()
 """Used when no ``loop_thread`` is given."""

@@ -62,6 +62,7 @@ class Participant(Generic[StateT]):
         codec: Codec | None = None,
         event_handler: EventHandler | None = None,
         environment: Environment | None = None,
+        directory_timeout: float = 0.0,
         loop_thread: LoopThread | None = None,
     ) -> None:
         self._async = asynchronous.Participant(
@@ -75,6 +76,7 @@ class Participant(Generic[StateT]):
             codec=codec,
             event_handler=event_handler,
             environment=environment,
+            directory_timeout=directory_timeout,
         )
         self._bridge = Bridge(self._async, f"participant {self._async.member.id!r}", loop_thread)
 

@@ -17,7 +17,8 @@ from functools import partial
 from clusterconsensus.runtime.worker import check_threads
 
 
-def _uses_gevent() -> bool:
+def uses_gevent() -> bool:
+    """Return whether gevent has patched ``threading``."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
@@ -33,7 +34,7 @@ class Latch:
     def __init__(self) -> None:
         self.is_set = False
         self._wakers: list[Callable[[], object]] = []
-        self._lock = None if _uses_gevent() else threading.Lock()
+        self._lock = None if uses_gevent() else threading.Lock()
         if self._lock is not None:
             self._lock.acquire()
 
@@ -84,7 +85,7 @@ def start_thread(target: Callable[[], None], name: str) -> Callable[[], object]:
     Raises:
         UnsupportedError: eventlet has patched ``threading``.
     """
-    if not _uses_gevent():
+    if not uses_gevent():
         check_threads()
         thread = threading.Thread(target=target, name=name, daemon=True)
         thread.start()
