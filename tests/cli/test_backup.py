@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from clusterconsensus.cli import main
-from clusterconsensus.cli.commands import snapshot as backup
+from clusterconsensus.cli.commands import recover as recover_command
+from clusterconsensus.cli.commands import snapshot as snapshot_command
 from clusterconsensus.storage.disaster_recovery import RecoveryReport
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.identity import read_identity
@@ -61,7 +62,7 @@ def content(path: Path) -> dict[str, bytes]:
 
 WHOLE = sum(range(10))
 ALL_BUT_THE_LAST = WHOLE - 9
-"""A running member notes what is chosen with its next write, or after a while."""
+"""A running member notes what is committed with its next write, or after a while."""
 
 
 async def goes_on(base: Path, arguments: list[str], *expected: int) -> None:
@@ -116,7 +117,7 @@ def test_saving_and_inspecting(
     assert f"{file}: saved and verified" in saved
     assert main(["snapshot", "inspect", str(file)]) == 0
     shown = capsys.readouterr().out
-    assert f"{file}: whole" in shown
+    assert f"{file}: intact" in shown
     shown, saved = (re.sub(r"\d+ seconds ago", "0 seconds ago", text) for text in (shown, saved))
     assert shown.splitlines()[1:] == saved.splitlines()[1:]
     for words in ("shop (", "written by", "bytes of state", "a (127.0.0.1:", "voter", "ago"):
@@ -172,7 +173,13 @@ def test_recovering_says_first_what_is_lost_and_then_needs_a_yes(
     arguments = ["recover", str(directory), str(made), *MEMBER]
     assert main(arguments) == 3
     output = capsys.readouterr()
-    for words in ("recovered", "known to be chosen", "newest change", "given up", "voter"):
+    for words in (
+        "recovered",
+        "known to be committed",
+        "newest change",
+        "retired members",
+        "voter",
+    ):
         assert words in output.out
     assert output.err.startswith("clusterconsensus: nothing was done: --accept-loss is needed")
     assert not made.exists()
@@ -221,9 +228,9 @@ def test_rows_that_are_rarely_needed() -> None:
         configuration_seq=1,
         given_up=["a (a:1) voter"],
     )
-    rows = dict(backup._survey_rows(survey))
-    assert rows["not known"] == "whether the 4 entries 1231 to 1234 were chosen; they are kept"
-    assert rows["lost"] == "1235 to 1300, which were chosen, and more"
+    rows = dict(recover_command._survey_rows(survey))
+    assert rows["not known"] == "whether the 4 entries 1231 to 1234 were committed; they are kept"
+    assert rows["lost"] == "1235 to 1300, which were committed, and more"
     assert "may be missing anywhere" in rows["doubtful"]
     assert rows["damaged"] == "two"
     assert rows["newest change"].startswith("at 1e+300 seconds")
@@ -298,7 +305,8 @@ def test_a_full_disk(
         def create(self, path: str) -> Any:
             raise OSError(errno.ENOSPC, "no space left on device", path)
 
-    monkeypatch.setattr(backup, "RealFiles", Full)
+    monkeypatch.setattr(recover_command, "RealFiles", Full)
+    monkeypatch.setattr(snapshot_command, "RealFiles", Full)
     capsys.readouterr()
     for arguments in (
         ["snapshot", "save", str(directory), str(tmp_path / "other")],

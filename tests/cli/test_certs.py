@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import ssl
 from pathlib import Path
@@ -119,6 +120,14 @@ def test_another_authoritys_key_is_refused(tmp_path: Path, capsys: Output) -> No
     (tmp_path / "x" / "authority.key").write_bytes((tmp_path / "y" / "authority.key").read_bytes())
     assert certs("member", tmp_path / "x", "a") == 2
     assert "is not the key of" in capsys.readouterr().err
+
+
+def test_json_output_names_the_files_and_the_expiry(tmp_path, capsys):
+    assert certs("authority", tmp_path, "--name", "shop", "--json") == 0
+    created = json.loads(capsys.readouterr().out)
+    assert certs("show", created["certificate"], "--json") == 0
+    shown = json.loads(capsys.readouterr().out)
+    assert (shown["subject"], shown["not_after"]) == ("CN=shop", created["not_after"])
 
 
 def test_show(tmp_path: Path, capsys: Output) -> None:

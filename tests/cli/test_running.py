@@ -171,6 +171,8 @@ def test_members_and_masters_are_changed(
             assert out.startswith(f"b ({held.member('b').address}) is master; confirmed in ")
             _, out, _ = await command("master", "show", "--output", "json")
             assert json.loads(out)["master"]["id"] == "b"
+            _, out, _ = await command("member", "priority", "c", "1", "--json")
+            assert json.loads(out) == {"action": "priority", "member": "c"}
             assert await command("member", "demote", "c") == (0, "demoted c\n", "")
             assert await command("member", "promote", "c") == (0, "promoted c\n", "")
             assert await command("member", "remove", "c") == (0, "removed c\n", "")

@@ -32,7 +32,12 @@ def test_a_served_store_is_used_in_a_shell(tmp_path, monkeypatch, capsys):
         assert capsys.readouterr().out == "color red\ntext \\x1b[31m red\\n\n"
         assert main(["kv", "get", "color", "--json"]) == 0
         assert json.loads(capsys.readouterr().out)["value"] == "cmVk"
-        assert main(["kv", "delete", "", "--prefix"]) == 0
+        assert main(["kv", "put", "latin", "\udcfc\udcf6 end", "--json"]) == 0
+        assert json.loads(capsys.readouterr().out)["revision"] > 1
+        assert main(["kv", "get", "latin", "--prefix"]) == 0
+        assert capsys.readouterr().out == "latin \\xfc\\xf6 end\n"
+        assert main(["kv", "delete", "", "--prefix", "--json"]) == 0
+        assert json.loads(capsys.readouterr().out) == {"deleted": 3}
         _locks(served)
         served.kill("b")
         nobody_knows = served.command("lock", "--wait", "0", "job", "--", "true")
@@ -121,7 +126,7 @@ def test_deployments_name_options_that_there_are(monkeypatch, capsys):
     text = "".join(file.read_text() for file in DEPLOY.iterdir())
     named = set(re.findall(r"CLUSTERCONSENSUS_([A-Z]+)", text))
     assert named
-    assert named <= options
+    assert named <= options | {"COMPILED"}  # read by the build
 
 
 @pytest.mark.parametrize("line", ["{}", '"{}"', "'{}'", " {} ", "{}\r", '"{}"\r'])

@@ -141,7 +141,13 @@ def test_printed_and_as_json(tmp_path: Path, capsys: pytest.CaptureFixture[str])
     directory.close()
     assert main(["inspect", str(tmp_path), "--entries"]) == 0
     shown = capsys.readouterr().out
-    for expected in ("whole", "shop (c1, founded here)", DISK, "3 of a", "journal-00000002.log"):
+    for expected in (
+        "whole",
+        "shop (c1, created by this member)",
+        DISK,
+        "3 of a",
+        "journal-00000002.log",
+    ):
         assert expected in shown
     assert "10@3:a" in shown or "3:a" in shown
     assert main(["inspect", str(tmp_path), "--json", "--entries"]) == 0

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from clusterconsensus.calls import Permission
 from clusterconsensus.cli.atomic_write import write_text
+from clusterconsensus.cli.output import print_json
 from clusterconsensus.errors import TransportError
 from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.transport.tls import CLIENT_NAME, MEMBER_NAME
@@ -59,6 +60,7 @@ def _authority(options: argparse.Namespace) -> int:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     _write(options, AUTHORITY, ca.make_authority(options.name, options.days))
     _print_lines(
+        options,
         "Anyone with authority.key can issue member certificates: keep it off the members' hosts.",
         f"Next, for each member: clusterconsensus certs member {directory} ID",
     )
@@ -70,6 +72,7 @@ def _member(options: argparse.Namespace) -> int:
     stem = f"member-{options.ids[0]}"
     _sign(options, stem, options.ids[0], names, hosts=options.host, listens=True)
     _print_lines(
+        options,
         f"It authenticates {_listed(options.ids)} and no other member.",
         f"Copy both files and {AUTHORITY}.pem to the member's host, and pass this to its "
         "transport:",
@@ -88,6 +91,7 @@ def _client(options: argparse.Namespace) -> int:
     stem = f"client-{options.name}"
     _sign(options, stem, options.name, names, listens=False)
     _print_lines(
+        options,
         f"Permissions: {_listed(permissions)}.",
         f"The client needs both files and {AUTHORITY}.pem.",
     )
@@ -120,10 +124,14 @@ def _write(options: argparse.Namespace, stem: str, issued: Issued) -> None:
     # A process that reloads between the two writes sees a mismatch and retries.
     write_text(key, issued.key_pem(), mode=0o600)
     write_text(certificate, issued.certificate_pem())
+    if options.json:
+        expires = issued.certificate.not_valid_after_utc
+        print_json(certificate=str(certificate), key=str(key), not_after=expires)
     _print_lines(
-        f"{certificate}: created, valid until {issued.certificate.not_valid_after_utc:%Y-%m-%d}"
+        options,
+        f"{certificate}: created, valid until {issued.certificate.not_valid_after_utc:%Y-%m-%d}",
     )
-    _print_lines(f"{key}: its private key")
+    _print_lines(options, f"{key}: its private key")
 
 
 def _show(options: argparse.Namespace) -> int:
@@ -141,8 +149,17 @@ def _show(options: argparse.Namespace) -> int:
             ends = f"valid until {end:%Y-%m-%d}, {(end - now).days} days from now"
         if not begin <= now <= end - timedelta(days=options.days):
             status = ENDS_SOON
+        if options.json:
+            print_json(
+                subject=_subject(certificate),
+                not_before=begin,
+                not_after=end,
+                uses=_abilities(certificate),
+            )
         _print_lines(
-            f"{_subject(certificate)}: {ends}", *(f"  {line}" for line in _abilities(certificate))
+            options,
+            f"{_subject(certificate)}: {ends}",
+            *(f"  {line}" for line in _abilities(certificate)),
         )
     return status
 
@@ -181,5 +198,6 @@ def _listed(names: Sequence[str]) -> str:
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
-def _print_lines(*lines: str) -> None:
-    sys.stdout.write("".join(f"{line}\n" for line in lines))
+def _print_lines(options: argparse.Namespace, *lines: str) -> None:
+    if not options.json:
+        sys.stdout.write("".join(f"{printable(line, LONGEST_ERROR)}\n" for line in lines))

@@ -12,7 +12,7 @@ from clusterconsensus.cli.connection import run_with_store
 from clusterconsensus.cli.output import print_json
 from clusterconsensus.printable import printable
 from clusterconsensus.store.client import StoreClient
-from clusterconsensus.store.keys import encoded, prefix_range
+from clusterconsensus.store.keys import prefix_range
 from clusterconsensus.store.operations import Event, KeyValue
 
 NO_KEY = 1
@@ -25,12 +25,14 @@ def run(options: argparse.Namespace) -> int:
 
 async def _perform(store: StoreClient, options: argparse.Namespace) -> int:
     """Perform the requested action and return the exit status."""
-    key = encoded(options.named)
+    key = _argument_bytes(options.named)
     match options.action:
         case "get":
             return await _get(store, key, options)
         case "put":
-            value = sys.stdin.buffer.read() if options.value == "-" else encoded(options.value)
+            value = (
+                sys.stdin.buffer.read() if options.value == "-" else _argument_bytes(options.value)
+            )
             revision = await store.put(key, value)
             if options.json:
                 print_json(revision=revision)
@@ -42,6 +44,11 @@ async def _perform(store: StoreClient, options: argparse.Namespace) -> int:
             return 0 if found else NO_KEY
         case _:
             return await _watch(store, key, options)
+
+
+def _argument_bytes(text: str) -> bytes:
+    """Encode an argument as UTF-8, keeping any bytes that were not valid text."""
+    return text.encode("utf-8", "surrogateescape")
 
 
 async def _get(store: StoreClient, key: bytes, options: argparse.Namespace) -> int:

@@ -10,6 +10,7 @@ from clusterconsensus.cli.parsers.common import (
     Commands,
     add_actions,
     add_command,
+    add_json,
 )
 
 MAX_DAYS = 36_500
@@ -110,6 +111,7 @@ def add_to(commands: Commands) -> None:
         metavar="N",
         help="exit with 1 if a certificate expires within N days (default 0)",
     )
+    add_json(show, "print one JSON object per certificate")
 
 
 def _days(text: str) -> int:
@@ -125,3 +127,4 @@ def _add_issuing(parser: argparse.ArgumentParser, directory: str, days: int) -> 
         "--days", type=_days, default=days, metavar="N", help=f"validity in days (default {days})"
     )
     parser.add_argument("--replace", action="store_true", help="overwrite existing files")
+    add_json(parser)

@@ -1,0 +1,90 @@
+"""Exit statuses and output that ``snapshot`` and ``recover`` share.
+
+Neither command needs an optional dependency for local files, so both work in an emergency.
+"""
+
+from __future__ import annotations
+
+import argparse
+import secrets
+import sys
+import time
+from collections.abc import Callable
+from datetime import UTC, datetime
+
+import msgspec
+
+from clusterconsensus.errors import (
+    ConsensusError,
+    DamagedError,
+    DiskFullError,
+    StoragePoisonedError,
+)
+from clusterconsensus.printable import LONGEST_ERROR, printable
+from clusterconsensus.storage import disaster_recovery
+from clusterconsensus.storage.token_floor import TokenJump
+
+DONE = 0
+DAMAGED = 1
+REFUSED = 2
+DISK_FAILED = 4
+
+_UNITS = ((86_400.0, "days"), (3_600.0, "hours"), (60.0, "minutes"), (1.0, "seconds"))
+
+Rows = list[tuple[str, str]]
+
+
+def run_reporting_errors(
+    action: Callable[[argparse.Namespace], int], options: argparse.Namespace
+) -> int:
+    """Run an action, print any error on one line, and return the exit status."""
+    try:
+        return action(options)
+    except ConsensusError as error:
+        sys.stdout.flush()
+        sys.stderr.write(f"clusterconsensus: {printable(error, LONGEST_ERROR)}\n")
+        if isinstance(error, DamagedError):
+            return DAMAGED
+        return DISK_FAILED if isinstance(error, DiskFullError | StoragePoisonedError) else REFUSED
+
+
+def token_jump(options: argparse.Namespace) -> TokenJump | None:
+    return None if options.keep_tokens else TokenJump(above=options.tokens_above)
+
+
+def new_id() -> str:
+    return secrets.token_hex(16)
+
+
+def print_report(
+    options: argparse.Namespace, found: msgspec.Struct | None, title: str, rows: Rows
+) -> None:
+    if options.json and found is not None:
+        sys.stdout.write(msgspec.json.encode(found).decode() + "\n")
+        return
+    width = max(len(name) for name, _ in rows)
+    lines = [title, *(f"  {name:<{width}}  {text}" for name, text in rows)]
+    sys.stdout.write("\n".join(lines) + "\n")
+
+
+def new_cluster_rows(made: disaster_recovery.Rebuilt) -> Rows:
+    return [
+        ("cluster", f"{made.cluster} ({made.cluster_id}), a new one"),
+        ("only member", str(made.member)),
+        ("holds", f"everything up to {made.last_seq}"),
+        ("tokens", f"above {made.token_floor}" if made.token_floor else "kept; they may repeat"),
+        ("retired members", ", ".join(made.given_up)),
+    ]
+
+
+def format_time(seconds: float) -> str:
+    """Format a replicated time as a date and an age."""
+    try:
+        moment = datetime.fromtimestamp(seconds, UTC).isoformat(sep=" ", timespec="seconds")
+    except (ValueError, OverflowError, OSError):
+        return f"at {seconds} seconds since the epoch"
+    age = max(0.0, time.time() - seconds)
+    for unit, name in _UNITS:
+        if age >= 2 * unit or unit == 1.0:
+            return f"{moment}, {age / unit:.0f} {name} ago"
+    return moment
