@@ -1,23 +1,21 @@
-"""A deterministic simulator: whole clusters on virtual time, with every fault at one's command.
+"""A deterministic simulator that runs complete clusters on virtual time and injects faults.
 
-The unchanged ``Participant`` runs in it, with its runtime, its journal and its wire format; only
-the ports are others: the event loop, the network, the disk, the clock and the source of chance. One
-seed is one run, wherever it runs; what happened in it is told by one hash, the *trace*.
+It runs the real ``Participant``, with its runtime, journal and wire format. Only the event loop,
+network, disk, clock and random generator are simulated. A seed produces the same run on every host,
+and one hash, the *trace*, summarizes that run.
 
-For users: ``check_state`` judges a state machine by itself; ``run(draw(seed), workload=...)`` runs
-it in a cluster under faults; ``Cluster`` is for tests of one's own that want to say themselves what
-happens. The command ``clusterconsensus simulate`` does the first two.
+``check_state`` tests a state machine in isolation, and ``run(draw(seed), workload=...)`` tests it
+in a cluster under faults. ``clusterconsensus simulate`` does both. Use ``Cluster`` to script your
+own failure scenarios.
 
-Reading order
-=============
+Reading order:
 
-``world`` (virtual time, network, disks), ``checkers`` (who believes nobody), ``machine`` and
-``cluster`` (participants on top of the one, watched by the other), ``workloads`` and ``clients``
-(work), ``faults`` (what goes wrong, and the plan of it), ``runner`` (one seed, many, a failing
-one made smaller), ``report`` (the trace, the recording, the page).
+``world`` (virtual time, network, disks), ``checkers`` (invariants), ``machine`` and ``cluster``
+(participants in that world), ``workloads``, ``clients`` and ``recipes`` (load), ``faults`` (fault
+injection), ``runner`` (running and shrinking seeds), ``report`` (trace, recording and HTML report).
 
-Beside whole clusters: ``state_checks`` (users' state machines, by themselves). What only proves the
-library is in ``verification``.
+``state_checks`` tests users' state machines without a cluster. Tools that only test the library
+itself are in ``verification``.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
-"""Simulated clusters that form from the list of members that each of them was given (I6).
+"""A scenario in which a cluster bootstraps from a static member list under faults (I6).
 
-One seed is one course: the members are started at some time, lose messages, processes and power
-while they form their cluster, and one of them loses its disk after the first change was
-acknowledged. What was acknowledged must survive that, there must be one cluster and no other, and
-whoever has lost its disk must be able to take its place again. Who got nothing yet by then comes
-back at another address. In the end all members get other addresses, at once or one after the other,
-and must find each other by a new list (I5).
+The members start at random times and suffer message loss, kills and power failures while the
+cluster forms. After the first change is acknowledged, members that have no entries yet restart at
+new addresses, and one member loses its disk. The change must survive, only one cluster may exist,
+and the wiped member must be able to rejoin. Finally all members move to new addresses, together or
+one at a time, and must find each other through a new list (I5).
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ async def _count(participant: Participant[Any]) -> int:
 
 
 class BootstrapScenario:
-    """One cluster, from its first start to its first lost disk."""
+    """The bootstrap scenario of one seed."""
 
     def __init__(self, seed: int) -> None:
         settings = Settings(segment_bytes=64 * KIB)
@@ -47,10 +46,10 @@ class BootstrapScenario:
         self.acknowledged = 0
 
     def run(self) -> None:
-        """Live through it.
+        """Run the scenario.
 
         Raises:
-            BrokenError: a rule does not hold.
+            BrokenError: a rule was violated.
         """
         self.cluster.run(self._main(), until=300.0)
 
@@ -58,18 +57,18 @@ class BootstrapScenario:
         cluster, network = self.cluster, self.cluster.network
         machines = [cluster.add_machine(name) for name in NAMES]
         network.loss = self.chance.choice((0.0, 0.05, 0.3))
-        living = [asyncio.ensure_future(self._live(machine)) for machine in machines]
+        tasks = [asyncio.ensure_future(self._live(machine)) for machine in machines]
         writer = await self._first_acknowledged()
-        for task in living:
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*living, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
         await self._leave_early(machines)
         network.loss = 0.0
         victim = self.chance.choice([writer, *machines])
         victim.crash()
         victim.wipe()
         for machine in machines:
-            machine.start()  # does nothing where it runs
+            machine.start()  # does nothing if it is already running
         await self._all_up()
         others = [machine for machine in machines if machine is not victim]
         await self._survives(others)
@@ -82,7 +81,7 @@ class BootstrapScenario:
         self._is_one(machines)
 
     async def _leave_early(self, machines: list[Machine]) -> None:
-        """Have those come back at other addresses that got nothing yet of their cluster."""
+        """Restart at new addresses the members that have joined but have no entries yet."""
         for machine in machines:
             status = machine.participant and machine.participant.status()
             if status and status.cluster_id and not status.last_sequence:
@@ -93,15 +92,15 @@ class BootstrapScenario:
                 machine.start()
 
     async def _move(self, machines: list[Machine]) -> None:
-        """Have all of them come back at other addresses."""
+        """Restart all members at new addresses."""
         cluster, chance = self.cluster, self.chance
         way = chance.choice(("swapped", "at once", "one after the other"))
-        places = "bca" if way == "swapped" else "xyz"
-        cluster.members = dict(zip(NAMES, places, strict=True))
-        parting = [machines]
+        addresses = "bca" if way == "swapped" else "xyz"
+        cluster.members = dict(zip(NAMES, addresses, strict=True))
+        groups = [machines]
         if way == "one after the other":
-            parting = [[machine] for machine in chance.sample(machines, len(machines))]
-        for leaving in parting:
+            groups = [[machine] for machine in chance.sample(machines, len(machines))]
+        for leaving in groups:
             for machine in leaving:
                 chance.choice((machine.kill, machine.crash))()
                 machine.member = Member(machine.id, cluster.members[machine.id])
@@ -112,12 +111,12 @@ class BootstrapScenario:
         if not await cluster.until(
             lambda: all(self._knows_addresses(machine) for machine in machines), PATIENCE_SECONDS
         ):
-            raise BrokenError("I5", f"the new addresses ({way}) do not get known")
+            raise BrokenError("I5", f"not all members learned the new addresses ({way})")
         for machine in machines:
             await self._survives([machine])
 
     def _knows_addresses(self, machine: Machine) -> bool:
-        """Whether the committed configuration of a member says where everybody is."""
+        """Return whether a member's committed configuration has all current addresses."""
         if machine.participant is None:
             return False
         status = machine.participant.status()
@@ -125,7 +124,7 @@ class BootstrapScenario:
         return status.configuration_committed and found == self.cluster.members
 
     async def _live(self, machine: Machine) -> None:
-        """Start, and end a few times in some way."""
+        """Start a machine, and crash and restart it at random until the fault period ends."""
         chance = self.chance
         while self.cluster.world.now < TROUBLE_SECONDS:
             await asyncio.sleep(chance.random())
@@ -136,7 +135,7 @@ class BootstrapScenario:
         machine.start()
 
     async def _first_acknowledged(self) -> Machine:
-        """Ask everybody for a change until one is acknowledged; returns who did that."""
+        """Submit changes to all members until one is acknowledged, and return that member."""
         while True:
             for machine in self.cluster.up:
                 try:
@@ -151,7 +150,7 @@ class BootstrapScenario:
         if not await self.cluster.until(
             lambda: all(machine.participant for machine in machines), PATIENCE_SECONDS
         ):
-            raise BrokenError("I-22", "not all members start again")
+            raise BrokenError("I-22", "not all members restarted")
 
     async def _until_done(self, machines: list[Machine], call: Any) -> Any:
         ends = self.cluster.world.now + PATIENCE_SECONDS
@@ -162,13 +161,15 @@ class BootstrapScenario:
                 except (ConsensusError, GoneError) as error:
                     last = error
             if self.cluster.world.now > ends:
-                raise BrokenError("I6", f"the cluster does not go on: {last}")
+                raise BrokenError("I6", f"the cluster made no progress: {last}")
             await asyncio.sleep(0.1)
 
     async def _survives(self, machines: list[Machine]) -> None:
         count = await self._until_done(machines, _count)
         if count < self.acknowledged:
-            raise BrokenError("I6", f"{self.acknowledged} was acknowledged, and {count} is there")
+            raise BrokenError(
+                "I6", f"a total of {self.acknowledged} was acknowledged, but the counter is {count}"
+            )
 
     def _is_one(self, machines: list[Machine]) -> None:
         found = {
@@ -177,9 +178,9 @@ class BootstrapScenario:
             if machine.participant is not None
         }
         if len(found) != 1:
-            raise BrokenError("I6", f"one list has founded several clusters: {sorted(found)}")
+            raise BrokenError("I6", f"one member list created several clusters: {sorted(found)}")
 
 
 def bootstrap(seed: int) -> None:
-    """Live through one course; raises ``BrokenError`` if a rule does not hold."""
+    """Run the scenario for one seed. Raise ``BrokenError`` if a rule is violated."""
     BootstrapScenario(seed).run()

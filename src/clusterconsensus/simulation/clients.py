@@ -1,13 +1,12 @@
-"""Clients of a simulated cluster: they call, wait, give up, ask again or elsewhere, and write down
-what they were told.
+"""The clients of a simulated cluster, which make calls, time out, retry and record the outcomes.
 
-A client is not a part of any member: when the member it asked goes down, it does not know what
-became of its call. It then goes on under a new name, because what it left behind may still take
-effect, while its old self waits for ever. A call whose outcome is unknown is asked for again inside
-its session, if the member lives and the client has the patience.
+A client outlives the member that it calls, so if that member crashes, the outcome is unknown. The
+client then continues under a new name, because the old call may still take effect and stays pending
+in the history. If the member is still running, the client may retry a call with an unknown outcome
+in the same session.
 
-Some clients call the participant of a machine, as the program does that embeds it. Others are no
-members, and have the real ``Client`` (``external_clients``).
+Some clients call a machine's participant directly, like an embedding program. External clients use
+the real ``Client`` (see ``external_clients``).
 """
 
 from __future__ import annotations
@@ -39,21 +38,21 @@ Mode = Literal["linearizable", "lease", "local"]
 Asking = Callable[[Participant[Any]], Awaitable[Any]]
 
 CLOCK_NOISE_SECONDS = 1e-6
-"""What differences of floating-point clocks are wrong by, at most."""
+"""Tolerance for rounding errors in differences of times."""
 OUTSIDE_BURST = 5
-"""How many calls a client that is no member makes at once, at most."""
+"""The maximum number of concurrent calls of an external client."""
 
 
 @dataclass
 class ClientProfile:
-    """How a client behaves.
+    """The behaviour of a client.
 
     Attributes:
-        pause_seconds: Between two calls, on average.
-        patience_seconds: How long a call may take; short ones end as unknown.
-        wanders: How likely it is that the next call goes to another member.
-        asks_again: How likely it is that an unknown outcome is asked for again.
-        burst: How many calls it makes at once.
+        pause_seconds: The average pause between calls.
+        patience_seconds: The average timeout of a call. Short timeouts produce unknown outcomes.
+        wanders: The probability of picking a new member for the next call.
+        asks_again: The probability of retrying after an unknown outcome.
+        burst: The number of concurrent calls in a burst.
     """
 
     pause_seconds: float = 0.2
@@ -67,10 +66,10 @@ class Clients:
     """All clients of one cluster.
 
     Arguments:
-        cluster: Whom they ask.
-        workload: What they ask.
-        habits: How.
-        chance: Everything they leave to chance.
+        cluster: The cluster to call.
+        workload: The source of calls.
+        habits: The clients' behaviour.
+        chance: The random generator.
     """
 
     def __init__(
@@ -86,37 +85,36 @@ class Clients:
         self._lives = 0
         self._shown: dict[int, int] = {}
         self._acknowledged: list[tuple[float, int]] = []
-        """When it was first known of how many changes that they have taken effect."""
+        """Each increase in the number of acknowledged changes, as time and count."""
         self.clocks_stand = False
-        """Whether a machine's clock may stand still: then nothing is known of the age of what it
-        has."""
+        """Whether clocks may stop, in which case members cannot bound their staleness."""
 
         self.outlive = False
-        """Whether clients that are no members stay when the others end."""
+        """Whether external clients stay open after the run, for the restore scenario."""
         self.left: list[ExternalClient] = []
-        """Those that stayed."""
+        """The external clients that stayed open."""
 
     def start(self, count: int, outside: int = 0) -> None:
-        """Let these many clients begin, of which so many are no members."""
+        """Start ``count`` clients, ``outside`` of which are external."""
         for number in range(count):
             chance = Random(f"{self.cluster.world.seed}/client {number}")
             if number < outside:
-                life = self._live_outside(f"o{number + 1}", chance)
+                generation = self._live_outside(f"o{number + 1}", chance)
             else:
-                life = self._live(f"c{number + 1}", chance)
-            self._tasks.append(asyncio.get_running_loop().create_task(life))
+                generation = self._live(f"c{number + 1}", chance)
+            self._tasks.append(asyncio.get_running_loop().create_task(generation))
 
     def stop(self) -> None:
-        """No new calls from now on."""
+        """Stop making new calls."""
         self._stopped = True
 
     async def ended(self) -> None:
-        """Wait until every client has ended its last call."""
+        """Wait until every client has finished its last call."""
         for task in self._tasks:
             await task
 
     async def _live(self, name: str, chance: Random) -> None:
-        habits, life = self.habits, 1
+        habits, generation = self.habits, 1
         home = None
         await asyncio.sleep(chance.random() * habits.pause_seconds)
         while not self._stopped:
@@ -125,35 +123,35 @@ class Clients:
                 home = machines[chance.randrange(len(machines))]
             count = 1 if chance.random() < 0.7 else habits.burst
             calls = [
-                self.call(f"{name}.{life}" if life > 1 else name, home, chance, place)
+                self.call(f"{name}.{generation}" if generation > 1 else name, home, chance, place)
                 for place in range(count)
             ]
             outcomes = list(await asyncio.gather(*calls))
             for operation in tuple(outcomes):
                 if operation.outcome == "unknown" and chance.random() < self.cluster.insists:
-                    # The same once more, as applications do: it may well be done twice.
+                    # Resend it as a new call, as applications do. It may take effect twice.
                     machine = machines[chance.randrange(len(machines))]
                     call = operation.call
-                    again = self.call(f"{name}.{life}'", machine, chance, 0, call)
+                    again = self.call(f"{name}.{generation}'", machine, chance, 0, call)
                     outcomes.append(await again)
                     self.cluster.sometimes["asked somebody else, too"] += 1
             if any(operation.outcome == "unknown" for operation in outcomes):
-                life += 1
+                generation += 1
                 home = None
             await asyncio.sleep(chance.random() * 2 * habits.pause_seconds)
 
     async def _live_outside(self, name: str, chance: Random) -> None:
-        """A program that is no member: it has one client, until it is started anew."""
-        habits, life = self.habits, 1
+        """Run an external program, which occasionally restarts with a new client."""
+        habits, generation = self.habits, 1
         client = ExternalClient(self.cluster, name, chance)
         await asyncio.sleep(chance.random() * habits.pause_seconds)
         while not self._stopped:
             count = 1 if chance.random() < 0.7 else min(habits.burst, OUTSIDE_BURST)
-            shown = f"{name}.{life}" if life > 1 else name
+            shown = f"{name}.{generation}" if generation > 1 else name
             calls = [self.call_outside(shown, client, chance, place) for place in range(count)]
             await asyncio.gather(*calls)
             if chance.random() < 0.1:
-                life += 1
+                generation += 1
                 if chance.random() < 0.5:
                     await client.aclose()
                 client = ExternalClient(self.cluster, name, chance)
@@ -166,7 +164,7 @@ class Clients:
     async def call_outside(
         self, name: str, client: ExternalClient, chance: Random, place: int = 0
     ) -> Operation:
-        """Let a client that is no member make one call, and write down what comes of it."""
+        """Make one call through an external client, and record the outcome."""
         call = self.workload.next(chance)
         patience = self.habits.patience_seconds * (0.2 + 1.6 * chance.random())
         asks_again = chance.random() < self.habits.asks_again
@@ -199,8 +197,9 @@ class Clients:
     async def call(
         self, name: str, machine: Machine, chance: Random, place: int = 0, again: Any = None
     ) -> Operation:
-        """Make one call at one member (the same one ``again``, if it is given), and write down
-        what comes of it."""
+        """Make one call on a member, and record the outcome. ``again`` is a call to repeat instead
+        of a random one.
+        """
         workload = self.workload
         call = workload.next(chance) if again is None else again
         reads = workload.is_read(call)
@@ -221,7 +220,7 @@ class Clients:
         return operation
 
     def _mode(self, chance: Random) -> Mode:
-        """How a read is to be proven."""
+        """Pick the consistency level of a read."""
         draw = chance.random()
         if draw < 0.15:
             return "local"
@@ -230,18 +229,19 @@ class Clients:
     async def _read_locally(
         self, client: str, machine: Machine, call: Any, patience: float, chance: Random
     ) -> Operation:
-        """Read one member's copy, not older than so many seconds. That is no operation of the
-        history: what it must see is checked here."""
+        """Make a local read with bounded staleness. It is not linearizable, so it is checked here
+        and left out of the history.
+        """
         cluster, workload = self.cluster, self.workload
         timeout = cluster.settings.election_timeout_seconds
         stale = chance.choice((0.2, 1.0, 3.0)) * timeout
         operation = Operation(0, client, call, cluster.world.now, 0)
-        # The member counts by its own clock; one that stood still has not counted at all.
+        # The member measures staleness on its own clock, which may be slow or have stopped.
         slowest = min(0.7, machine.clock.rate)
         until = cluster.world.now - stale / slowest - 0.1 * timeout
         place = bisect_left(self._acknowledged, (until, 0)) - 1
         floor = self._acknowledged[place][1] if place >= 0 else 0
-        judged = not self.clocks_stand or cluster.uses_leases
+        checked = not self.clocks_stand or cluster.uses_leases
         seen: list[int] = []
 
         async def read(participant: Participant[Any]) -> Any:
@@ -261,18 +261,18 @@ class Clients:
             return operation
         operation.outcome = "ok"
         cluster.sometimes["local read"] += 1
-        if judged and seen[0] < floor:
+        if checked and seen[0] < floor:
             cluster.ghost.fail(
                 "L4",
-                f"{machine} serves a read that is {stale:g} s old at most from {seen[0]} changes; "
-                f"{floor} were acknowledged before",
+                f"{machine} served a read with at most {stale:g} s of staleness from {seen[0]} "
+                f"changes, but {floor} were acknowledged before that bound",
             )
         return operation
 
     def _judge_age(
         self, machine: Machine, participant: Participant[Any], witness: InstrumentedState
     ) -> None:
-        """A member is not older than it says: it has everything that was acknowledged before."""
+        """Check that a member is no staler than its status reports."""
         age, clock = participant.status().staleness_seconds, machine.clock
         if age is None:
             return
@@ -283,8 +283,8 @@ class Clients:
         if place >= 0 and witness.applied < self._acknowledged[place][1]:
             self.cluster.ghost.fail(
                 "L4",
-                f"{machine} calls its copy {age:g} s old and has {witness.applied} changes; "
-                f"{self._acknowledged[place][1]} were acknowledged before",
+                f"{machine} reports {age:g} s of staleness with {witness.applied} changes, but "
+                f"{self._acknowledged[place][1]} were acknowledged before then",
             )
 
     def begin(self, client: str, machine: Machine, call: Any) -> Operation:
@@ -306,19 +306,19 @@ class Clients:
             recorder.returned(shown, now, outcome, repr(result) if outcome == "ok" else "")
 
     def mark_wrong(self, operation: Operation) -> None:
-        """This operation shows what is wrong, for the recording."""
+        """Mark an operation in the recording as evidence of the violation."""
         recorder = self.cluster.recorder
         if recorder is not None and operation.number in self._shown:
             recorder.is_wrong(self._shown[operation.number])
 
     async def settle(self, operation: Operation, answer: Awaitable[Any]) -> None:
-        """Wait for the answer and say what it means."""
+        """Wait for a call's response, then record and check the outcome."""
         ghost = self.cluster.ghost
         reads = self.workload.is_read(operation.call)
         try:
             result = await answer
         except GoneError as error:
-            # No process was asked, or it has died: a read is over, a change may live.
+            # The process was down or died. A change that it received may still commit.
             self._end(operation, "unknown" if error.asked and not reads else "not applied")
         except ApplyError as error:
             ghost.on_answer(operation.number, None)
@@ -345,20 +345,20 @@ class Clients:
             operation.place = None if place is None else float(place)
 
     def _acknowledge(self, count: int) -> None:
-        """The first so many changes have taken effect, and somebody was told so."""
+        """Record that the first ``count`` changes have been acknowledged."""
         highest = self._acknowledged[-1][1] if self._acknowledged else 0
         if count > highest:
             self._acknowledged.append((self.cluster.world.now, count))
 
     def encoded(self, result: Any) -> bytes | None:
-        """A result as the members compare it; None if the codec cannot encode it again."""
+        """Return the encoded result for comparison, or None if the codec cannot encode it."""
         try:
             return self.cluster.codec.encode_result(result)
         except Exception:
             return None
 
     def _read(self, operation: Operation, machine: Machine, patience: float, mode: Mode) -> Asking:
-        """A read, for ``Machine.ask``."""
+        """Return a function that performs a read, for ``Machine.ask``."""
         workload, cluster = self.workload, self.cluster
 
         async def read(participant: Participant[Any]) -> Any:
@@ -372,7 +372,7 @@ class Clients:
             result = await participant.read(query, consistency=mode, timeout=patience)
             if mode == "lease":
                 cluster.sometimes["lease read"] += 1
-                # Without a message to anybody no time passes.
+                # Virtual time passes only if the read needed a message.
                 alone = participant.is_master and cluster.world.now == began
                 cluster.sometimes["lease read served"] += alone
             return result
@@ -382,8 +382,9 @@ class Clients:
     def submit(
         self, operation: Operation, machine: Machine, patience: float, asks_again: bool
     ) -> Asking:
-        """A submit, for ``Machine.ask``: with ``asks_again`` an unknown outcome is asked for once
-        more, inside its session."""
+        """Return a function that submits a change, for ``Machine.ask``. With ``asks_again`` it
+        retries an unknown outcome once, in the same session.
+        """
         sometimes, witness = self.cluster.sometimes, machine.witness
         retry_seconds = self.cluster.settings.retry_seconds
 
@@ -397,7 +398,7 @@ class Clients:
                 if error.request is None or not asks_again:
                     raise
                 if operation.number % 3 == 0:
-                    # Not at once: whatever the member forgets in time, it has forgotten by then.
+                    # Wait, so that the member's short-lived records of the request expire.
                     await asyncio.sleep(1.5 * retry_seconds)
                 result = await participant.retry(error, timeout=2 * patience)
                 sometimes["unknown outcome learnt by asking again"] += 1

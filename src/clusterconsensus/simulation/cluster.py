@@ -1,7 +1,7 @@
-"""A whole simulated cluster: machines, their network, the ghost that watches, the trace of it all.
+"""A simulated cluster: its machines, network, invariant checker and trace.
 
-Nothing here decides what happens: ``injector`` makes trouble, ``clients`` make work, ``seeds`` puts
-the two together.
+The cluster is passive. ``faults`` injects faults, ``clients`` generates load, and ``runner.seeds``
+combines the two.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ ResultT = TypeVar("ResultT")
 
 
 class LivenessError(AssertionError):
-    """What had to happen by now has not (I-22)."""
+    """The cluster failed to make progress within the required time (I-22)."""
 
     def __init__(self, text: str, rule: str = "I-22") -> None:
         super().__init__(f"{rule}: {text}")
@@ -46,15 +46,15 @@ class LivenessError(AssertionError):
 
 
 class Cluster:
-    """Machines that run participants of one cluster.
+    """A group of simulated machines that run the participants of one cluster.
 
     Arguments:
-        world: Whose time they live in.
-        make_state: Makes the state machine of one run of one member.
-        settings: Of every member.
-        codec: Of every member.
-        recorder: Writes everything down for people; None for speed.
-        network: Shared with another cluster; by default one of its own.
+        world: The virtual clock and scheduler.
+        make_state: Creates an empty state machine for each process.
+        settings: The settings of every member.
+        codec: The codec of every member; MessagePack by default.
+        recorder: Records the run for a report. The simulation is faster without one.
+        network: A network to share with another cluster; a new one by default.
     """
 
     def __init__(
@@ -70,54 +70,53 @@ class Cluster:
         self.make_state = make_state
         self.settings = settings
         self.uses_leases = settings.lease_reads
-        """Whether any member may rely on leases at any time; before there are machines."""
+        """Whether any member may ever use lease reads. Set it before adding machines."""
         self.codec = codec or MsgpackCodec()
         self.recorder = recorder
         self.trace = Trace(recorder, lambda: world.now)
         self.network = network or Network(world, world.chance("network"), self.trace)
         self.members: dict[str, str] | None = None
-        """The list of members that each process is given, if it is given one."""
+        """The static member list that each process is started with, if any."""
         self.lives: dict[Incarnation, MemberIncarnation] = {}
         self.machines: dict[str, Machine] = {}
         self.ghost = ClusterChecker(self.lives, self.violated)
         self.ghost.replay = Replay(make_state, self.codec)
         self.sometimes: Counter[str] = self.ghost.sometimes
-        """How often each rare path was taken; see ``sometimes``."""
+        """Coverage counters: how often each rare path was taken."""
         self.restart_seconds: Callable[[], float] = lambda: 0.5
-        """How long a process that ended by itself stays down."""
+        """Returns the delay before a process that exited by itself is restarted."""
         self.insists = 0.0
-        """How likely a client that got no answer asks somebody else, too."""
+        """The probability that a client resends a call with an unknown outcome elsewhere."""
         self._stranger: Cluster | None = None
         self.leaving: dict[Incarnation, None] = {}
-        """Who may lose its vote at any moment, because somebody has asked for that."""
+        """Members that may lose their vote at any time, because an operator has requested it."""
         self.on_configuration: Callable[[Machine], None] | None = None
-        """Is told when a master writes a configuration; for the fault injector."""
+        """Fault injection hook, called when a master writes a configuration."""
         self.on_accepts: Callable[[Machine], None] | None = None
-        """Is told when a master has sent entries; for the fault injector."""
+        """Fault injection hook, called when a master sends entries."""
         self.on_install: Callable[[Machine], None] | None = None
-        """Is told when a member is about to install a snapshot; for the fault injector."""
+        """Fault injection hook, called before a member installs a snapshot."""
         self.on_relay: Callable[[Machine], None] | None = None
-        """Is told when a client that is no member has a change at a machine; for the fault
-        injector."""
+        """Fault injection hook, called when a member receives an external client's change."""
         self.on_machine: Callable[[Machine], None] | None = None
-        """Is told of each new machine; for the programs that run on all."""
+        """Called with each new machine, so that a workload can run programs on it."""
         self.watch = EffectObserver(self)
 
-    # -- the course of it
+    # -- running
 
     def run(self, main: Coroutine[Any, Any, ResultT], *, until: float = math.inf) -> ResultT:
-        """Run a coroutine from outside of all machines until it ends, and then end everything.
+        """Run the simulation until a coroutine finishes, then stop all machines.
 
-        What the machines hold can be looked at afterwards; nothing runs any more.
+        The machines can still be inspected afterwards.
 
         Arguments:
-            main: What to do with the cluster.
-            until: The true time in seconds at which to give up.
+            main: The test scenario. It runs outside all machines.
+            until: The time limit, in virtual seconds.
 
         Raises:
-            BrokenError: an invariant does not hold.
-            StalledError: nothing can happen any more, or ``until`` is reached.
-            BaseException: what ``main`` raises.
+            BrokenError: an invariant was violated.
+            StalledError: the simulation deadlocked or reached ``until``.
+            BaseException: the exception that ``main`` raised.
         """
         try:
             return self.world.run(main, until=until)
@@ -126,7 +125,7 @@ class Cluster:
             self.world.close()
 
     def end(self) -> None:
-        """End every process, without a word to anybody."""
+        """Kill every process without notifying its peers."""
         for machine in self.machines.values():
             if machine.loop is not None:
                 machine.loop.kill()
@@ -135,12 +134,13 @@ class Cluster:
 
     @property
     def has_stranger(self) -> bool:
-        """Whether there is another cluster in the network."""
+        """Whether a foreign cluster shares the network."""
         return self._stranger is not None
 
     def stranger(self) -> Machine | None:
-        """A machine of another cluster of the same name in the same network; None while it is
-        being founded."""
+        """Return the machine of a foreign cluster with the same name on the same network. The first
+        call creates that cluster, and the result is None until its process is up.
+        """
         if self._stranger is None:
             self._stranger = Cluster(
                 self.world, self.make_state, self.settings, self.codec, network=self.network
@@ -150,14 +150,14 @@ class Cluster:
         machine = self._stranger.machines["x"]
         return machine if machine.participant is not None else None
 
-    # -- telling
+    # -- reporting
 
     def violated(self, error: BaseException) -> None:
-        """Something does not hold: the simulation ends."""
+        """Fail the simulation with an error."""
         self.world.fail(error)
 
     def tell(self, machine_id: str, kind: MarkKind, text: str) -> None:
-        """Something worth a mark happened at a machine."""
+        """Add an event on a machine to the trace and the recording."""
         now = self.world.now
         self.trace.note(now, f"{machine_id} {kind} {text}")
         if self.recorder is not None:
@@ -165,7 +165,7 @@ class Cluster:
             self.recorder.say(f"{now:11.6f}  {machine_id}  {kind}: {text}")
 
     def did(self, text: str) -> None:
-        """Something was done to the cluster from outside."""
+        """Add an external action, such as a fault, to the trace and the recording."""
         now = self.world.now
         self.trace.note(now, text)
         if self.recorder is not None:
@@ -175,7 +175,7 @@ class Cluster:
     # -- machines
 
     def add_machine(self, machine_id: str) -> Machine:
-        """A new machine with an empty disk; not started."""
+        """Create a machine with an empty disk, without starting it."""
         machine = self.machines[machine_id] = Machine(self, machine_id)
         if self.recorder is not None:
             self.recorder.member(machine_id)
@@ -184,7 +184,7 @@ class Cluster:
         return machine
 
     async def found(self, ids: Sequence[str]) -> None:
-        """Start these machines and make them one cluster of voters."""
+        """Create and start machines with these ids, and form a cluster in which all are voters."""
         for machine_id in ids:
             self.add_machine(machine_id).start()
         first = self.machines[ids[0]]
@@ -195,7 +195,7 @@ class Cluster:
             await first.ask(partial(_add, member=member))
 
     async def until(self, holds: Callable[[], object], seconds: float) -> bool:
-        """Wait until something holds, looking every 10 ms; whether it did in time."""
+        """Poll a condition every 10 ms for up to ``seconds``, and return whether it became true."""
         ends = self.world.now + seconds
         while not holds():
             if self.world.now >= ends:
@@ -204,7 +204,7 @@ class Cluster:
         return True
 
     def on_up(self, machine: Machine) -> None:
-        """A process takes part now."""
+        """Record that a machine's participant has started."""
         self.network.machines_off.discard(machine.member.address)
         if self.recorder is not None:
             self.recorder.span_ends(self.world.now, machine.id, "down")
@@ -212,17 +212,17 @@ class Cluster:
         if life is not None and life.is_up:
             local = life.local
             self.tell(
-                machine.id, "note", f"takes part: promised {local.promised}, last {local.log.last}"
+                machine.id, "note", f"started: promised {local.promised}, last {local.log.last}"
             )
             if machine.in_doubt and local.recovering:
                 self.sometimes["started without a vote"] += 1
-                self.tell(machine.id, "note", "has lost something, and has no vote")
+                self.tell(machine.id, "note", "lost data and cannot vote until it has recovered")
                 if not machine.was_damaged:
-                    text = f"{machine.id} has no vote on a disk that nobody damaged"
+                    text = f"{machine.id} entered recovery although its disk was not corrupted"
                     self.violated(BrokenError("W3", text))
 
     def on_down(self, machine: Machine, why: str) -> None:
-        """A process is gone."""
+        """Record that a machine's process has ended."""
         if why != "killed":
             self.network.machines_off.add(machine.member.address)
         self.tell(machine.id, "crash", why)
@@ -233,17 +233,19 @@ class Cluster:
             self.recorder.span_begins(self.world.now, machine.id, "down", why)
 
     def on_stopped(self, machine: Machine, reason: str, lost: bool) -> None:
-        """A process has ended by itself."""
+        """Check why a process exited by itself, and schedule its restart if it can run again."""
         kind = reason.partition(":")[0]
         if kind in ("BrokenInvariantError", "DivergedError"):
             rule, text = rule_of(reason)
             rule = "I-13" if kind == "DivergedError" else rule
-            self.violated(BrokenError(rule, f"{machine.id} stops: {text}"))
+            self.violated(BrokenError(rule, f"{machine.id} stopped: {text}"))
             return
         if lost or kind == "DamagedError":
             if not machine.was_damaged:
                 self.violated(
-                    BrokenError("W3", f"{machine.id} refuses a disk that nobody damaged: {reason}")
+                    BrokenError(
+                        "W3", f"{machine.id} rejected a disk that was not corrupted: {reason}"
+                    )
                 )
             if lost:
                 machine.is_lost = True
@@ -253,43 +255,43 @@ class Cluster:
         self.sometimes["stopped by a failed write"] += kind == "StoragePoisonedError"
         self.world.call_at(self.world.now + self.restart_seconds(), machine.start)
 
-    # -- looking
+    # -- inspection
 
     @property
     def up(self) -> list[Machine]:
-        """Machines whose process takes part, in the order in which they were made."""
+        """The machines with a running participant, in order of creation."""
         return [machine for machine in self.machines.values() if machine.participant is not None]
 
     @property
     def masters(self) -> list[Machine]:
-        """Machines that lead, serving or not yet."""
+        """The machines that consider themselves master, including those not yet serving."""
         return [machine for machine in self.up if self.leads(machine)]
 
     @staticmethod
     def leads(machine: Machine) -> bool:
-        """Whether a machine leads, and be it that its participant is closing."""
+        """Return whether a machine is master, even if its participant is closing."""
         life = machine.life
         return life is not None and life.is_up and life.local.leads
 
     def voters(self) -> list[Incarnation]:
-        """The voters of the latest chosen configuration."""
+        """Return the voters of the latest committed configuration."""
         return list(self.ghost.configuration.voters)
 
     def has_led(self, machine_id: str, since: float) -> bool:
-        """Whether a machine led at some time since then."""
+        """Return whether a machine is master, or has become master since the given time."""
         if self.leads(self.machines[machine_id]):
             return True
         return any(at >= since and each == machine_id for at, each in self.watch.masterships)
 
     def is_sound(self, name: Incarnation) -> bool:
-        """Whether a member's disk has everything that it ever acknowledged, as far as is known."""
+        """Return whether a member's disk is known to hold everything that it acknowledged."""
         life = self.lives.get(name)
         if life is None or life.machine.life is not life:
             return False
         return not life.machine.is_lost and not life.machine.in_doubt
 
     def sound_voters(self) -> list[Machine]:
-        """Machines that take part, and have a vote in the latest chosen configuration."""
+        """Return the running voters of the latest committed configuration with intact disks."""
         return [
             self.lives[name].machine
             for name in self.voters()
@@ -297,8 +299,9 @@ class Cluster:
         ]
 
     def _configurations(self) -> list[Configuration]:
-        """The chosen configuration, and every later one that is in somebody's log only: it may come
-        into force yet."""
+        """Return the committed configuration and the latest one in each member's log, any of which
+        may still take effect.
+        """
         found = [self.ghost.configuration]
         for life in self.lives.values():
             if life.machine.life is life:
@@ -306,16 +309,17 @@ class Cluster:
         return [configuration for configuration in found if configuration.seats]
 
     def may_lose_another(self) -> bool:
-        """Whether a majority of voters stays sound if one more disk is lost for good, whichever
-        configuration comes into force."""
+        """Return whether every possible configuration keeps a majority of intact voters if one more
+        disk is lost.
+        """
         return all(self._holds(each, lost=1) for each in self._configurations())
 
     def may_leave(self, name: Incarnation) -> bool:
-        """Whether a majority of voters stays sound if a member loses its vote."""
+        """Return whether a majority of intact voters remains if this member loses its vote."""
         return all(self._holds(each, gone=name) for each in self._configurations())
 
     def has_majority(self) -> bool:
-        """Whether a majority of the disks is sound, whichever configuration comes into force."""
+        """Return whether every possible configuration has a majority of intact voters."""
         return all(self._holds(each, leaving=False) for each in self._configurations())
 
     def _holds(
@@ -326,8 +330,11 @@ class Cluster:
         gone: Incarnation | None = None,
         leaving: bool = True,
     ) -> bool:
-        """Whether a majority is sound and one of it may lead, after so many further losses, without
-        one member, and without any of those that may be leaving."""
+        """Return whether an intact majority remains that includes a possible master.
+
+        Assume that ``lost`` more disks fail, that ``gone`` is removed and, with ``leaving``, that
+        all pending removals succeed.
+        """
         sound = {seat.incarnation: seat for seat in configuration.seats if seat.is_voter}
         unsound = [name for name in sound if not self.is_sound(name)]
         for name in unsound:

@@ -1,8 +1,8 @@
-"""A workload whose changes have every shape that the default codec takes, and some that it refuses.
+"""A workload with every type that the default codec accepts, and some that it rejects.
 
-What arrives at a state machine is not what was given (``MsgpackCodec``): sets come as lists, dates
-and Decimals as text. ``shown`` says of both sides what they mean, and knows nothing of the codec.
-Results hold a set, whose order differs between members that came to it in different ways (R8).
+``MsgpackCodec`` converts some values: sets arrive as lists, and dates and Decimals as text.
+``shown`` gives both forms the same text without using the codec. Results contain a set, whose
+iteration order depends on how a member built it (R8).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _decode = msgspec.msgpack.Decoder().decode
 
 NAME = "shapes"
 TAGS = 64
-"""So many numbers may be in the set that results hold."""
+"""The number of distinct values that can occur in a result's set."""
 
 
 class Colour(Enum):
@@ -52,8 +52,9 @@ class Pair(msgspec.Struct, frozen=True):
 
 
 def shown(value: Any) -> str:
-    """What a value means, as text: equal before it travels and afterwards. The parts of lists stand
-    in the order of their texts, for a list may have been a set."""
+    """Return a text for a value that a round trip through the codec does not change. List items are
+    sorted, because a list may have been a set.
+    """
     if isinstance(value, dict):
         return f"{{{', '.join(sorted(f'{shown(key)}: {shown(value[key])}' for key in value))}}}"
     if isinstance(value, (list, tuple, set, frozenset)):
@@ -100,7 +101,7 @@ LEAVES: tuple[Callable[[Random], Any], ...] = (
     lambda chance: UUID(int=chance.getrandbits(128)),
     lambda chance: chance.choice(tuple(Colour)),
 )
-"""What holds nothing else."""
+"""Generators of scalar values."""
 
 REFUSED: tuple[Callable[[Random], Any], ...] = (
     lambda chance: 2**64,
@@ -110,11 +111,11 @@ REFUSED: tuple[Callable[[Random], Any], ...] = (
     lambda chance: 1j,
     lambda chance: _nested(chance, MAX_NESTING + chance.choice((1, 200))),
 )
-"""What no change may hold."""
+"""Generators of values that the codec must reject."""
 
 
 def draw_value(chance: Random, levels: int = 3) -> Any:
-    """A value that a change may hold."""
+    """Return a random value that the codec accepts."""
     if levels == 0 or chance.random() < 0.4:
         return chance.choice(LEAVES)(chance)
     if chance.random() < 0.05:
@@ -137,7 +138,7 @@ def draw_value(chance: Random, levels: int = 3) -> Any:
 
 
 def draw(chance: Random, count: int) -> Any:
-    """The next call of a client."""
+    """Return a random client call."""
     key = f"k{chance.randrange(4)}"
     if chance.random() < 0.2:
         return ("get", key)
@@ -146,13 +147,13 @@ def draw(chance: Random, count: int) -> Any:
 
 
 class ShapesModel:
-    """By key: the numbers that came with its values, and what the last value means.
+    """The model of one key: the set of all numbers stored, and the text of the last value.
 
     ==================================  =====================================================
     call                                result
     ==================================  =====================================================
-    ``("keep", key, number, value)``    all numbers so far, and what the value before it meant
-    ``("get", key)``                    the same, and nothing is kept
+    ``("keep", key, number, value)``    all numbers so far, and the previous value's text
+    ``("get", key)``                    the same, without changing anything
     ==================================  =====================================================
     """
 
@@ -160,12 +161,12 @@ class ShapesModel:
         return (), "nothing"
 
     def step(self, state: Any, call: Any) -> tuple[Any, Any]:
-        numbers, meant = state
+        numbers, text = state
         if call[0] == "get":
             return state, state
         _, _, number, value = call
         numbers = tuple(sorted({*numbers, number}, key=_encode))
-        return (numbers, shown(value)), (numbers, meant)
+        return (numbers, shown(value)), (numbers, text)
 
     def key(self, call: Any) -> Hashable | None:
         key: Hashable = call[1]
@@ -176,27 +177,27 @@ class ShapesModel:
 
 
 class ShapesState:
-    """Keeps what the values meant that it was given."""
+    """The state machine that corresponds to ``ShapesModel``."""
 
     def __init__(self) -> None:
         self.held: dict[str, tuple[set[int], str]] = {}
 
     def apply(self, change: Any, context: Context) -> Any:
-        """Make a change."""
+        """Apply a change."""
         _, key, number, value = change
-        numbers, meant = self.held.get(key, (set(), "nothing"))
+        numbers, text = self.held.get(key, (set(), "nothing"))
         numbers = {*numbers, number}
         self.held[key] = numbers, shown(value)
-        return numbers, meant
+        return numbers, text
 
     def query(self, call: Any) -> Any:
-        """Answer a read."""
-        numbers, meant = self.held.get(call[1], (set(), "nothing"))
-        return tuple(sorted(numbers, key=_encode)), meant
+        """Serve a read from the local state."""
+        numbers, text = self.held.get(call[1], (set(), "nothing"))
+        return tuple(sorted(numbers, key=_encode)), text
 
     def snapshot(self) -> bytes:
-        held = [(key, sorted(numbers), meant) for key, (numbers, meant) in self.held.items()]
+        held = [(key, sorted(numbers), text) for key, (numbers, text) in self.held.items()]
         return _encode(sorted(held))
 
     def install(self, snapshot: Readable) -> None:
-        self.held = {key: (set(found), meant) for key, found, meant in _decode(snapshot.read())}
+        self.held = {key: (set(found), text) for key, found, text in _decode(snapshot.read())}

@@ -1,7 +1,7 @@
-"""What the members of a simulated cluster do: every effect of every turn comes by here.
+"""The observer of every effect that the members' consensus cores produce.
 
-Each is handed to the ghost, which judges it, and to the recording, if there is one; rare paths are
-counted, and the fault injector is told of the moments at which it may want to strike.
+It passes each effect to the invariant checker and the recorder, counts rare paths, and calls the
+fault injector's hooks.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ if TYPE_CHECKING:
 
 
 class EffectObserver:
-    """Watches the members of one cluster.
+    """The observer of the effects of all members of one cluster.
 
     Arguments:
-        cluster: Whose.
+        cluster: The cluster to observe.
     """
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.masterships: list[tuple[float, str]] = []
-        """When each mastership began to serve, and whose it is."""
+        """The start time and member id of each mastership."""
         self._bases: dict[Incarnation, int] = {}
         self._snapshots: dict[Incarnation, int] = {}
         self._pieces: dict[tuple[Incarnation, str], tuple[Ballot, float]] = {}
         self._transfers: dict[Ballot, None] = {}
 
     def on_effects(self, life: MemberIncarnation, found: Sequence[Effect]) -> None:
-        """A member's turn had these effects; they are about to be performed."""
+        """Handle the effects of one driver iteration, before they are performed."""
         cluster, ghost = self.cluster, self.cluster.ghost
         if cluster.recorder is not None:
             self._mark(cluster.recorder, life, found)
@@ -62,23 +62,23 @@ class EffectObserver:
                     cluster.sometimes["log compacted"] += 1
             elif isinstance(effect, effects.Recovered):
                 cluster.sometimes["recovering left"] += not life.machine.in_doubt
-                cluster.tell(life.machine.id, "note", f"is whole again up to {effect.seq}")
+                cluster.tell(life.machine.id, "note", f"has recovered up to {effect.seq}")
             elif isinstance(effect, effects.Load):
                 cluster.sometimes["entries read back from the journal"] += 1
             elif isinstance(effect, effects.Diverged):
-                ghost.fail("I-13", f"{life} was told that it has diverged")
+                ghost.fail("I-13", f"{life} was notified that it has diverged")
             elif isinstance(effect, effects.Halt):
                 rule, text = rule_of(effect.reason)
-                ghost.fail("I-13" if effect.diverged else rule, f"{life} halts: {text}")
+                ghost.fail("I-13" if effect.diverged else rule, f"{life} halted: {text}")
 
     def _mark(self, recorder: Recorder, life: MemberIncarnation, found: Sequence[Effect]) -> None:
-        """Write down for people what a turn did to the log."""
+        """Record the log changes of one driver iteration for the report."""
         now, machine_id = self.cluster.world.now, life.machine.id
         for effect in found:
             if isinstance(effect, effects.Apply):
-                recorder.mark(now, machine_id, "commit", f"{effect.seq} is known to be chosen")
+                recorder.mark(now, machine_id, "commit", f"{effect.seq} is committed")
             elif isinstance(effect, effects.ConfigurationChanged):
-                state = "chosen" if effect.committed else "in force"
+                state = "chosen" if effect.committed else "not yet committed"
                 seats = life.local.log.configuration.seats
                 names = " ".join(f"{seat.id} ({seat.standing})" for seat in seats)
                 recorder.mark(now, machine_id, "config", f"members {names}, {state}")
@@ -86,7 +86,7 @@ class EffectObserver:
                 if effect.promised is not None:
                     recorder.mark(now, machine_id, "promise", str(effect.promised))
                 if effect.truncate_from is not None:
-                    text = f"the log is cut off from {effect.truncate_from} on"
+                    text = f"the log is truncated from {effect.truncate_from}"
                     recorder.mark(now, machine_id, "cut_log", text)
 
     def _on_message(self, life: MemberIncarnation, effect: effects.Send) -> None:
@@ -110,8 +110,7 @@ class EffectObserver:
             self._on_piece(effect.to[0], message)
 
     def _on_piece(self, to: Incarnation, message: messages.StartParticipation) -> None:
-        """A piece of a snapshot leaves: does it go on with what somebody else, or long silence,
-        had broken off?"""
+        """Count a snapshot chunk that resumes a transfer after a failover or a long pause."""
         key = (to, str(message.snapshot))
         ballot, at = self._pieces.get(key, (message.ballot, self.cluster.world.now))
         late = self.cluster.world.now - at > self.cluster.settings.election_timeout_seconds
@@ -122,10 +121,10 @@ class EffectObserver:
     def on_snapshot(
         self, life: MemberIncarnation, event: events.SnapshotTaken | events.SnapshotStored
     ) -> None:
-        """A snapshot is durable at a member."""
+        """Check a snapshot that a member reports as durable."""
         taken = isinstance(event, events.SnapshotTaken)
         if event.snapshot.seq <= self._snapshots.get(life.name, 0):
-            return  # it is told of again
+            return  # already reported
         self._snapshots[life.name] = event.snapshot.seq
         self.cluster.sometimes["snapshot taken" if taken else "snapshot received"] += 1
         name = f"snapshot {event.snapshot}"
@@ -135,19 +134,23 @@ class EffectObserver:
         content = machine.disk.durable_names.get(path)
         found = None if content is None else read_whole(path, content)
         if found is None and machine.was_damaged:
-            return  # by a fault, before the process came to tell of it
+            return  # a fault corrupted the file before the process reported it
         if found is None:
-            self.cluster.ghost.fail("D7", f"the {name} of {life} is not whole on its disk")
+            self.cluster.ghost.fail("D7", f"the {name} of {life} is incomplete or corrupt on disk")
         if found.head.position != event.snapshot.position:
-            self.cluster.ghost.fail("S5", f"the {name} of {life} is one of {found.head.position}")
+            self.cluster.ghost.fail(
+                "S5", f"the {name} of {life} has the position {found.head.position} on disk"
+            )
         self.cluster.ghost.on_snapshot(machine.id, found)
 
     def _check_identity(self, life: MemberIncarnation) -> None:
-        """Before its first acknowledgement a member's disk says whose it is (D9)."""
+        """Check that a member's cluster id is durable before its first acknowledgement (D9)."""
         life.belongs = True
         identity = bytes(life.machine.disk.content(f"{DIRECTORY}/identity").durable)
         if life.local.cluster_id.encode() not in identity:
-            self.cluster.ghost.fail("D9", f"{life} acknowledges, and its identity is not durable")
+            self.cluster.ghost.fail(
+                "D9", f"{life} acknowledged entries before its identity was durable"
+            )
 
     def _on_persist(self, life: MemberIncarnation, batch: effects.Persist) -> None:
         if batch.truncate_from is not None:
@@ -156,7 +159,8 @@ class EffectObserver:
             return
         local = life.local
         changes_members = any(entry.kind == EntryKind.CONFIG for entry in batch.entries)
-        # A candidate may adopt and win in one turn; what a master appends has its own ballot.
+        # A candidate may adopt entries and win in one iteration. Adopted entries have older
+        # ballots.
         own = batch.entries[0].ballot == life.running.master.ballot
         if local.role is Role.CANDIDATE or (local.leads and not own):
             self.cluster.sometimes["adoption"] += 1
@@ -174,7 +178,7 @@ class EffectObserver:
             if effect.ballot in self._transfers:
                 self.cluster.sometimes["handed over"] += 1
         if effect.role is Role.REMOVED and life.name not in self.cluster.ghost.removed:
-            self.cluster.ghost.fail("M8", f"{life} believes that it was removed, and it was not")
+            self.cluster.ghost.fail("M8", f"{life} considers itself removed, but was not")
         if effect.reason.startswith("no majority answered within"):
             self.cluster.sometimes["stepped down without a majority"] += 1
         elif effect.reason.startswith("the disk finished no sync"):

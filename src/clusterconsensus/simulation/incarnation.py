@@ -1,6 +1,6 @@
-"""One life of a member, as the ghost sees it, and what was done to its disk.
+"""Member incarnations as the checker sees them, and the record of corruption on their disks.
 
-A machine outlives its members: with an empty disk it becomes another one.
+A machine outlives its incarnations: after its disk is wiped, it runs a new one.
 """
 
 from __future__ import annotations
@@ -28,17 +28,16 @@ DIRECTORY = "/data"
 
 
 class Damage:
-    """What was done to files at rest, until it is repaired."""
+    """The files that a fault has corrupted and that are not yet repaired."""
 
     def __init__(self, starts: int) -> None:
         self.starts = starts
-        """How often the machine had been started when it was done."""
+        """The machine's start count at the time of the corruption."""
         self.paths: dict[str, None] = {}
 
 
 class MemberIncarnation:
-    """One incarnation of a member, as the ghost sees it: its core while it runs, its disk
-    always."""
+    """One incarnation of a member: its durable state and, while it runs, its consensus core."""
 
     def __init__(self, machine: Machine, name: Incarnation) -> None:
         self.machine = machine
@@ -46,7 +45,7 @@ class MemberIncarnation:
         self.replica: Replica | None = None
         self.platter = DurableView(DIRECTORY, name.partition("@")[2])
         self.belongs = False
-        """Whether it has acknowledged anything, and so must belong to a cluster durably (D9)."""
+        """Whether it has acknowledged an entry, so that its cluster id must be durable (D9)."""
 
     def __str__(self) -> str:
         return self.machine.id
@@ -91,7 +90,7 @@ class MemberIncarnation:
         return self.platter.entry(seq)
 
     def configuration(self) -> Configuration:
-        """The latest configuration in its log, chosen or not; an empty one where there is none."""
+        """Return the latest configuration in the log, committed or not, or an empty one."""
         if self.replica is not None:
             return self.replica.local.log.configuration
         for entry in reversed(self.platter.entries):

@@ -1,15 +1,12 @@
-"""One simulated machine: a disk, a clock, and the process on it that runs the unchanged
-participant.
+"""A simulated machine: a disk, a clock, and a process that runs the real participant.
 
-The machine outlives its processes. A process can be killed (what it had written but not synced
-stays in the page cache), or go down with the power (then the disk decides what is left of that);
-be paused or frozen; and be started again. A machine that refuses to start, because what it promised
-cannot be read off its damaged disk, stays down and says so.
+The machine outlives its processes. A process can be paused, frozen, restarted, killed (unsynced
+writes stay in the page cache) or lose power (unsynced writes may be lost). If corruption makes its
+promise unreadable, the process refuses to start and ``reason`` says why.
 
-Damage that is done to a disk is kept in mind until it is repaired: by a snapshot that makes the
-damaged file needless, or by a start that finds it and gets from the others what was lost (W4).
-Until then the machine is *in doubt*: it may lose its vote at any moment, and whoever makes trouble
-has to see to it that a majority is not in doubt.
+Corruption is tracked until it is repaired, either by a snapshot that makes the file obsolete or by
+a restart that detects it and recovers the data from peers (W4). Until then the machine is *in
+doubt*: it may lose its vote at any time, so the fault injector must keep a majority out of doubt.
 """
 
 from __future__ import annotations
@@ -44,13 +41,13 @@ if TYPE_CHECKING:
 AnswerT = TypeVar("AnswerT")
 
 WALL_START = 1_700_000_000.0
-"""The wall clock at the beginning of every simulation."""
+"""The wall-clock time at the start of every simulation."""
 
 
 class GoneError(Exception):
-    """The process that was asked has died, or there is none.
+    """The called process was not running, or died during the call.
 
-    ``asked`` tells whether there was one: then what became of the call is unknown.
+    ``asked`` is True if the process received the call. The outcome is then unknown.
     """
 
     def __init__(self, text: str, *, asked: bool) -> None:
@@ -59,54 +56,57 @@ class GoneError(Exception):
 
 
 class Machine:
-    """A machine and its process.
+    """A simulated host and the process that runs on it.
 
     Arguments:
-        cluster: What it is part of.
-        machine_id: The member's id, and its first address.
+        cluster: The cluster that the machine belongs to.
+        machine_id: The member's id, which is also its initial address.
     """
 
     def __init__(self, cluster: Cluster, machine_id: str) -> None:
         self.cluster = cluster
         self.id = machine_id
         self.member = Member(machine_id, machine_id)
-        """With which its next process starts."""
+        """The id and address for the next process."""
         self.disk = Disk()
         self.disk_chance = cluster.world.chance(f"disk {machine_id}")
         self.snapshots = SnapshotsOnDisk(self.disk, DIRECTORY)
-        # Where leases are relied on it is one that counts the time since the boot (L2).
+        # Lease reads need a clock that counts suspended time (L2).
         self.clock = BootClock(cluster.world, counts_sleep=cluster.uses_leases)
         self.settings = cluster.settings
-        """With which its next process starts."""
+        """The settings for the next process."""
         self.is_lost = False
         """Whether the whole machine is gone, and starts nothing any more."""
         self.life: MemberIncarnation | None = None
         self.participant: Participant[Any] | None = None
-        """While the process runs and takes part."""
+        """The running participant, or None while the process is down, starting or closing."""
         self.witness: InstrumentedState | None = None
         self.listener = Listener(cluster.ghost, machine_id)
-        """The event handler of the process that runs, or ran last."""
+        """The event handler of the current or most recent process."""
         self.loop: SimulatedLoop | None = None
         self.starts = 0
         self.is_lost = False
-        """Whether its disk is of no use any more: it takes part again only with an empty one."""
+        """Whether the disk is permanently unusable. The machine starts again only after
+        ``wipe``.
+        """
         self.damage: Damage | None = None
-        """What was done to files on its disk and may not be repaired yet; see ``in_doubt``."""
+        """Corruption that may not be repaired yet; see ``in_doubt``."""
         self.was_damaged = False
-        """Whether anything was done to its disk and not repaired since: then it may start without
-        a vote (W4)."""
+        """Whether the disk has unrepaired corruption, so that the member may start without a vote
+        (W4).
+        """
         self.is_paranoid = False
-        """Whether it takes a damaged last write for damage (W3)."""
+        """Whether the member treats an invalid last write as corrupt instead of torn (W3)."""
         self.reason = ""
-        """Why it is down, where it went down by itself."""
+        """The reason why the process exited, if it did so by itself."""
         self.wall_skew = 0.0
         self.disk_seconds = 0.0002
-        """How long a blocking call takes at least; a few times that now and then."""
+        """The typical duration of a blocking disk call. Some calls take much longer."""
         self.snapshot_seconds = 0.0
-        """How much longer writing a snapshot takes."""
+        """The extra time that writing a snapshot takes."""
         self.disk_hangs = False
         self.apply_seconds = 0.0
-        """How long each ``apply`` keeps the machine busy; see ``work_slowly``."""
+        """The virtual time that each ``apply`` takes; see ``work_slowly``."""
         self._transport: SimulatedTransport | None = None
         self._workers: list[SimulatedWorker] = []
         self._waiting: dict[asyncio.Future[Any], None] = {}
@@ -119,11 +119,11 @@ class Machine:
 
     @property
     def runs(self) -> bool:
-        """Whether there is a process, taking part yet or not."""
+        """Whether the process exists, even if its participant is still starting."""
         return self.loop is not None
 
     def start(self) -> None:
-        """Start the process. It takes a while until it takes part."""
+        """Start the process. ``participant`` is set once startup has finished."""
         if self.runs or self.is_lost:
             return
         cluster = self.cluster
@@ -141,7 +141,7 @@ class Machine:
             wall_seconds=lambda: WALL_START + self.wall_skew + cluster.world.now,
             chance=chance,
             watch=self._watch,
-            pause=lambda seconds: None,  # the simulated worker's calls take no time of anybody's
+            pause=lambda seconds: None,  # simulated workers need not yield the CPU
         )
         state, codec = cluster.make_state(), cluster.codec
         witness = InstrumentedState(cluster.ghost, self.id, state, codec, loop.spend)
@@ -167,7 +167,7 @@ class Machine:
         try:
             await participant.start()
         except StorageError as error:
-            # A full disk and a failed write pass; what a start cannot repair does not.
+            # A full disk or failed write is temporary; corruption that prevents a start is not.
             lost = isinstance(error, DamagedError | WrongDirectoryError)
             self._stopped(f"{type(error).__name__}: {error}", lost=lost)
             return
@@ -182,7 +182,7 @@ class Machine:
             self._stopped(f"{type(error).__name__}: {error}", lost=False)
 
     def _stopped(self, reason: str, *, lost: bool) -> None:
-        """The process has ended by itself, in trouble."""
+        """Handle a process that exited with an error."""
         self.reason = reason
         self.cluster.world.call_at(self.cluster.world.now, self._bury, reason, lost)
 
@@ -212,14 +212,14 @@ class Machine:
         return self.disk_seconds * (0.5 + draw) * tail
 
     def _power_fails(self) -> None:
-        """The disk was told to lose power at an operation, and has come to it."""
+        """Crash the machine when the disk reaches the operation set by ``lose_power_at``."""
         self.cluster.sometimes["power failure in the middle of an operation"] += 1
         self.crash()
 
-    # -- its clock
+    # -- the clock
 
     def judge_lease(self) -> None:
-        """Tell the ghost what this member believes of its lease now (I-18)."""
+        """Report the member's current read lease to the checker (I-18)."""
         life, now = self.life, self.cluster.world.now
         if life is not None and life.is_up:
             reads = life.running.master.reads
@@ -228,28 +228,26 @@ class Machine:
             self.cluster.ghost.on_lease(life, now, until)
 
     def set_clock(self, *, rate: float | None = None, jump: float = 0.0) -> None:
-        """Let this machine's clock run at another speed from now on (1.0 is right), or jump."""
+        """Set the clock's speed relative to true time, or move it by ``jump`` seconds."""
         if rate is not None:
             self.clock.set_rate(rate)
         self.clock.jump(jump)
         if self.cluster.uses_leases:
             self.judge_lease()
 
-    # -- its disk
+    # -- the disk
 
     def note_damage(self, path: str) -> None:
-        """A file on its disk was damaged just now."""
+        """Record that a file on the disk has just been corrupted."""
         if self.damage is None:
             self.damage = Damage(self.starts)
         self.damage.starts = self.starts
         self.damage.paths[path] = None
-        self.was_damaged = (
-            True  # and a damaged snapshot counts as durable until a start has read it
-        )
+        self.was_damaged = True  # a corrupt snapshot counts as durable until a start reads it
 
     @property
     def in_doubt(self) -> bool:
-        """Whether something that it once acknowledged may be readable no more."""
+        """Whether data that the member acknowledged may have become unreadable."""
         life = self.life
         if life is not None and life.is_up and life.local.recovering:
             return True
@@ -258,16 +256,17 @@ class Machine:
             return False
         if self.participant is None or life is None or not life.is_up:
             return True
-        # A start reads everything: it has found the damage, or that it did not matter.
+        # A start reads all files, so it has either detected the corruption or not needed the data.
         gone = not any(path in self.disk.names for path in damage.paths)
         if gone or self.starts > damage.starts:
             self.damage = None
-            # A paranoid start takes what a crash tears for damage: only after real damage, here.
+            # A paranoid start treats torn writes as corruption, so use it only after real
+            # corruption.
             self.was_damaged = self.is_paranoid = False
             return False
         return True
 
-    # -- being watched
+    # -- instrumentation
 
     def _watch(self, replica: Replica) -> None:
         cluster = self.cluster
@@ -320,14 +319,14 @@ class Machine:
     def ask(
         self, call: Callable[[Participant[Any]], Awaitable[AnswerT]]
     ) -> asyncio.Future[AnswerT]:
-        """Have the process call its participant.
+        """Run a call on the participant, inside the machine's process.
 
         Arguments:
-            call: Gets the participant; what it returns is awaited in the machine's loop.
+            call: A function of the participant. Its result is awaited on the machine's loop.
 
         Returns:
-            A future of the outside, with what came of it. It ends with ``GoneError`` if there is
-            no process, or if it dies first.
+            A future on the outside loop with the call's result. It raises ``GoneError`` if the
+            process is not running or dies first.
         """
         outside = self.cluster.world.outside
         future: asyncio.Future[AnswerT] = outside.create_future()
@@ -358,7 +357,7 @@ class Machine:
     # -- faults
 
     def close(self) -> None:
-        """Stop the process in good order (``aclose``); it ends when that is done."""
+        """Begin a clean shutdown (``aclose``). The process exits when that has finished."""
         participant, loop = self.participant, self.loop
         if participant is None or loop is None:
             return
@@ -377,11 +376,11 @@ class Machine:
         loop.create_task(stop())
 
     def kill(self) -> None:
-        """``kill -9``: the process is gone, the page cache is not."""
+        """Kill the process, like ``kill -9``. The page cache survives."""
         self._end(power=False)
 
     def crash(self) -> None:
-        """The power fails: what was not synced is kept, lost or torn as the disk likes."""
+        """Cut the power. Unsynced writes are randomly kept, lost or torn."""
         self._end(power=True)
 
     def _end(self, *, power: bool) -> None:
@@ -417,11 +416,12 @@ class Machine:
         for future in waiting:
             if not future.done():
                 future.set_exception(GoneError(f"{self.id} went down", asked=True))
-        cluster.on_down(self, "the power fails" if power else "killed")
+        cluster.on_down(self, "power failure" if power else "killed")
 
     def lose_power_at(self, operations: int, where: str = "") -> None:
-        """Let the power fail in the middle of the disk's next operations on files in whose path
-        stands ``where``."""
+        """Schedule a power failure at the ``operations``-th disk operation from now on a path that
+        contains ``where``.
+        """
         left = operations
 
         def before(operation: str, path: str) -> None:
@@ -434,26 +434,26 @@ class Machine:
         self.disk.before = before
 
     def work_slowly(self, seconds: float) -> None:
-        """Let each ``apply`` of this machine take so long from now on."""
+        """Make each ``apply`` on this machine take ``seconds``."""
         self.apply_seconds = seconds
         if self.witness is not None:
             self.witness.apply_seconds = seconds
 
     def unhang(self) -> None:
-        """The disk works again."""
+        """Resume a hung disk."""
         self.disk_hangs = False
         for worker in self._workers:
             worker.go_on()
 
     def hurry(self) -> None:
-        """The disk works as it should, also with what it has begun."""
+        """Restore the disk's normal speed, also for calls in progress."""
         self.disk_seconds = 0.0002
         self.snapshot_seconds = 0.0
         for worker in self._workers:
             worker.hurry()
 
     def wipe(self) -> None:
-        """Somebody replaces the disk by an empty one; the process must be down."""
+        """Erase the disk. The process must be down."""
         self.disk.wipe()
         self.life = self.damage = None
         self.is_lost = self.is_paranoid = self.was_damaged = False

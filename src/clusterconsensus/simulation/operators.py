@@ -1,16 +1,15 @@
-"""Operators of a simulated cluster: they change who belongs to it, and judge what they are told.
+"""Simulated operators, which change the membership and check the responses.
 
-An operator asks some member for a change and waits. What it is told must be true: what is
-*achieved* is so in a configuration that was chosen since it asked; what is refused comes with a
-reason. What is unknown may come yet.
+An operator requests a change through a member and waits. A change reported as successful must show
+in a configuration that was committed during the request. A refusal must give a reason. A change
+with an unknown outcome may still happen.
 
-Operators are careful in one way only. They never ask for what would leave a majority of voters
-whose disks are not sound: that would be the end of the cluster, by anybody's rules. For the rest
-they do what operators do: remove masters, members that are cut off and members that are down, add
-them again with empty disks, and ask twice.
+Operators take only one precaution: they never request a change that would leave no majority of
+intact voters, since no cluster could survive that. They do remove masters, partitioned members and
+stopped members, add them again with empty disks, and repeat requests.
 
-``Operators.run`` changes the membership all the time: it lets the cluster grow to all machines and
-shrink to one voter again, and does something else every now and then.
+``Operators.run`` repeatedly grows the cluster to all machines and shrinks it to one voter, with
+other random changes in between.
 """
 
 from __future__ import annotations
@@ -33,11 +32,11 @@ LEAVING = (Action.REMOVE, Action.DEMOTE)
 
 
 class Operators:
-    """Changes the membership of one cluster.
+    """The operators of one cluster.
 
     Arguments:
-        cluster: Whose.
-        patience_seconds: How long a change may take.
+        cluster: The cluster to change.
+        patience_seconds: The timeout of each request.
     """
 
     def __init__(self, cluster: Cluster, patience_seconds: float) -> None:
@@ -45,13 +44,13 @@ class Operators:
         self.patience_seconds = patience_seconds
         self.stopped = False
         self.wiped = False
-        """Whether some machine got an empty disk."""
+        """Whether any machine's disk has been wiped."""
         self._grows = True
 
-    # -- asking
+    # -- requests
 
     def configuration(self) -> Configuration:
-        """The latest chosen configuration."""
+        """Return the latest committed configuration."""
         return self.cluster.ghost.configuration
 
     async def ask(
@@ -63,17 +62,18 @@ class Operators:
         priority: int = 1,
         joins: bool = False,
     ) -> str:
-        """Ask a member for a change, and judge what it says.
+        """Request a membership change, and check the response.
 
         Arguments:
-            via: Whom to ask.
-            action: For what.
-            target: About whom.
-            priority: For ``PRIORITY``.
-            joins: Whether the target itself asks to be added, and ``via`` is whom it asks.
+            via: The member that receives the request.
+            action: The kind of change.
+            target: The member to change.
+            priority: The new priority, for ``PRIORITY``.
+            joins: Whether the target itself calls ``join`` with the address of ``via``.
 
         Returns:
-            ``ok``, ``refused``, ``unknown``, or ``no`` where asking would be too dangerous.
+            ``ok``, ``refused``, ``unknown``, ``not asked`` if the member was down, or ``no`` if the
+            change would endanger the majority.
         """
         cluster, ghost = self.cluster, self.cluster.ghost
         began, first = cluster.world.now, len(ghost.configurations)
@@ -91,7 +91,7 @@ class Operators:
             outcome = await self._outcome(target, self._join(action, via))
         else:
             outcome = await self._outcome(via, self._call(action, target, priority))
-        cluster.did(f"operator at {via}: {action.name} {target}: {outcome or 'achieved'}")
+        cluster.did(f"operator at {via}: {action.name} {target}: {outcome or 'ok'}")
         cluster.sometimes[f"membership {action.name.lower()} {outcome or 'ok'}"] += 1
         if outcome:
             if leaves and seat is not None and outcome == "refused":
@@ -99,15 +99,18 @@ class Operators:
             return outcome
         if action is Action.TRANSFER:
             if not led and not cluster.has_led(target.id, began):
-                ghost.fail("E11", f"{target} has not led since it was asked to {began:.6f} s")
+                ghost.fail(
+                    "E11",
+                    f"the handover requested at {began:.6f} s succeeded, but {target} never led",
+                )
             return "ok"
         holds = self._goal(action, target, priority, joins=joins)
         since = [each for _, each in ghost.configurations[max(0, first - 1) :]]
         if not any(map(holds, since)):
             ghost.fail(
                 "M6",
-                f"{action.name} {target} is called achieved, and in no configuration that was "
-                f"chosen since: {since[-1]}",
+                f"{action.name} {target} succeeded, but no configuration committed since then "
+                f"reflects it: {since[-1]}",
             )
         if action is Action.REMOVE and led:
             cluster.sometimes["master removed"] += 1
@@ -148,22 +151,22 @@ class Operators:
     async def _outcome(
         self, via: Machine, call: Callable[[Participant[Any]], Awaitable[None]]
     ) -> str:
-        """What came of a call; empty if it is achieved."""
+        """Make a call and return how it failed, or "" if it succeeded."""
         try:
             await via.ask(call)
         except GoneError as error:
             return "unknown" if error.asked else "not asked"
         except MembershipError as error:
             if not str(error).strip():
-                self.cluster.ghost.fail("M6", "a change is refused without a reason")
+                self.cluster.ghost.fail("M6", "a membership change was refused without a reason")
             return "unknown" if error.outcome is Outcome.UNKNOWN else "refused"
         except ConsensusError:
-            return "unknown"  # a question may be on its way still
+            return "unknown"  # the request may still be in flight
         return ""
 
     @staticmethod
     def _goal(action: Action, target: Machine, priority: int, *, joins: bool) -> Holds:
-        """What a configuration must be like where a change is achieved."""
+        """Return a predicate for the configurations that reflect a change."""
 
         def holds(configuration: Configuration) -> bool:
             seat = configuration.seat_of_id(target.id)
@@ -174,7 +177,7 @@ class Operators:
             if action in (Action.ADD, Action.PROMOTE):
                 return seat.is_voter
             if joins and action is Action.ADD_LEARNER:
-                return True  # who joins has a seat then; somebody else may have asked for more
+                return True  # another operator may already have promoted it
             if action in (Action.ADD_LEARNER, Action.DEMOTE):
                 return not seat.is_voter and not seat.promoting
             if action is Action.PRIORITY:
@@ -187,7 +190,9 @@ class Operators:
     # -- machines
 
     async def make_fresh(self, machine: Machine) -> bool:
-        """Give a machine that no longer belongs an empty disk; whether it takes part then."""
+        """Prepare a non-member for joining, wiping it if it was removed. Return whether it is
+        ready.
+        """
         life = machine.life
         if life is not None and life.name not in self.cluster.ghost.removed:
             if machine.participant is None:
@@ -199,12 +204,12 @@ class Operators:
             self.wiped = True
             machine.crash()
             machine.wipe()
-            self.cluster.did(f"{machine} gets an empty disk")
+            self.cluster.did(f"the disk of {machine} is wiped")
         machine.start()
         return await self.cluster.until(lambda: machine.participant is not None, 2.0)
 
     def outsiders(self) -> list[Machine]:
-        """Machines without a seat."""
+        """Return the usable machines that are not in the configuration."""
         seats = self.configuration()
         return [
             machine
@@ -213,7 +218,7 @@ class Operators:
         ]
 
     def seated(self, *, voters: bool | None = None) -> list[Machine]:
-        """Machines that have a seat; only voters or only learners, if asked for."""
+        """Return the machines in the configuration, optionally only voters or only learners."""
         return [
             self.cluster.machines[seat.id]
             for seat in self.configuration().seats
@@ -221,14 +226,14 @@ class Operators:
         ]
 
     def somebody(self, chance: Random) -> Machine | None:
-        """Whom to ask: mostly one that takes part and belongs."""
+        """Pick a running machine to send a request to, usually a current member."""
         up = [machine for machine in self.seated() if machine.participant is not None]
         if not up or chance.random() < 0.05:
             up = self.cluster.up
         return up[chance.randrange(len(up))] if up else None
 
     def absent(self) -> list[Machine]:
-        """Machines whose seat is that of a disk which is gone, or of no use any more."""
+        """Return the members whose disk was wiped or is unusable."""
         found = []
         for seat in self.configuration().seats:
             life = self.cluster.lives.get(seat.incarnation)
@@ -237,10 +242,10 @@ class Operators:
                 found.append(machine)
         return found
 
-    # -- all the time
+    # -- continuous changes
 
     async def run(self, chance: Random) -> None:
-        """Change something, until stopped."""
+        """Make random membership changes until ``stopped`` is set."""
         while True:
             await asyncio.sleep(chance.random() * 0.6)
             if self.stopped:
@@ -298,14 +303,14 @@ class Operators:
         await self.ask(via, action, target, priority=chance.choice((0, 1, 1, 2, 5)))
 
     async def replace(self, via: Machine, machine: Machine) -> str:
-        """Have a machine whose disk is gone take its own place again."""
+        """Readmit a member that lost its disk."""
         if machine.is_lost and machine.life is not None:
             if self.cluster.has_stranger:
                 return "no"
             machine.crash()
             machine.wipe()
             self.wiped = True
-            self.cluster.did(f"{machine} gets an empty disk")
+            self.cluster.did(f"the disk of {machine} is wiped")
         machine.start()
         await self.cluster.until(lambda: machine.participant is not None, 2.0)
         return await self.ask(via, Action.REPLACE, machine)

@@ -1,8 +1,7 @@
-"""What the clients of a simulated cluster do: a state machine, random calls, and what is right.
+"""Workloads: the state machine of a simulated cluster, and the calls that its clients make.
 
-Each workload brings a replicated state, its sequential specification (``models``), and calls drawn
-at random. A user's own state machine is a workload without a specification: what is right is then
-what a fresh instance of it answers when the chosen changes are applied to it one after another.
+A built-in workload also has a sequential specification (``models``). A user's workload has none, so
+members are compared with a fresh instance that applies the committed changes in order.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from clusterconsensus.state import Codec, State
 
 
 class Workload(Protocol):
-    """What clients do."""
+    """A state machine, and a generator of client calls for it."""
 
     name: str
     model: Model | None
@@ -35,24 +34,24 @@ class Workload(Protocol):
     codec: Codec | None
 
     def make_state(self) -> State:
-        """A fresh state machine."""
+        """Create an empty state machine."""
         ...
 
     def next(self, chance: Random) -> Any:
-        """The next call of a client."""
+        """Return a random client call."""
         ...
 
     def is_read(self, call: Any) -> bool:
-        """Whether a call changes nothing, so that it is read and not submitted."""
+        """Return whether a call is read-only, so that it is read instead of submitted."""
         ...
 
     def query(self, state: Any, call: Any) -> Any:
-        """Answer a read from one member's copy."""
+        """Serve a read from one member's state."""
         ...
 
 
 class _Built:
-    """A workload of this package."""
+    """A built-in workload."""
 
     codec: Codec | None = None
 
@@ -118,8 +117,7 @@ def _queue(chance: Random, count: int) -> Any:
 
 
 def built_in(name: str) -> Workload:
-    """A workload of this package: ``map``, ``counter``, ``bank``, ``queue`` or
-    ``codec_workload``."""
+    """Create a built-in workload: ``map``, ``counter``, ``bank``, ``queue`` or ``shapes``."""
     if name == "map":
         return _Built(name, MapModel(), MapState, _map)
     if name == "counter":
@@ -132,21 +130,21 @@ def built_in(name: str) -> Workload:
         return _Built(
             name, codec_workload.ShapesModel(), codec_workload.ShapesState, codec_workload.draw
         )
-    raise ValueError(f"no workload {name!r}; there are {', '.join(BUILT_IN)}")
+    raise ValueError(f"unknown workload {name!r}; choose from {', '.join(BUILT_IN)}")
 
 
 PLAIN = ("map", "counter", "bank", "queue")
-"""Those whose calls JSON can hold, as clients need it that are no members."""
+"""The workloads whose calls are valid JSON, which external clients require."""
 BUILT_IN = (*PLAIN, codec_workload.NAME)
 
 
 class OwnWorkload:
-    """A user's state machine and the changes that are submitted to it.
+    """A workload made of your state machine and a generator of changes for it.
 
     Arguments:
-        make_state: Makes a fresh state.
+        make_state: Creates an empty state.
         draw: Called with a ``random.Random``; returns the next change.
-        codec: Of the changes; MessagePack by default.
+        codec: The codec for changes and results; MessagePack by default.
     """
 
     name = "own"

@@ -1,6 +1,6 @@
-"""Who judges what members, disks and clients do. They believe nobody.
+"""Checkers that observe members, disks and clients without trusting what they report.
 
-While a run goes on: ``invariants`` (cores), ``durable_view`` (what is durable),
-``state_invariants`` (state
-machines). Afterwards: ``history`` with ``models`` and ``linearizability`` (what clients saw).
+During a run: ``invariants`` (consensus cores), ``durable_view`` (disk contents) and
+``state_invariants`` (state machines). After it: ``linearizability`` checks the clients' ``history``
+against the ``models``.
 """

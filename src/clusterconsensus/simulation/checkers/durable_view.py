@@ -1,12 +1,11 @@
-"""What a member's disk would hold after a power failure, read off the bytes themselves.
+"""The journal contents that would survive a power failure, parsed from the raw disk.
 
-The ghost must not believe a journal about its own durability. So this reads every byte that has
-become durable, with the record format and nothing else of the storage layer, and keeps the log and
-the promise that they amount to. A unit counts when its trailer is there, as a reader would count
-it.
+The checker must not trust a journal's claims about durability. This module parses every durable
+byte, using only the storage layer's record format, and reconstructs the log and the promise. As in
+recovery, a unit counts only once its trailer is present.
 
-A log may begin behind a base: compacted away, or given up for a snapshot. What is before it is not
-the journal's to keep any more, and whether a snapshot covers it is for others to judge.
+A log may start after a base, because it was compacted or replaced by a snapshot. Other checkers
+verify that a snapshot covers the entries up to the base.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ class DurableView:
 
     Arguments:
         directory: The member's directory on its disk.
-        disk_id: Of that directory; seeds the checksums of its records.
+        disk_id: The disk id of that directory, which seeds the record checksums.
     """
 
     def __init__(self, directory: str, disk_id: str) -> None:
@@ -38,10 +37,10 @@ class DurableView:
         self.promised: Ballot = ZERO
         self.recovering = False
         self.base: Position = NOWHERE
-        """The last entry before the log; its ballot is ZERO where that is not known."""
+        """The position just before the log. Its ballot is ZERO if unknown."""
         self.entries: list[Entry] = []
-        """From ``first_seq`` to ``last_seq``."""
-        self._floating = False  # the base was cut off: the log will turn out to begin later
+        """The entries from ``first_seq`` to ``last_seq``."""
+        self._floating = False  # the base was truncated; a later segment supplies the new one
         self._begun = False
         self._segment = 1
         self._offset = HEADER_BYTES
@@ -49,11 +48,12 @@ class DurableView:
         self.path = segment_path(directory, 1)
         """The file that holds the last unit."""
         self.last_write = HEADER_BYTES
-        """Where in it the last write began: damage behind it looks like a torn write (W3)."""
+        """The offset of the last write. Corruption after it looks like a torn write (W3)."""
 
     def read(self, disk: Disk) -> None:
-        """Take what stands on a disk behind what was taken already: units that nobody synced may
-        have survived a crash."""
+        """Parse the units on the disk that have not been seen yet. Unsynced units may have survived
+        a crash.
+        """
         names = [path.rpartition("/")[2] for path in disk.paths()]
         numbers = segment_numbers(sorted(names))
         if numbers and numbers[0] <= self._segment:
@@ -76,7 +76,7 @@ class DurableView:
         self.path = segment_path(self._directory, number)
 
     def _forget(self, disk: Disk, number: int) -> None:
-        """The first segment that there still is tells from where on the log is still there."""
+        """Drop the entries that precede the oldest remaining segment."""
         content = bytes(disk.content(segment_path(self._directory, number)).durable)
         found = parse(content, HEADER_BYTES, HEADER_BYTES, file_seed(self._disk_id, number))
         if isinstance(found, Record) and found.kind == RecordKind.START:
@@ -86,7 +86,7 @@ class DurableView:
                 self.base = Position(start.ballot, start.last_seq)
 
     def on_durable(self, path: str, offset: int, data: bytes) -> None:
-        """A write has become durable (``Disk.on_durable``)."""
+        """Parse a write that has just become durable (``Disk.on_durable``)."""
         if path == self.path:
             if offset == self._offset:
                 self._take(data, 0)
@@ -97,7 +97,7 @@ class DurableView:
                 self._take(data, 0)
 
     def _take(self, data: bytes, at: int) -> None:
-        """Take every whole unit that begins at the present offset."""
+        """Parse all complete units from the current offset."""
         offset = begins = self._offset
         seed = self._seed
         unit: list[Record] = []
@@ -136,7 +136,7 @@ class DurableView:
                 self._start(record.start())
 
     def _start(self, start: Start) -> None:
-        """A segment begins: only where the log begins with it does it tell something new."""
+        """Handle a segment's start record, which matters only if the log starts in that segment."""
         first = not self._begun and self._segment > 1
         self._begun = True
         if first or start.anchor:
@@ -157,23 +157,25 @@ class DurableView:
 
     @property
     def last_seq(self) -> int:
-        """The last sequence of the log, or of its base."""
+        """The last sequence of the log, or its base if it is empty."""
         return self.base.seq + len(self.entries)
 
     def ballot_at(self, seq: int) -> Ballot | None:
-        """The ballot of an entry, or of the base; None where there is none."""
+        """Return the ballot of an entry or of the base, or None if there is none."""
         if seq == self.base.seq:
             return self.base.ballot if seq else None
         return self.entries[seq - self.first_seq].ballot if self._holds(seq) else None
 
     def entry(self, seq: int) -> Entry:
-        """An entry of the log.
+        """Return the entry at a sequence.
 
         Raises:
-            IndexError: the log does not hold it.
+            IndexError: the sequence is not in the log.
         """
         if not self._holds(seq):
-            raise IndexError(f"sequence {seq} is not among {self.first_seq} to {self.last_seq}")
+            raise IndexError(
+                f"sequence {seq} is outside the log, {self.first_seq} to {self.last_seq}"
+            )
         return self.entries[seq - self.first_seq]
 
     def _holds(self, seq: int) -> bool:

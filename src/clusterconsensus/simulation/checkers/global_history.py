@@ -1,7 +1,7 @@
-"""What the ghost remembers of a cluster: every entry, every promise, what is chosen, who was told.
+"""Everything observed in a cluster: entries, promises, commits and acknowledgements.
 
-It also judges what is seen outside of the cores: what state machines do, what clients are told, and
-who believes to have a lease.
+This module also checks events outside the consensus cores: applied requests, responses to clients,
+and read leases.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from clusterconsensus.simulation.checkers.rules import Rules, fail
 
 
 class GlobalHistory:
-    """Everything that has happened to one cluster.
+    """The global history of one cluster.
 
     Arguments:
-        members: The cluster's own table of members, by incarnation; may grow.
+        members: The cluster's live table of members, by incarnation. It may grow.
     """
 
     def __init__(self, members: Mapping[Incarnation, Observed]) -> None:
@@ -42,39 +42,39 @@ class GlobalHistory:
         self._seen: dict[Incarnation, Seen] = {}
         self.masters: dict[Ballot, Incarnation] = {}
         self.entries: dict[tuple[int, Ballot], tuple[int, Ballot, float]] = {}
-        """Every entry ever written: its checksum, the ballot of the one before it, its time."""
+        """The checksum, preceding ballot and time of every entry ever written."""
         self.chosen: dict[int, Entry] = {}
         self.chosen_in: list[tuple[Ballot, int]] = []
-        """Under which ballot the commit first reached which sequence, ascending by sequence."""
+        """Each advance of the global commit index, as ballot and sequence, in sequence order."""
         self.configurations: list[tuple[int, Configuration]] = []
-        """Every chosen configuration, ascending by sequence."""
+        """Every committed configuration, in sequence order."""
         self.removed: dict[Incarnation, tuple[int, Ballot]] = {}
-        """Who was removed, by which entry, and the ballot in which that was chosen."""
+        """For each removed member, the sequence and ballot that committed its removal."""
         self.checksums: dict[int, int] = {}
         self.executed: dict[tuple[int, int], int] = {}
-        """Where each request of a session took effect."""
+        """The sequence at which each request took effect, by session and request number."""
         self.never: set[tuple[int, int]] = set()
-        """Requests that a client was told are not applied and never will be."""
+        """Requests that were reported to a client as not applied."""
         self.floor = 0
-        """Everything up to here was acknowledged to some client, or read by one."""
+        """The highest sequence that was acknowledged to a client or read by one."""
         self.promises: dict[Incarnation, Ballot] = {}
         """The highest ballot that each member has acted in."""
         self.granted: dict[Ballot, set[Incarnation]] = {}
-        """Who promised a ballot to its candidate."""
+        """The members that promised each ballot."""
         self.acknowledged: dict[Incarnation, dict[Ballot, Position]] = {}
-        """The furthest that each member ever acknowledged in each ballot (W5)."""
+        """The highest position that each member acknowledged in each ballot (W5)."""
         self.whole: set[tuple[Incarnation, Ballot]] = set()
-        """Who ever acknowledged anything in which ballot while it was not recovering."""
+        """Pairs of member and ballot in which the member acknowledged while not recovering."""
         self.asked: dict[Ballot, Position] = {}
-        """Where the log of whoever stands for a ballot ended when it asked last."""
+        """For each ballot, the last log position that its candidate announced."""
         self._accepting: set[Ballot] = set()
-        """Ballots in which an accept has left."""
+        """Ballots in which an Accept has been sent."""
         self._leases: dict[Incarnation, float] = {}
         self.slowest_time = SLOWEST_TIME
-        """How fast replicated time goes at least where it is ahead of the wall clocks (R10)."""
+        """The minimum rate of replicated time while it is ahead of the wall clocks (R10)."""
 
     def found(self, entry: Entry) -> None:
-        """A cluster begins with this entry, chosen."""
+        """Record an entry that is already committed when the cluster is created."""
         self.chosen[entry.seq] = entry
         before = ZERO if entry.seq == 1 else self.chosen[entry.seq - 1].ballot
         self.entries[(entry.seq, entry.ballot)] = (entry.crc, before, entry.time)
@@ -83,7 +83,7 @@ class GlobalHistory:
             self.configurations.append((entry.seq, decode_configuration(entry.payload)))
 
     def fail(self, rule: str, text: str) -> NoReturn:
-        """A rule does not hold.
+        """Report that a rule was violated.
 
         Raises:
             BrokenError: always.
@@ -91,14 +91,14 @@ class GlobalHistory:
         fail(rule, text)
 
     def is_chosen(self, position: Position) -> bool:
-        """Whether the entry at a position is the chosen one; the beginning of all logs is."""
+        """Return whether the entry at a position is committed. Sequence 0 always is."""
         if not position.seq:
             return True
         chosen = self.chosen.get(position.seq)
         return chosen is not None and chosen.ballot == position.ballot
 
     def configuration_at(self, seq: int) -> tuple[int, Configuration]:
-        """The newest chosen configuration at or below a sequence, behind its own."""
+        """Return the newest committed configuration at or below ``seq``, with its sequence."""
         for at, configuration in reversed(self.configurations):
             if at <= seq:
                 return at, configuration
@@ -109,8 +109,11 @@ class GlobalHistory:
         return at, configuration.voters
 
     def holders(self, voters: Sequence[Incarnation], seq: int, ballot: Ballot) -> list[Incarnation]:
-        """The voters on whose disks an entry is durable, in the log or in a snapshot; and those
-        that had it and lost it: they have no vote until they have it again (W4)."""
+        """Return the voters that hold an entry durably, in the log or in a snapshot.
+
+        Voters that acknowledged and then lost the entry count too, because they cannot vote until
+        they have recovered it (W4).
+        """
         members = self._members
         return [
             name
@@ -120,42 +123,42 @@ class GlobalHistory:
         ]
 
     def _had(self, member: Observed, seq: int, ballot: Ballot) -> bool:
-        said = self.acknowledged.get(member.name, {}).get(ballot)
-        return member.recovering and said is not None and said.seq >= seq
+        acknowledged = self.acknowledged.get(member.name, {}).get(ballot)
+        return member.recovering and acknowledged is not None and acknowledged.seq >= seq
 
     def _holds(self, member: Observed, seq: int, ballot: Ballot) -> bool:
         if seq <= member.durable_snapshot and self.is_chosen(Position(ballot, seq)):
             return True
         return member.durable_ballot(seq) == ballot
 
-    # -- what is applied
+    # -- applied entries, responses and leases
 
     def on_executed(self, seq: int, session: int, number: int, text: str) -> None:
-        """A request has taken effect on some member."""
+        """Check a request that took effect on a member."""
         if self.executed.setdefault((session, number), seq) != seq:
-            self.fail("I-15", f"{text} took effect at {seq} and before")
+            self.fail("I-15", f"{text} took effect a second time at {seq}")
         if (session, number) in self.never:
-            self.fail("X4", f"{text} took effect at {seq}, but was told to be not applied")
+            self.fail("X4", f"{text} took effect at {seq}, but was reported as not applied")
 
     def on_applied(self, member: Observed, seq: int, checksum: int) -> None:
-        """A member has applied up to a sequence, or has installed a snapshot of it (I-14)."""
+        """Check a member's checksum after it applied entries or installed a snapshot (I-14)."""
         if self.checksums.setdefault(seq, checksum) != checksum:
-            self.fail("I-13", f"{member} has another checksum at {seq}")
+            self.fail("I-13", f"{member} has a different checksum at {seq}")
 
     def on_acknowledged(self, seq: int) -> None:
-        """A client got the outcome of what is at ``seq``, or has read it (I-17)."""
+        """Check that an entry acknowledged to a client, or read by one, is committed (I-17)."""
         if seq not in self.chosen:
-            self.fail("I-17", f"{seq} is acknowledged and not chosen")
+            self.fail("I-17", f"{seq} was acknowledged but is not committed")
         self.floor = max(self.floor, seq)
 
     def on_lease(self, member: Observed, now: float, until: float) -> None:
-        """What a member that runs believes of its lease, after a turn of it and whenever its clock
-        is moved.
+        """Check that no other member holds a read lease while this one serves. Called after each
+        driver iteration and clock change.
 
         Arguments:
             now: True time, in seconds.
-            until: True time at which the lease ends, as the member's clock runs at present; not
-                above ``now`` if it has none.
+            until: True time at which the lease expires at the member's current clock rate; at most
+                ``now`` if it has no lease.
         """
         if until <= now:
             self._leases.pop(member.name, None)
@@ -166,7 +169,7 @@ class GlobalHistory:
             if name == member.name or end <= now or not other.is_up:
                 continue
             if until <= now and member.running.master.ballot < other.running.master.ballot:
-                continue  # deposed and without a lease: it asks first, and gets no answer
+                continue  # a deposed master without a lease cannot confirm any read
             self.fail("I-18", f"{member} serves while {other} has a lease")
         if until > now:
             self._leases[member.name] = until

@@ -1,14 +1,13 @@
-"""What clients did and were told: the raw material of the linearizability check (I-16).
+"""The history of client calls and results: the input of the linearizability check (I-16).
 
-Each call of a client is one operation: when it was called, when its outcome came, and what that
-was. Under virtual time many things happen in one instant, so time alone does not tell what was
-before what. Calls and returns therefore also draw numbers, their *steps*, from one counter:
-operation A was before B exactly if ``A.returned_step < B.invoked_step``; otherwise they were
-concurrent, and may have taken effect in either order.
+Each call is one operation, with its invocation time, return time and outcome. Many events share one
+instant of virtual time, so invocations and returns also take a *step* from a shared counter.
+Operation A precedes B exactly if ``A.returned_step < B.invoked_step``. If neither precedes the
+other, they are concurrent and may have taken effect in either order.
 
-An outcome that never came is no failure. A call that still waits, or whose outcome the client was
-told is unknown, may have taken effect at any time after it was made, may do so later, or never. One
-that was told to be *not applied* must never have had an effect (X4).
+A missing outcome is not a failure. A pending call, or one with an unknown outcome, may take effect
+at any time after its invocation, or never. A call reported as *not applied* must never take effect
+(X4).
 """
 
 from __future__ import annotations
@@ -20,27 +19,27 @@ from typing import Any, Literal
 import msgspec
 
 Outcome = Literal["waits", "ok", "unknown", "not applied"]
-"""``waits``: nothing has come yet. ``ok``: there is a result. ``unknown``: none will come."""
+"""``waits``: still pending. ``ok``: a result arrived. ``unknown``: no result will arrive."""
 
 NEVER = 1 << 62
-"""The ``returned_step`` of what has not returned: later than every step."""
+"""The ``returned_step`` of an operation that has not returned; greater than every real step."""
 
 
 class Operation(msgspec.Struct, eq=False, gc=False):
     """One call of one client.
 
     Arguments:
-        number: Unique, ascending by invocation, from 1.
-        client: Who called.
-        call: What: a tuple of plain data with a name in front, such as ``("put", "x", 5)``.
-        invoked: When it was called, in virtual seconds.
-        invoked_step: The same as a step of the history.
-        returned: When its result came, or that it was not applied; infinite if that is not known.
-        returned_step: The same as a step of the history; ``NEVER`` if that is not known.
-        outcome: What the client knows of it.
-        result: What it gave, if the outcome is ``"ok"``.
-        place: A hint: where the log has it, as far as somebody knows. The check tries this order
-            first, and believes nothing of it.
+        number: A unique number, starting at 1, in order of invocation.
+        client: The name of the client.
+        call: A tuple of the call's name and arguments, such as ``("put", "x", 5)``.
+        invoked: The invocation time, in virtual seconds.
+        invoked_step: The history step of the invocation.
+        returned: The time of the result or definite failure; infinite if there was neither.
+        returned_step: The history step of the return; ``NEVER`` if there was none.
+        outcome: The outcome that the client observed.
+        result: The result, if the outcome is ``"ok"``.
+        place: The operation's position in the log, if known. The checker tries this order first,
+            but does not trust it.
     """
 
     number: int
@@ -56,23 +55,23 @@ class Operation(msgspec.Struct, eq=False, gc=False):
 
     @property
     def matters(self) -> bool:
-        """Whether it may have had an effect. What was not applied must not have had one."""
+        """Whether the operation may have taken effect: its outcome is not *not applied*."""
         return self.outcome != "not applied"
 
 
 class History:
-    """Every operation of every client of one run, in the order in which they were called."""
+    """All client operations of one run, in order of invocation."""
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
         self._step = 0
 
     def begin(self, client: str, call: Any, now: float) -> Operation:
-        """A client calls.
+        """Record the invocation of a call.
 
         Arguments:
-            client: Its name.
-            call: What it calls; see ``Operation``.
+            client: The name of the client.
+            call: The call; see ``Operation``.
             now: The virtual time, in seconds.
         """
         self._step += 1
@@ -81,41 +80,41 @@ class History:
         return operation
 
     def end(self, operation: Operation, now: float, outcome: Outcome, result: Any = None) -> None:
-        """A client learns what became of its call, or that it will never learn it.
+        """Record the outcome of a call.
 
         Arguments:
-            operation: What ``begin`` returned.
+            operation: The operation that ``begin`` returned.
             now: The virtual time, in seconds.
-            outcome: Anything but ``"waits"``.
-            result: What the call gave, if the outcome is ``"ok"``.
+            outcome: Any outcome except ``"waits"``.
+            result: The result, if the outcome is ``"ok"``.
 
         Raises:
-            ValueError: the operation has ended before, or ``outcome`` is not an end.
+            ValueError: the operation has already ended, or ``outcome`` is ``"waits"``.
         """
         if operation.outcome != "waits":
-            raise ValueError(f"it has ended before: {describe(operation)}")
+            raise ValueError(f"the operation has already ended: {describe(operation)}")
         if outcome == "waits":
-            raise ValueError("an operation that waits has not ended")
+            raise ValueError("an operation cannot end with the outcome 'waits'")
         operation.outcome = outcome
         if outcome == "unknown":
-            return  # it may yet take effect, so no later call is after it
+            return  # it may still take effect, so it is concurrent with all later calls
         self._step += 1
         operation.returned = now
         operation.returned_step = self._step
         operation.result = result
 
     def relevant(self) -> Iterator[Operation]:
-        """The operations to be checked: all but those that were not applied."""
+        """Return the operations to check: all except those that were not applied."""
         return (operation for operation in self.operations if operation.matters)
 
 
 def describe(operation: Operation) -> str:
-    """One line for people, such as ``#7 c1 put('x', 5) gives 4, 1.250000 s to 1.262500 s``."""
+    """Format an operation, as in ``#7 c1 put('x', 5) returned 4, 1.250000 s to 1.262500 s``."""
     name, *arguments = operation.call
     call = f"{name}({', '.join(repr(argument) for argument in arguments)})"
     begin = f"#{operation.number} {operation.client} {call}"
     if operation.outcome == "ok":
-        outcome = f"gives {operation.result!r}"
+        outcome = f"returned {operation.result!r}"
     else:
         outcome = {"waits": "waits", "unknown": "is unknown"}.get(operation.outcome, "not applied")
     if operation.returned_step == NEVER:

@@ -1,18 +1,17 @@
-"""What no member knows: the whole truth about a simulated cluster, and the invariants over it.
+"""The protocol's invariants, checked with global knowledge of a simulated cluster.
 
-``InvariantChecker`` is told every durable unit, every message, every turn and everything that is
-applied, of
-all members, and raises ``BrokenError`` at the first of them after which an invariant does not hold.
-The numbers are those of section 12 of ``docs/protocol.md``; another rule is named where that one is
-broken before any invariant is.
+``InvariantChecker`` observes every journal write, message, driver iteration and applied entry of
+all members, and raises ``BrokenError`` at the first event that violates an invariant. Invariants
+are numbered as in section 12 of ``docs/protocol.md``. If another rule is violated first, the error
+names that rule.
 
-Reading order: ``rules`` (what must hold, given the facts), ``member_view`` (a member from outside),
-``global_history`` (what is remembered), ``message_invariants`` (what is said), and here what is
-written and done.
+Reading order: ``rules`` (stateless conditions), ``member_view`` (one member seen from outside),
+``global_history`` (everything observed so far), ``message_invariants`` (outgoing messages), and
+this module (writes and state transitions).
 
-The ghost believes no member about its own disk: what is durable is read off the simulated disk
-(``Observed``), and what was written is what the core asked to be written. It counts majorities
-itself, too: a bug of the functions that members use must not deceive it.
+The checker does not trust a member's view of its disk. It reads durable data from the simulated
+disk (``Observed``) and tracks the writes that the core requested. It also counts majorities itself,
+so that a bug in the members' quorum code cannot mislead it.
 """
 
 from __future__ import annotations
@@ -43,20 +42,20 @@ from clusterconsensus.simulation.checkers.message_invariants import MessageCheck
 __all__ = ["BrokenError", "InvariantChecker", "Observed", "Seen", "decode_configuration", "rule_of"]
 
 TIME_NOISE_SECONDS = 1e-3
-"""What is lost where times since 1970 are added up."""
+"""Tolerance for rounding errors in sums of Unix timestamps."""
 
 
 class InvariantChecker(MessageChecker):
-    """Checks one cluster.
+    """The checker for the consensus cores of one cluster.
 
     Arguments:
-        members: The cluster's own table of members, by incarnation; may grow.
+        members: The cluster's live table of members, by incarnation. It may grow.
     """
 
     # -- effects
 
     def on_persist(self, member: Observed, batch: Persist) -> None:
-        """The core asks for a durable unit."""
+        """Check a journal write that the core requests."""
         seen = self._seen[member.name]
         cut = batch.truncate_from
         if cut is not None:
@@ -86,13 +85,14 @@ class InvariantChecker(MessageChecker):
             self._on_recovered(member)
 
     def _follow_time(self, member: Observed, seen: Seen) -> None:
-        """Note since when the log of a member ends with an entry of this time, by its own clock.
-        What it ends with only within a moment, while its end is replaced, does not count."""
+        """Track the timestamp of a member's last entry, and since when (on the member's clock) it
+        has been the last. Transient values while the log's tail is replaced are ignored.
+        """
         seq = seen.last_seq
         known = self.entries.get((seq, seen.ballot_at(seq)))
         if known is not None:
             stamp = known[2]
-        else:  # what the beginning of a cluster or a restore wrote
+        else:  # an entry written by bootstrap or by a restore
             stamp = self._entry(member, seq).time if seq > seen.base.seq else 0.0
         now = member.local.now
         if stamp == seen.stamp:
@@ -103,8 +103,9 @@ class InvariantChecker(MessageChecker):
         seen.stamp, seen.stamp_since = stamp, since if stamp == before else now
 
     def _on_stamp(self, member: Observed, seen: Seen, entry: Entry) -> None:
-        """A master writes an entry: it bears the time of its wall clock, or that of the log, which
-        has gone on since then, where the log is ahead (R10)."""
+        """Check a new entry's timestamp (R10). It must be the master's wall clock or, if the log is
+        ahead of that, the previous timestamp advanced by the elapsed time.
+        """
         local = member.local
         gone = local.now - seen.stamp_since
         soonest = max(local.wall_seconds, seen.stamp + self.slowest_time * gone)
@@ -112,12 +113,12 @@ class InvariantChecker(MessageChecker):
         if not soonest - TIME_NOISE_SECONDS <= entry.time <= latest + TIME_NOISE_SECONDS:
             self.fail(
                 "R10",
-                f"{member} writes {entry} at {entry.time:.3f}; by its clock, and by its log, "
-                f"it is {soonest:.3f} to {latest:.3f}",
+                f"{member} stamped {entry} with {entry.time:.3f}, but its clock and log allow "
+                f"only {soonest:.3f} to {latest:.3f}",
             )
 
     def _on_new_base(self, member: Observed, seen: Seen, base: Position) -> None:
-        """The log gives way to a snapshot (S3, S4)."""
+        """Check that a snapshot may replace the log (S3, S4)."""
         self.rules.may_begin_behind(member, base, seen.commit_before, member.durable_snapshot)
         self.rules.is_of_the_cluster("S5", member, base, chosen=self.is_chosen(base))
         for seq in range(base.seq + 1, seen.last_seq + 1):
@@ -133,15 +134,21 @@ class InvariantChecker(MessageChecker):
         if member.local.leads and member.local.log.last_seq >= entry.seq:
             own = [seq for ballot, seq in self.chosen_in if ballot == entry.ballot]
             if not own:
-                self.fail("I-11", f"{member} appends {entry} before an own entry is chosen")
+                self.fail(
+                    "I-11",
+                    f"{member} appended {entry} before committing an entry of its own ballot",
+                )
             previous = decode_configuration(entry.payload).previous_seq
             if previous not in self.chosen:
-                self.fail("M2", f"{member} appends {entry}, but {previous} is not chosen")
+                self.fail(
+                    "M2", f"{member} appended {entry} before configuration {previous} was committed"
+                )
             self._on_votes(member, entry, previous)
 
     def _on_votes(self, member: Observed, entry: Entry, previous: int) -> None:
-        """Whoever gets a vote keeps pace with the log (M4): it has acknowledged the entry by which
-        it was to get one, and all that the master held two election timeouts ago."""
+        """Check that each new voter has caught up (M4). It must have acknowledged the entry that
+        began its promotion, and everything that the master held two election timeouts ago.
+        """
         _, before = self.configuration_at(previous)
         for name in decode_configuration(entry.payload).voters:
             if name in before.voters or not before.voters:
@@ -155,12 +162,12 @@ class InvariantChecker(MessageChecker):
             due = max(since, self._seen[member.name].end_before(member.local))
             held = self.acknowledged.get(name, {}).get(entry.ballot)
             if not since or held is None or held.seq < due:
-                self.fail("M4", f"{member} gives {name} a vote, which holds {held} and not {due}")
+                self.fail("M4", f"{member} promoted {name}, which holds {held} but needs {due}")
             if (name, entry.ballot) not in self.whole:
-                self.fail("M4", f"{member} gives {name} a vote, which never said that it is whole")
+                self.fail("M4", f"{member} promoted {name}, which never reported an intact log")
 
     def _on_recovered(self, member: Observed) -> None:
-        """It wants its vote: it must hold everything chosen that it ever said it holds (W5)."""
+        """Check that a member leaving recovery has every committed entry it acknowledged (W5)."""
         for last in self.acknowledged.get(member.name, {}).values():
             seq, ballot = last.seq, last.ballot
             while seq and not self.is_chosen(Position(ballot, seq)):
@@ -169,10 +176,10 @@ class InvariantChecker(MessageChecker):
             held = not seq or self._holds(member, seq, ballot)
             self.rules.has_again(member, Position(ballot, seq), held=held)
 
-    # -- turns
+    # -- driver iterations
 
     def on_start(self, member: Observed) -> None:
-        """A member has opened its disk and is about to take part."""
+        """Check the state that a starting member has loaded from its disk."""
         local = member.local
         earlier = self._seen.get(member.name)
         self._seen[member.name] = Seen(member)
@@ -182,38 +189,47 @@ class InvariantChecker(MessageChecker):
         is_chosen = not local.commit or local.commit in self.chosen
         self.rules.starts_with(member, local.commit, chosen=is_chosen)
         if local.commit < member.durable_snapshot:
-            self.fail("I-6", f"{member} starts before its snapshot {member.durable_snapshot}")
+            self.fail(
+                "I-6",
+                f"{member} started with a commit index below its snapshot "
+                f"{member.durable_snapshot}",
+            )
         base = local.log.base
         if base.seq > member.durable_snapshot or not self.is_chosen(base):
-            self.fail("S6", f"{member} starts behind {base}, snapshot {member.durable_snapshot}")
+            self.fail(
+                "S6",
+                f"the log of {member} starts after {base}, which its snapshot "
+                f"{member.durable_snapshot} does not cover",
+            )
         self._check_configuration(member)
         if local.recovering:
-            return  # it knows that it lost something
+            return  # the member knows that it lost data
         if member.recovering and not (earlier is not None and earlier.leaves_recovery):
             self.fail("I-19", f"{member} forgot that it is recovering")
         self._check_kept(member, earlier)
 
     def on_running(self, member: Observed) -> None:
-        """It takes part from now on: its clock runs."""
+        """Record that a member's clock has started."""
         self._seen[member.name].stamp_since = member.local.now
 
     def _check_configuration(self, member: Observed) -> None:
-        """What a member takes for the chosen configuration, after its log was read or replaced: not
-        one that a log held which is given up (S4, M1)."""
+        """Check a member's committed configuration after its log was loaded or replaced. The
+        configuration must not come from a discarded log (S4, M1).
+        """
         found = member.local.log.committed_configuration(member.local.commit)
         if member.local.commit and plain(found) != plain(
             self.configuration_at(member.local.commit)
         ):
-            self.fail("S4", f"{member} believes in the configuration {found}, which was not chosen")
+            self.fail("S4", f"{member} wrongly treats the configuration {found} as committed")
 
     def _check_kept(self, member: Observed, earlier: Seen | None) -> None:
-        """Whatever was durable is there, or is in a snapshot (I-21)."""
+        """Check that every durable entry is still in the log or in a snapshot (I-21)."""
         log = member.local.log
         base = log.base
-        # An opening that finds a snapshot which the log does not lead to begins behind it (S4):
-        # what the log held behind that belongs to another one.
+        # If the log does not lead to the snapshot, startup begins a new log after the snapshot
+        # (S4). The old log's later entries belong to a different history.
         switched = base.seq > 0 and member.durable_ballot(base.seq) not in (None, base.ballot, ZERO)
-        # A cut that was written and not synced may have survived the crash.
+        # An unsynced truncation may have survived the crash.
         cut = min((seq for _, seq in earlier.cuts), default=None) if earlier else None
         if switched:
             cut = base.seq + 1 if cut is None else min(cut, base.seq + 1)
@@ -223,10 +239,13 @@ class InvariantChecker(MessageChecker):
             if log.ballot_at(seq) != ballot:
                 chosen = self.chosen.get(seq)
                 if cut is None or seq < cut or (chosen is not None and chosen.ballot == ballot):
-                    self.fail("I-21", f"{member} starts without {seq}, which its disk held durably")
+                    self.fail(
+                        "I-21",
+                        f"{member} started without entry {seq}, which was durable on its disk",
+                    )
 
     def on_turn(self, member: Observed, effects: Sequence[Effect]) -> None:
-        """A member's turn has ended; its effects are not performed yet."""
+        """Check a member at the end of a driver iteration, before its effects are performed."""
         local = member.local
         log = local.log
         seen = self._seen[member.name]
@@ -269,44 +288,47 @@ class InvariantChecker(MessageChecker):
             self._check_durable(member, *durable)
 
     def _on_appended(self, member: Observed, seen: Seen, entries: Sequence[Entry]) -> None:
-        """A master has appended something, and its turn is over."""
+        """Check the entries that a master appended during a driver iteration."""
         local, master = member.local, member.running.master
         if seen.held_back and master.holding:
-            self.fail("E11", f"{member} appends {entries[0]} while it hands over")
+            self.fail("E11", f"{member} appended {entries[0]} during a handover")
         if local.settings.lease_reads and entries[-1].kind == EntryKind.CONFIG:
-            # By what each member has granted, and by the configuration that is in force now.
+            # Recompute the lease from each member's grant, under the new configuration.
             ends = {name: progress.lease_ends for name, progress in master.progress.items()}
             ends[member.name] = math.inf
             until = sorted(ends.get(name, -math.inf) for name in seen.voters_in_force)
             if master.reads.lease_ends > until[(len(until) - 1) // 2]:
-                self.fail("L2", f"{member} has a lease by voters of before {entries[-1]}")
+                self.fail(
+                    "L2", f"{member} holds a lease that relies on the voters before {entries[-1]}"
+                )
 
     def _check_durable(self, member: Observed, seq: int, ballot: Ballot | None) -> None:
-        """What a member takes for durable is: acknowledgements, its own copy as a master, and what
-        it applies all go by that (D3 to D5)."""
+        """Check that the entry a member considers durable really is. Acknowledgements, a master's
+        own vote and applying all depend on it (D3 to D5).
+        """
         if seq and (ballot is None or not self._holds(member, seq, ballot)):
             held = f"{seq}@{member.durable_ballot(seq)}"
-            self.fail("D3", f"{member} takes {seq}@{ballot} for durable, and its disk holds {held}")
+            self.fail("D3", f"{member} considers {seq}@{ballot} durable, but its disk holds {held}")
 
     def _on_snapshot(self, member: Observed, seen: Seen) -> None:
         snapshot, before = member.local.snapshot, seen.snapshot
         if snapshot is None:
-            return  # its file turned out to be damaged when it was read for somebody
+            return  # the file was found corrupt while being read for a follower
         seen.snapshot = snapshot
         if before is not None and snapshot.seq < before.seq:
-            self.fail("I-6", f"{member} goes back from the snapshot of {before} to {snapshot}")
+            self.fail("I-6", f"{member} went back from snapshot {before} to {snapshot}")
         if not self.is_chosen(snapshot.position):
-            self.fail("S5", f"{member} has a snapshot of {snapshot}, which is not chosen")
+            self.fail("S5", f"{member} has a snapshot at {snapshot}, which is not committed")
         self.rules.may_count_on(member, snapshot.seq, member.durable_snapshot)
 
     def _on_master(self, member: Observed) -> None:
         ballot = member.running.master.ballot
         if self.masters.setdefault(ballot, member.name) != member.name:
-            self.fail("I-2", f"{member} and {self.masters[ballot]} lead in {ballot}")
+            self.fail("I-2", f"{member} and {self.masters[ballot]} both lead in {ballot}")
         self.rules.may_stand(member, ballot, recovering=member.recovering)
         voters = self._seen[member.name].voters_in_force
         if member.name not in voters:
-            self.fail("E6", f"{member} leads in {ballot}, and has no vote among {voters}")
+            self.fail("E6", f"{member} leads in {ballot}, but is not among the voters {voters}")
         granted = self.granted.get(ballot, set()) | {member.name}
         promised = [name for name in voters if name in granted and not self._is_gone(name, ballot)]
         self.rules.is_elected(member, member.name, ballot, promised, len(voters))
@@ -317,7 +339,7 @@ class InvariantChecker(MessageChecker):
             self.rules.leads_with(member, ballot, chosen, log.ballot_at(lower))
 
     def _is_gone(self, name: Incarnation, ballot: Ballot) -> bool:
-        """Whether somebody was removed in a lower ballot: its promise counts for nobody (I-20)."""
+        """Return whether a member was removed in a lower ballot, which voids its promise (I-20)."""
         gone = self.removed.get(name)
         return gone is not None and gone[1] < ballot
 
@@ -326,7 +348,7 @@ class InvariantChecker(MessageChecker):
         log = local.log
         ballot = log.ballot_at(commit)
         if log.base.seq > before and not self.is_chosen(log.base):
-            self.fail("S5", f"{member} installs a snapshot of {log.base}, which is not chosen")
+            self.fail("S5", f"{member} installed a snapshot at {log.base}, which is not committed")
         for seq in range(max(before, log.base.seq) + 1, commit + 1):
             chosen = self.chosen.get(seq)
             if chosen is None:
@@ -334,7 +356,9 @@ class InvariantChecker(MessageChecker):
                 before_it = self.chosen.get(seq - 1)
                 if before_it is not None and entry.time < before_it.time:
                     self.fail(
-                        "R10", f"the time of {entry}, {entry.time}, is below {before_it.time}"
+                        "R10",
+                        f"the time of {entry}, {entry.time}, is before the previous "
+                        f"entry's {before_it.time}",
                     )
                 self.chosen[seq] = entry
                 self.on_chosen(entry)
@@ -349,7 +373,7 @@ class InvariantChecker(MessageChecker):
             return
         ballot = ballot or ZERO
         leads = local.leads and ballot == member.running.master.ballot
-        voters = self._seen[member.name].voters_in_force  # not what it says of itself (M5)
+        voters = self._seen[member.name].voters_in_force  # not the member's own view (M5)
         if len(set(voters)) != len(voters):
             self.fail("I-12", f"a voter counts twice in {voters}")
         holders = self.holders(voters, commit, ballot)
@@ -358,7 +382,7 @@ class InvariantChecker(MessageChecker):
         self.chosen_in.append((ballot, commit))
 
     def on_chosen(self, entry: Entry) -> None:
-        """An entry is chosen, for the first time anywhere; in order of sequence. For subclasses."""
+        """Handle an entry's first commit on any member. A hook for subclasses, called in order."""
 
     def _entry(self, member: Observed, seq: int) -> Entry:
         log = member.local.log
@@ -370,24 +394,27 @@ class InvariantChecker(MessageChecker):
             before = self.configurations[-1][1]
             changed = set(before.voters) ^ set(after.voters)
             if before.voters and len(changed) > 1:
-                self.fail("I-11", f"{entry} changes {before.voters} to {after.voters}")
+                self.fail(
+                    "I-11",
+                    f"{entry} changes more than one voter: {before.voters} to {after.voters}",
+                )
             gone = [*before.removed, *sorted(set(before.everyone) - set(after.everyone))]
             if list(after.removed) != gone[-MAX_REMOVED:]:
-                self.fail("I-20", f"{entry} remembers {after.removed}, removed were {gone}")
+                self.fail("I-20", f"{entry} lists {after.removed} as removed, expected {gone}")
             for name in gone:
                 self.removed.setdefault(name, (entry.seq, ballot))
         back = sorted(self.removed.keys() & set(after.everyone))
         if back:
-            self.fail("I-20", f"{entry} brings back {back}")
+            self.fail("I-20", f"{entry} readmits the removed members {back}")
         if not any(seat.is_voter and seat.priority for seat in after.seats):
-            self.fail("M9", f"{entry} leaves nobody who may lead: {after.seats}")
+            self.fail("M9", f"{entry} leaves no member that may lead: {after.seats}")
         addresses = [seat.address for seat in after.seats]
         if len(set(addresses)) < len(addresses):
-            self.fail("I5", f"{entry} gives two members one address: {addresses}")
+            self.fail("I5", f"{entry} gives two members the same address: {addresses}")
         self.configurations.append((entry.seq, after))
 
     def check_deeply(self, member: Observed) -> None:
-        """The slow checks of the parts themselves."""
+        """Run the expensive self-checks of a member's log and replica."""
         running = member.running
         running.local.log.check()
         running.check()

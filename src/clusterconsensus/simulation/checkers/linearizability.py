@@ -1,27 +1,28 @@
-"""Is there an order in which everything that the clients saw makes sense (I-16)?
+"""The linearizability checker (I-16).
 
-A history is linearizable if its operations can be put in one order such that each gives, in the
-model, the result that its client was told, and whatever was over before something else began also
-comes before it. An operation of unknown outcome fits anywhere after its invocation, with any
-result, or is left out. The search is Wing and Gong's: take one of the operations that nothing which
-is left must precede, let the model make the step, go on, and come back if that leads nowhere. With
-Lowe's memory it never looks twice at the same set of operations in the same state. What the calls
-and returns that are left look like is a doubly linked list, which an operation is lifted out of and
-put back into in constant time. If the model has keys, each key is searched by itself: a history is
-linearizable exactly if each of its parts is (P-compositionality).
+A history is linearizable if its operations have a total order in which the model returns the
+results that the clients saw, and in which an operation that returned before another was invoked
+comes first. An operation with an unknown outcome may come anywhere after its invocation, with any
+result, or be omitted.
 
-Four rules make the search short. Each is right because any order that it passes over can be
-rearranged into one that it does not:
+The search is Wing and Gong's: pick an operation that no remaining operation must precede, step the
+model, continue, and backtrack on failure. Lowe's memoization skips combinations of operations and
+state that were already visited. The remaining invocations and returns form a doubly linked list, so
+removing and restoring an operation takes constant time. If the model has keys, each key is searched
+separately: a history is linearizable exactly if each part is (P-compositionality).
 
-* a read that fits now is taken now, and nothing else is tried in its place: it alters no state;
-* an unknown operation that would alter nothing now is not taken now, but for where a hint has it;
-* of unknown operations with equal calls, the one that was called first is taken first;
-* a read of unknown outcome is left out.
+Four rules prune the search. Each is sound because any order that it skips can be rearranged into
+one that it keeps:
 
-Operations of unknown outcome are what makes a search long: each may be anywhere. So it first looks
-for an order that has one at a time of them between others, then two, then any number. Only the last
-of these searches can find that there is no order. Hints (``Operation.place``) only say which to try
-first; if there are any, they are tried without that limit.
+* a read that matches the current state is taken without alternatives, since it changes nothing;
+* an unknown operation that would not change the current state is skipped, unless it has a hint;
+* unknown operations with equal calls are taken in order of invocation;
+* a read with an unknown outcome is omitted.
+
+Unknown operations make the search expensive, because each may go anywhere. The search therefore
+first allows only one of them in a row, then two, then any number. Only the last pass can prove that
+no order exists. Hints (``Operation.place``) only decide what is tried first; a history with hints
+skips the limited passes.
 
 Sources: Wing and Gong, *Testing and Verifying Concurrent Objects* (1993); Lowe, *Testing for
 Linearizability* (2017); Horn and Kroening, *Faster Linearizability Checking via
@@ -39,27 +40,26 @@ from clusterconsensus.simulation.checkers.history import Operation, describe
 from clusterconsensus.simulation.checkers.models import Model
 
 DEFAULT_MAX_STEPS = 300_000
-"""Some seconds, and some hundred megabytes at the worst."""
+"""The default search limit: at worst a few seconds and a few hundred megabytes."""
 _SHOWN = 8
-"""How many operations of a kind an explanation shows."""
+"""The maximum number of operations in each list of an explanation."""
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """What the check has found.
+    """The result of a linearizability check.
 
     Arguments:
-        ok: Whether there is an order.
-        decided: False if the search ended at ``max_steps``; ``ok`` is then False and means nothing.
-        key: Of which key ``prefix`` and the following are; None if the model has none, or if all
-            is well.
-        prefix: If all is well, a right order of everything, key after key. Otherwise the right
-            beginning that explains the most results.
-        unplaced: Operations of known outcome one of which would have to come next. The first is
-            the one that returned first.
-        maybe: Operations of unknown outcome that might come next.
+        ok: Whether a valid order exists.
+        decided: False if the search reached ``max_steps``. ``ok`` is then False and meaningless.
+        key: The key that the following fields refer to; None on success or if the model has no
+            keys.
+        prefix: On success, a valid order of all operations, key by key. Otherwise the valid prefix
+            that explains the most results.
+        unplaced: Completed operations, one of which must follow ``prefix``, in order of return.
+        maybe: Operations with an unknown outcome that might follow ``prefix``.
         state: The model's state after ``prefix``.
-        steps: How often the model was asked for a step.
-        model: What it was checked against.
+        steps: The number of model steps that the search executed.
+        model: The model that the history was checked against.
     """
 
     ok: bool
@@ -73,17 +73,19 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     model: Any
 
     def explain(self) -> str:
-        """The verdict for people, in a few lines."""
+        """Return a readable explanation of a few lines."""
         if self.ok:
             return f"linearizable: {len(self.prefix)} operations, {self.steps} steps"
         of_key = "" if self.key is None else f", key {self.key!r}"
         if self.decided:
-            lines = [f"not linearizable{of_key}: no order explains what the clients were told"]
+            lines = [
+                f"not linearizable{of_key}: no order explains the results that the clients saw"
+            ]
         else:
             lines = [f"not decided{of_key}: {self.steps} steps were not enough"]
         lines.append(f"the longest order found has {len(self.prefix)} operations; it ends with")
         lines += _shown([describe(operation) for operation in self.prefix[-_SHOWN:]])
-        lines.append(f"and leaves the state {self.state!r}. Next would have to come")
+        lines.append(f"and leaves the state {self.state!r}. One of these must come next:")
         lines += _shown([self._objection(operation) for operation in self.unplaced])
         if self.maybe:
             lines.append("and these, of unknown outcome, might come before it:")
@@ -93,22 +95,24 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     def _objection(self, operation: Operation) -> str:
         _, result = self.model.step(self.state, _frozen(operation.call))
         if result == _frozen(operation.result):
-            return f"{describe(operation)}: it fits, but was not tried any more"
-        return f"{describe(operation)}: here it would give {result!r}"
+            return f"{describe(operation)}: it matches, but the search ended before trying it"
+        return f"{describe(operation)}: here it would return {result!r}"
 
 
 def check(
     operations: Iterable[Operation], model: Model, max_steps: int = DEFAULT_MAX_STEPS
 ) -> Verdict:
-    """Look for an order that explains a history.
+    """Search for an order of operations that explains a history.
 
     Arguments:
-        operations: All of it. What was not applied is left out: it must have had no effect.
-        model: What the clients believed to talk to.
-        max_steps: After how many steps of the model to give up, for each key.
+        operations: The complete history. Operations that were not applied are ignored, because they
+            must have had no effect.
+        model: The sequential specification.
+        max_steps: The maximum number of model steps for each key.
 
     Returns:
-        The verdict; of the first key that is wrong, or else of the first that is not decided.
+        The verdict. On failure it describes the first non-linearizable key, or else the first
+        undecided one.
     """
     parts: dict[Hashable | None, list[Operation]] = {}
     for operation in operations:
@@ -149,7 +153,7 @@ def check(
 def _check_part(
     key: Hashable | None, operations: list[Operation], model: Model, max_steps: int
 ) -> Verdict:
-    """Check what stands by itself: more and more unknown operations in a row, then any number."""
+    """Check one key's operations, allowing ever longer runs of unknown operations."""
     unknown = sum(operation.outcome != "ok" for operation in operations)
     hinted = any(operation.place is not None for operation in operations)
     search = _Search(operations, model)
@@ -182,7 +186,7 @@ def _check_part(
 
 
 class _Frame(NamedTuple):
-    """An operation that was taken, and what to go back to if that leads nowhere."""
+    """A search stack frame: the operation taken, and the state to restore when backtracking."""
 
     taken: int
     state: Any
@@ -193,12 +197,12 @@ class _Frame(NamedTuple):
 
 
 class _Search:
-    """A depth-first search, without recursion. Operations are numbered in the order in which to
-    try them; sets of them are the bits of an int.
+    """An iterative depth-first search. Operations are numbered in the order to try them, and sets
+    of operations are bit masks.
 
     Arguments:
-        operations: What stands by itself.
-        model: What it is checked against.
+        operations: The operations of one independent part of the history.
+        model: The sequential specification.
     """
 
     def __init__(self, operations: Sequence[Operation], model: Model) -> None:
@@ -211,9 +215,9 @@ class _Search:
         self.steps = 0
         self.decided = True
         self.cut = False
-        """Whether ``max_run`` kept anything from being tried."""
+        """Whether ``max_run`` pruned any branch."""
         self.best: tuple[list[int], Any, list[int]] = ([], model.initial(), [])
-        """The longest order of all runs, the state after it, and what could come next there."""
+        """The longest order found in any pass, the state after it, and the next candidates."""
         self._best_rank = (-1, 0)
         self._calls = [_frozen(operation.call) for operation in self.operations]
         self._results = [_frozen(operation.result) for operation in self.operations]
@@ -222,8 +226,9 @@ class _Search:
         self._twins = self._find_twins()
 
     def run(self, max_run: int, max_steps: int) -> bool:
-        """Whether there is an order in which at most so many unknown operations follow each other.
-        If ``max_steps`` are not enough, ``decided`` is False."""
+        """Return whether an order exists with at most ``max_run`` unknown operations in a row.
+        Clear ``decided`` if the search reaches ``max_steps``.
+        """
         self._link()
         self.steps = 0
         self.decided = True
@@ -282,39 +287,40 @@ class _Search:
         return True
 
     def _note(self, count: int, stack: list[_Frame], state: Any, candidates: list[int]) -> None:
-        """The search turns back here: has it explained more than ever, or with fewer unknown?"""
+        """Remember a dead end if it explains more results, or needs fewer unknown operations."""
         if (count, -len(stack)) > self._best_rank:
             self._best_rank = count, -len(stack)
             self.best = ([frame.taken for frame in stack], state, candidates)
 
     def _candidates(self, linearized: int) -> list[int]:
-        """What may come next: whatever was called before the first return that is left."""
-        following, twins = self._following, self._twins
+        """Return the operations that may come next: those invoked before any remaining return."""
+        following, duplicates = self._following, self._twins
         found: list[int] = []
         node = following[0]
         while node & 1:
             index = node >> 1
-            twin = twins[index]
-            if twin < 0 or linearized >> twin & 1:
+            previous = duplicates[index]
+            if previous < 0 or linearized >> previous & 1:
                 found.append(index)
             node = following[node]
         found.sort()
         return found
 
     def _find_twins(self) -> list[int]:
-        """For each unknown operation the one before it with an equal call; -1 if there is none."""
-        twins = [-1] * len(self.operations)
+        """Return for each unknown operation the index of the previous equal call, or -1."""
+        duplicates = [-1] * len(self.operations)
         last: dict[Any, int] = {}
-        for index, operation in enumerate(self.operations):  # equal calls are in order: _places
+        for index, operation in enumerate(self.operations):  # _places sorted equal calls
             if not self.known[index]:
                 key = _key(operation.call)
-                twins[index] = last.get(key, -1)
+                duplicates[index] = last.get(key, -1)
                 last[key] = index
-        return twins
+        return duplicates
 
     def _link(self) -> None:
-        """Make the list of calls and returns by step: a ring in which 0 is the end, ``2 * i + 1``
-        the call of operation i and ``2 * i + 2`` its return."""
+        """Build the circular list of invocations and returns, in step order. Node 0 is the
+        sentinel, ``2 * i + 1`` the invocation of operation i, and ``2 * i + 2`` its return.
+        """
         events: list[tuple[int, int, int]] = []
         for index, operation in enumerate(self.operations):
             events.append((operation.invoked_step, 0, 2 * index + 1))
@@ -337,7 +343,7 @@ class _Search:
             preceding[following[node]] = preceding[node]
 
     def _put_back(self, index: int) -> None:
-        """Undo the latest ``_lift`` that is not undone, which was of this operation."""
+        """Undo the most recent ``_lift``, which must have removed this operation."""
         following, preceding = self._following, self._preceding
         for node in (2 * index + 2, 2 * index + 1) if self.known[index] else (2 * index + 1,):
             following[preceding[node]] = node
@@ -345,8 +351,11 @@ class _Search:
 
 
 def _places(operations: Sequence[Operation]) -> dict[int, float | None]:
-    """The hints by number. Of unknown operations with equal calls the one called first is taken
-    first, so it gets the first of their hints; whose it was makes no difference to the state."""
+    """Return the position hints by operation number.
+
+    Unknown operations with equal calls are taken in order of invocation, so their hints are
+    reassigned in that order. This does not affect the state.
+    """
     places = {operation.number: operation.place for operation in operations}
     equal: dict[Any, list[Operation]] = {}
     for operation in operations:
@@ -361,7 +370,7 @@ def _places(operations: Sequence[Operation]) -> dict[int, float | None]:
 
 
 def _key(call: Any) -> Any:
-    """Equal for equal calls. A call that cannot be hashed is equal to itself alone."""
+    """Return a dictionary key for a call. An unhashable call equals only itself."""
     key = _frozen(call)
     try:
         hash(key)
@@ -371,7 +380,7 @@ def _key(call: Any) -> Any:
 
 
 def _rank(operation: Operation, model: Model, place: float | None) -> tuple[int, float, int]:
-    """What to try first: reads; then by hint; then what returned first; then the unknown."""
+    """Return the sort key: reads first, then by hint, then by return, and unknown outcomes last."""
     if model.is_read(operation.call):
         return 0, 0.0, operation.number
     if place is not None:
@@ -382,7 +391,7 @@ def _rank(operation: Operation, model: Model, place: float | None) -> tuple[int,
 
 
 def _frozen(value: Any) -> Any:
-    """Lists become tuples, as models have them: a result that has travelled has lists."""
+    """Convert lists to tuples recursively: decoded results contain lists, and models use tuples."""
     if isinstance(value, (list, tuple)):
         return tuple(_frozen(part) for part in value)
     return value

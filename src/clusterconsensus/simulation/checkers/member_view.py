@@ -1,7 +1,7 @@
-"""What the ghost looks at: one member from outside, and what was last seen of one of its runs.
+"""The checker's view of one member, and the state it tracks for each process of that member.
 
-A member has a log, which may begin behind a *base*, and snapshots. What stands at or below the base
-is on the disk no more; what a durable snapshot covers is there all the same.
+A member has snapshots and a log, which may start after a *base* entry. Entries up to the base are
+no longer in the journal, but count as durable if a durable snapshot covers them.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ from clusterconsensus.consensus.types import (
 )
 
 Voters = tuple[int, tuple[Incarnation, ...]]
-"""The voters of a configuration, behind its sequence."""
+"""The sequence of a configuration, and its voters."""
 
 
 def plain(found: tuple[int, Configuration]) -> tuple[int, Configuration]:
-    """A configuration without the state that its cluster began with: snapshots leave that out."""
+    """Return a configuration without the cluster's initial state, which snapshots omit."""
     return found[0], msgspec.structs.replace(found[1], initial=None)
 
 
 class BrokenError(AssertionError):
-    """An invariant does not hold. ``rule`` is its number, ``text`` what was seen."""
+    """An invariant was violated. ``rule`` is its number, and ``text`` describes the violation."""
 
     def __init__(self, rule: str, text: str) -> None:
         super().__init__(f"{rule}: {text}")
@@ -48,7 +48,7 @@ class BrokenError(AssertionError):
 
 
 def rule_of(text: str) -> tuple[str, str]:
-    """The rule that a text names, as in "... (I-7)", and the text; "halt" where it names none."""
+    """Return the rule that a text cites, as in "... (I-7)", or else "halt", and the text itself."""
     found = _RULE.search(text)
     return (found[1] if found else "halt"), text
 
@@ -57,7 +57,7 @@ _RULE = re.compile(r"\(([A-Z]-?\d+)[,)]")
 
 
 class Observed(Protocol):
-    """One member, as the ghost sees it. ``str()`` of it is the member's short name."""
+    """One member as the checker sees it. ``str()`` returns the member's short name."""
 
     @property
     def name(self) -> Incarnation: ...
@@ -73,42 +73,44 @@ class Observed(Protocol):
 
     @property
     def durable_promise(self) -> Ballot:
-        """The promise that a power failure now would leave on its disk."""
+        """The promise that would survive a power failure now."""
         ...
 
     @property
     def durable_base(self) -> Position:
-        """What the log that a power failure now would leave begins behind; its ballot is ZERO
-        where the disk does not tell it."""
+        """The position after which the durable log starts. Its ballot is ZERO if the disk does not
+        record it.
+        """
         ...
 
     @property
     def durable_last(self) -> int:
-        """The last sequence of that log, or of its base."""
+        """The last sequence of the durable log, or its base if it is empty."""
         ...
 
     @property
     def durable_snapshot(self) -> int:
-        """What the newest durable and valid snapshot covers, 0 without one."""
+        """The last sequence in the newest valid durable snapshot, or 0 if there is none."""
         ...
 
     @property
     def recovering(self) -> bool:
-        """Whether a power failure now would leave it without a vote (W4)."""
+        """Whether the disk marks the member as recovering, and so without a vote (W4)."""
         ...
 
     def durable_ballot(self, seq: int) -> Ballot | None:
-        """The ballot of an entry that a power failure now would leave; None where there is none.
-        At or below the base it may be known or not."""
+        """Return the ballot of a durable entry, or None if there is no such entry. At or below the
+        base, the ballot may be unknown.
+        """
         ...
 
     def durable_entry(self, seq: int) -> Entry:
-        """An entry that is durable, above the base."""
+        """Return a durable entry after the base."""
         ...
 
 
 class Seen:
-    """What was last seen of one run of one member."""
+    """The last observed state of one process of a member."""
 
     def __init__(self, member: Observed) -> None:
         local = member.local
@@ -116,57 +118,59 @@ class Seen:
         self.promised = local.promised
         self.commit = local.commit
         self.commit_before = local.commit
-        """Before the turn whose effects are being performed."""
+        """The commit index before the driver iteration whose effects are being performed."""
         self.role = Role.UNJOINED
         self.snapshot = local.snapshot
         self.durable = log.durable_seq, log.ballot_at(log.durable_seq)
-        """Up to which entry the member takes its log for durable."""
+        """The last entry that the member considers durable."""
         self.stamp = log.last_time
         self.stamp_since = local.now
-        """The time of the last entry, and since when the log ends with it, by the own clock."""
+        """The local time since which ``stamp`` has been the timestamp of the last entry."""
         self.stamp_before = 0.0, local.now
-        """What both were when this moment began."""
+        """The values of ``stamp`` and ``stamp_since`` before the current instant."""
         self.held_back = False
-        """Whether it leads and held changes back when its last turn ended (E11)."""
+        """Whether the member was holding back changes for a handover after its last iteration
+        (E11).
+        """
         self.base = self.log_base = log.base
-        """Where ``written`` begins, and where the core's log did when it was last looked at."""
+        """The base of ``written``, and the last observed base of the core's log."""
         self.written = [
             log.ballot_at(seq) or ZERO for seq in range(log.base.seq + 1, log.last_seq + 1)
         ]
-        """The ballot of each entry behind the base that was given to the disk, durable or not."""
+        """The ballot of each written entry after the base, whether durable or not."""
         self.voters: list[Voters] = []
-        """The voters of each configuration that is known, ascending."""
+        """The voters of each known configuration, in sequence order."""
         self.cuts: list[tuple[int, int]] = []
-        """Cuts that may not be durable yet: ticket, and sequence from which on."""
+        """Truncations that may not be durable yet, as write ticket and first removed sequence."""
         self.leaves_recovery = False
-        """Whether it asked for its vote to be noted durably (W5)."""
+        """Whether the member has requested the write that ends its recovery (W5)."""
         self._ends: deque[tuple[float, int]] = deque()
-        """When the log of a master that is about to give somebody a vote had which end."""
+        """Samples of time and last sequence, taken while this master promotes a member."""
         at = log.last_seq
         while at > 0:
             try:
                 at, configuration = log.committed_configuration(at)
             except LogError:
-                break  # what was in force before is not known any more
+                break  # earlier configurations have been compacted away
             self.voters.insert(0, (at, configuration.voters))
             at -= 1
 
     @property
     def voters_in_force(self) -> tuple[Incarnation, ...]:
-        """Those of the latest configuration in the log, committed or not (M1)."""
+        """The voters of the latest configuration in the log, committed or not (M1)."""
         return self.voters[-1][1] if self.voters else ()
 
     @property
     def last_seq(self) -> int:
-        """The end of what was given to the disk."""
+        """The last sequence written, whether durable or not."""
         return self.base.seq + len(self.written)
 
     def follow(self, batch: Persist, chosen_at: Callable[[int], Voters]) -> None:
-        """Keep up with the configurations in the log: in force from the moment they are in it.
+        """Track the configurations in a write. Each takes effect as soon as it is in the log.
 
         Arguments:
-            chosen_at: Gives the newest chosen configuration at or below a sequence: a snapshot
-                brings it.
+            chosen_at: Returns the newest committed configuration at or below a sequence, which is
+                the one that a snapshot contains.
         """
         cut = batch.truncate_from
         while cut is not None and self.voters and self.voters[-1][0] >= cut:
@@ -178,23 +182,23 @@ class Seen:
                 self.voters.append((entry.seq, decode_configuration(entry.payload).voters))
 
     def follow_end(self, local: ReplicaState) -> None:
-        """Note where a master's log ends now, by its own clock."""
+        """Record a master's last sequence, with its local time."""
         if not self._ends or self._ends[-1][1] != local.log.last_seq:
             self._ends.append((local.now, local.log.last_seq))
 
     def cut_off(self, last_seq: int) -> None:
-        """The log was cut behind an entry: what it held longer ago counts no more."""
+        """Limit the recorded log ends to ``last_seq`` after a truncation."""
         self._ends = deque((at, min(end, last_seq)) for at, end in self._ends)
 
     def end_before(self, local: ReplicaState) -> int:
-        """Where the log ended two election timeouts ago, as far as that is known."""
+        """Return the last sequence of the log two election timeouts ago, or 0 if unknown."""
         ends, since = self._ends, local.now - 2 * local.settings.election_timeout_seconds
         while len(ends) > 1 and ends[1][0] <= since:
             ends.popleft()
         return ends[0][1] if ends and ends[0][0] <= since else 0
 
     def ballot_at(self, seq: int) -> Ballot:
-        """The ballot of what was given to the disk, or of the base; ZERO where there is nothing."""
+        """Return the ballot of a written entry or of the base, or ZERO if there is none."""
         if self.base.seq < seq <= self.last_seq:
             return self.written[seq - self.base.seq - 1]
         return self.base.ballot if seq == self.base.seq else ZERO

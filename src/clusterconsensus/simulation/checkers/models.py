@@ -1,14 +1,12 @@
-"""What the simulated clusters replicate: each thing twice, as specification and as state machine.
+"""The data types that simulated clusters replicate, each as a model and as a state machine.
 
 A *model* is the sequential specification: a pure function from a state and a call to the next state
-and the result. The states are immutable and hashable, because the check of histories
-(``linearizability``) keeps many of them. A *state* is the real thing: a mutable ``State`` that a
-participant applies changes to. The two are written separately on purpose: each is tested against
-the other, so neither can hide a mistake.
+and the result. Its states are immutable and hashable, because ``linearizability`` memoizes them.
+The matching mutable ``State`` is what participants apply changes to. The two are deliberately
+written separately, so that each tests the other.
 
-A call is a tuple with a name in front. Changes travel through the default codec, so a ``State``
-gets lists; a model's results hold tuples where it gets lists. ``None`` stands for "nothing there"
-throughout.
+A call is a tuple of a name and arguments. Changes pass through the default codec, so a ``State``
+sees lists where a model uses tuples. ``None`` always means "no value".
 
 ==========  ==============================  ===================================================
 what        call                            result
@@ -38,7 +36,7 @@ import msgspec
 from clusterconsensus.state import Context, Readable
 
 Call = Any
-"""A sequence with a name in front: a tuple at the client, a list once it has travelled."""
+"""A call's name and arguments: a tuple at the client, a list after decoding."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
@@ -48,33 +46,34 @@ class Model(Protocol):
     """A sequential specification."""
 
     def initial(self) -> Hashable:
-        """The state before the first call."""
+        """Return the initial state."""
         ...
 
     def step(self, state: Any, call: Call) -> tuple[Any, Any]:
-        """The state after a call, and the result, with tuples for lists.
+        """Return the state after a call, and the call's result with tuples instead of lists.
 
         Raises:
-            ValueError: there is no such call.
+            ValueError: the call is unknown.
         """
         ...
 
     def key(self, call: Call) -> Hashable | None:
-        """What the call is about, if calls of different keys have nothing to do with each other:
-        each key then has a state of its own, and is checked by itself. None if they have."""
+        """Return the key that a call affects, or None if the state cannot be split by key. Each key
+        has an independent state and is checked separately.
+        """
         ...
 
     def is_read(self, call: Call) -> bool:
-        """Whether the call leaves every state as it is."""
+        """Return whether the call never changes the state."""
         ...
 
 
 class RefusedError(Exception):
-    """What a map answers to ``refuse``: an exception is an answer like any other (R8)."""
+    """The error that a map raises for ``refuse``. Exceptions are replicated like results (R8)."""
 
 
 class MapModel:
-    """A map, key by key: the state is the value of the one key, None if there is none."""
+    """The model of a single key of a map. The state is the key's value, or None."""
 
     def initial(self) -> Hashable:
         return None
@@ -91,7 +90,7 @@ class MapModel:
                 return None, state is not None
             case "refuse":
                 return state, ("raises", RefusedError.__name__)
-        raise ValueError(f"a map has no {call!r}")
+        raise ValueError(f"unknown map call {call!r}")
 
     def key(self, call: Call) -> Hashable | None:
         key: Hashable = call[1]
@@ -108,7 +107,7 @@ class MapState:
         self.values: dict[str, Any] = {}
 
     def apply(self, change: Call, context: Context) -> Any:
-        """Make a change; a read may travel as one, too."""
+        """Apply a change. Reads are accepted too."""
         match change:
             case ["put", key, value]:
                 previous = self.values.get(key)
@@ -126,11 +125,11 @@ class MapState:
         return self.query(change)
 
     def query(self, call: Call) -> Any:
-        """Answer a read from what this member has."""
+        """Serve a read from the local state."""
         match call:
             case ["get", key]:
                 return self.values.get(key)
-        raise ValueError(f"a map has no {call!r}")
+        raise ValueError(f"unknown map call {call!r}")
 
     def snapshot(self) -> bytes:
         return _encode(sorted(self.values.items(), key=lambda item: item[0]))
@@ -146,7 +145,7 @@ class MapState:
 
 
 class CounterModel:
-    """A counter that begins at 0."""
+    """The model of a counter that starts at 0."""
 
     def initial(self) -> Hashable:
         return 0
@@ -157,7 +156,7 @@ class CounterModel:
                 return state + call[1], state + call[1]
             case "get":
                 return state, state
-        raise ValueError(f"a counter has no {call!r}")
+        raise ValueError(f"unknown counter call {call!r}")
 
     def key(self, call: Call) -> Hashable | None:
         return None
@@ -173,7 +172,7 @@ class CounterState:
         self.total = 0
 
     def apply(self, change: Call, context: Context) -> int:
-        """Make a change; a read may travel as one, too."""
+        """Apply a change. Reads are accepted too."""
         match change:
             case ["add", number]:
                 self.total += int(number)
@@ -181,11 +180,11 @@ class CounterState:
         return self.query(change)
 
     def query(self, call: Call) -> int:
-        """Answer a read from what this member has."""
+        """Serve a read from the local state."""
         match call:
             case ["get"]:
                 return self.total
-        raise ValueError(f"a counter has no {call!r}")
+        raise ValueError(f"unknown counter call {call!r}")
 
     def snapshot(self) -> bytes:
         return _encode(self.total)
@@ -195,11 +194,11 @@ class CounterState:
 
 
 class BankModel:
-    """Accounts 0, 1, … that money is moved between, and that are never overdrawn.
+    """The model of a bank that transfers money between numbered accounts without overdrafts.
 
     Arguments:
-        accounts: How many there are.
-        opening_balance: What each begins with.
+        accounts: The number of accounts.
+        opening_balance: The initial balance of each account.
     """
 
     def __init__(self, accounts: int = 5, opening_balance: int = 100) -> None:
@@ -221,7 +220,7 @@ class BankModel:
                 balances[source] -= amount
                 balances[target] += amount
                 return tuple(balances), True
-        raise ValueError(f"a bank has no {call!r}")
+        raise ValueError(f"unknown bank call {call!r}")
 
     def key(self, call: Call) -> Hashable | None:
         return None
@@ -237,7 +236,7 @@ class BankState:
         self.balances = [opening_balance] * accounts
 
     def apply(self, change: Call, context: Context) -> Any:
-        """Make a change; a read may travel as one, too."""
+        """Apply a change. Reads are accepted too."""
         match change:
             case ["transfer", source, target, amount]:
                 if amount > self.balances[source]:
@@ -248,11 +247,11 @@ class BankState:
         return self.query(change)
 
     def query(self, call: Call) -> list[int]:
-        """Answer a read from what this member has. The list stays as it is."""
+        """Serve a read with a copy of the local balances."""
         match call:
             case ["balances"]:
                 return self.balances.copy()
-        raise ValueError(f"a bank has no {call!r}")
+        raise ValueError(f"unknown bank call {call!r}")
 
     def snapshot(self) -> bytes:
         return _encode(self.balances)
@@ -262,7 +261,7 @@ class BankState:
 
 
 class QueueModel:
-    """A queue that begins empty. The state is its items, the oldest first."""
+    """The model of a FIFO queue. The state is its items, oldest first."""
 
     def initial(self) -> Hashable:
         return ()
@@ -273,7 +272,7 @@ class QueueModel:
                 return (*state, call[1]), len(state) + 1
             case "pop":
                 return (state[1:], state[0]) if state else (state, None)
-        raise ValueError(f"a queue has no {call!r}")
+        raise ValueError(f"unknown queue call {call!r}")
 
     def key(self, call: Call) -> Hashable | None:
         return None
@@ -283,20 +282,20 @@ class QueueModel:
 
 
 class QueueState:
-    """A replicated queue that begins empty. It has no reads: to look is to pop."""
+    """A replicated FIFO queue. It has no read-only calls."""
 
     def __init__(self) -> None:
         self.items: deque[Any] = deque()
 
     def apply(self, change: Call, context: Context) -> Any:
-        """Make a change."""
+        """Apply a change."""
         match change:
             case ["push", item]:
                 self.items.append(item)
                 return len(self.items)
             case ["pop"]:
                 return self.items.popleft() if self.items else None
-        raise ValueError(f"a queue has no {change!r}")
+        raise ValueError(f"unknown queue call {change!r}")
 
     def snapshot(self) -> bytes:
         return _encode(list(self.items))

@@ -1,9 +1,7 @@
-"""A member at rest waits for nothing, and nobody waits for it: every table is empty, every counter
-of what is under way is back at zero.
+"""Leak detection: on an idle member, every table must be empty and every in-flight counter zero.
 
-Nothing is listed here but the exceptions. ``left_over`` goes through everything that a running
-participant is made of, so a new table is judged without a word about it. One that may rightly hold
-something at rest is named in ``KEPT``, with its reason.
+``left_over`` walks all objects of a running participant, so new tables are checked automatically.
+Attributes that may legitimately hold data while idle are listed in ``KEPT``, with the reason.
 """
 
 from __future__ import annotations
@@ -27,31 +25,31 @@ CONTAINERS = (dict, list, set, deque, tuple)
 
 MEMORY = frozenset(
     (
-        "Histogram",  # measured, for ever
+        "Histogram",  # cumulative measurements
         "Index",  # of the journal's files
-        "Log",  # what was agreed on
+        "Log",  # the replicated entries
         "CompactionPoints",  # where the journal's files begin
-        "Scrubber",  # goes round for ever
+        "Scrubber",  # runs continuously
         "SessionTable",  # replicated
     )
 )
-"""Classes whose objects are there to remember, or never rest."""
+"""Classes that are skipped, because they store data by design or are never idle."""
 
 KEPT = frozenset(
     (
-        # made once
+        # dispatch tables
         "Driver._answers",
         "Driver._perform",
         "Replica._events",
         "Replica._messages",
-        # who is who, and where
+        # member identities and addresses
         "EnvelopeValidator._addresses",
         "EnvelopeValidator._packed",
         "EnvelopeValidator._trusted",
         "Messenger._routes",
         "Master.progress",
-        # what was noticed, up to a limit
-        "QuorumMonitor._absences",  # ``behind`` judges those that are there
+        # bounded records of past events
+        "QuorumMonitor._absences",  # ``lagging_follower`` checks the running members
         "QuorumMonitor._heard_at",  # of a member that has no master, such as a removed one
         "MembershipTracker._told_catch_up_at",
         "DivergenceDetector._agreeing",
@@ -69,9 +67,9 @@ KEPT = frozenset(
         "Replica._attempts_seen",
         "SnapshotStore.damaged",
         "SubmitQueue._samples",
-        # may be asked for again
+        # kept for retries
         "UnknownOutcomes._held",
-        # on its way to whoever is away; ``behind`` judges the others
+        # in flight to members that are down; ``lagging_follower`` checks the others
         "Progress._inflight",
         "Progress._inflight_bytes",
         "Promotion._rounds",
@@ -82,7 +80,7 @@ KEPT = frozenset(
         "Journal._usual_bytes",
         "Journal._segment_bytes",
         "Journal._written_bytes",
-        # sizes, not what waits
+        # sizes, not backlogs
         "Applier.applied_bytes",
         "Applier.result_bytes",
         "ApplyLoop._look_at_bytes",
@@ -90,14 +88,14 @@ KEPT = frozenset(
         "Snapshotter._newest_bytes",
         "Snapshotter._since_bytes",
         "SnapshotStore._max_snapshot_bytes",
-        # done when the member ends
+        # completes when the member stops
         "Participant._ended",
     )
 )
-"""What may hold something at rest."""
+"""Attributes that may hold data while the member is idle."""
 
 GAUGE = re.compile(r"bytes|count$|installs|pending")
-"""Names of numbers that tell how much is under way."""
+"""Matches the names of counters of in-flight work."""
 
 UNDER_WAY = frozenset(
     (
@@ -121,31 +119,35 @@ UNDER_WAY = frozenset(
         "sent",
     )
 )
-"""Names of what is set only while something goes on."""
+"""Names of attributes that are set only while work is in progress."""
 
 
 def left_over(root: object) -> str:
-    """The first thing that a participant holds though it is at rest; empty if there is none."""
+    """Describe the first leak in an idle participant, or return "" if there is none."""
     return next(leftovers(root), "")
 
 
 def behind(master: Replica, up: Container[Incarnation]) -> str:
-    """The first follower that is there and that its master does not know to hold everything, or to
-    which it still has something on its way; empty if there is none (R3)."""
+    """Describe the first running follower that the master considers behind or still has data in
+    flight to, or return "" if there is none (R3).
+    """
     last = master.local.log.last_seq
     for name, progress in master.master.progress.items():
         known = (progress.match, progress.next, progress.awaited, progress.probing)
         if name not in up:
             continue
         if known != (last, last + 1, False, False):
-            return f"{name} holds {progress.match} of {last}, is sent {progress.next} next"
+            return (
+                f"{name} holds {progress.match} of {last} entries, and the next to send is "
+                f"{progress.next}"
+            )
         if progress._inflight or progress._inflight_bytes:
-            return f"{progress._inflight_bytes} bytes are on their way to {name}"
+            return f"{progress._inflight_bytes} bytes are in flight to {name}"
     return ""
 
 
 def leftovers(root: object) -> Iterator[str]:
-    """Everything that waits or is under way in an object and in what it is made of."""
+    """Describe all pending work in an object and its components."""
     seen = {id(root)}
     waiting = [root]
     while waiting:
@@ -189,7 +191,7 @@ def _slots(kind: type) -> tuple[str, ...]:
 
 
 def _is_made_of(kind: type) -> bool:
-    """Whether objects of a class are parts of a participant that may hold something under way."""
+    """Return whether a class is a participant component that may hold pending work."""
     return (
         kind.__module__.startswith(PACKAGE)
         and not kind.__module__.startswith(OUTSIDE)
@@ -200,5 +202,5 @@ def _is_made_of(kind: type) -> bool:
 
 def _told(value: Any) -> str:
     if isinstance(value, dict | list | set | deque):
-        return f"not empty: {len(value)} in it, such as {next(iter(value))!r:.80}"
+        return f"not empty: {len(value)} items, such as {next(iter(value))!r:.80}"
     return f"{value!r:.80}"

@@ -1,8 +1,7 @@
-"""What a member would hold that has applied the chosen log from its beginning, in one go: that was
-never stopped, never behind, and never sent a snapshot.
+"""A reference member that applies the committed log from the start, without restarts or snapshots.
 
-Whatever way a real member came to a sequence, it must hold the same there: the state, the sessions
-with what they remember, the rolling checksum, the replicated time (I-13, I-14).
+However a real member reached a sequence, it must match the reference there: in its state, sessions
+and their stored outcomes, rolling checksum and replicated time (I-13, I-14).
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Memory(NamedTuple):
-    """What is held at a sequence beside the state. Of the sessions a digest is kept."""
+    """The applier's metadata at a sequence. Sessions are represented by a digest."""
 
     seq: int
     checksum: int
@@ -34,12 +33,12 @@ class Memory(NamedTuple):
 
 
 def memory(seq: int, checksum: int, time: float, sessions: Sequence[SavedSession]) -> Memory:
-    """What is held, from the sessions themselves."""
+    """Build the applier's metadata, reducing the sessions to a digest."""
     return Memory(seq, checksum, time, digest(b"".join(encode_saved(sessions))))
 
 
 def memory_of(participant: Participant[Any]) -> Memory:
-    """What a running member holds at the moment; it must be at rest."""
+    """Return the applier's metadata of a running member, which must be idle."""
     driver = participant._driver
     assert driver is not None
     taken = driver.parts.applier.capture()
@@ -47,11 +46,11 @@ def memory_of(participant: Participant[Any]) -> Memory:
 
 
 class Replay:
-    """The member that never had any trouble.
+    """The fault-free reference member.
 
     Arguments:
-        make_state: Makes a fresh state.
-        codec: Decodes changes, encodes results.
+        make_state: Creates an empty state.
+        codec: The codec for changes and results.
     """
 
     def __init__(self, make_state: Callable[[], State], codec: Codec) -> None:
@@ -59,10 +58,10 @@ class Replay:
         self._codec = codec
         self._applier: Applier | None = None
         self._known: dict[int, tuple[Memory, int, tuple[int, int]]] = {}
-        """By sequence: what is held, after how many changes, and the state's digest."""
+        """Cached results of ``at``, by sequence."""
 
     def at(self, ghost: ClusterChecker, seq: int) -> tuple[Memory, int, tuple[int, int]]:
-        """What is held at a sequence, after how many changes, and a digest of the state."""
+        """Return the metadata, the number of applied changes and the state digest at a sequence."""
         known = self._known.get(seq)
         if known is None:
             known = self._known[seq] = self._apply(ghost, seq)
@@ -72,7 +71,7 @@ class Replay:
         applier = self._applier
         if applier is None or applier.applied > seq:
             copy = InstrumentedState(
-                _Quiet(ghost), "a fresh copy", self._make_state(), self._codec, _rest
+                _Quiet(ghost), "the reference copy", self._make_state(), self._codec, _rest
             )
             applier = self._applier = Applier(copy, copy, _Nobody(), lambda: 0.0, 1.0)
         applier.run(ghost.chosen.__getitem__, seq)
@@ -88,7 +87,7 @@ def _rest(seconds: float) -> None:
 
 
 class _Quiet:
-    """Holds the copy to the chosen order, and takes no notice of what it makes of it."""
+    """An observer that checks the order of applied changes and ignores their results."""
 
     def __init__(self, ghost: ClusterChecker) -> None:
         self.on_apply = ghost.on_apply
@@ -101,7 +100,7 @@ class _Quiet:
 
 
 class _Nobody:
-    """Waits for nothing that is applied."""
+    """An apply listener that ignores all events."""
 
     def on_group(self, *told: Any) -> None:
         pass

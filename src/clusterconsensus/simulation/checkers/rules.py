@@ -1,7 +1,7 @@
-"""The invariants that need no history, each as one question about plain facts.
+"""Stateless invariants, each a condition on its arguments.
 
-The ghost of simulated clusters and the explorer gather the facts in their own ways and ask here.
-``who`` is the member's short name. A rule that does not hold is told by its number in
+The simulator's checker and the explorer collect the facts in different ways and share these
+conditions. ``who`` is the member's short name. A violation cites the rule's number in
 ``docs/protocol.md``.
 """
 
@@ -15,11 +15,11 @@ from clusterconsensus.consensus.types import Ballot, Entry, Incarnation, Positio
 from clusterconsensus.simulation.checkers.member_view import BrokenError
 
 Who = object
-"""Whoever it is about; told by ``str``."""
+"""The member being checked. Messages show it with ``str``."""
 
 
 def fail(rule: str, text: str) -> NoReturn:
-    """A rule does not hold.
+    """Report that a rule was violated.
 
     Raises:
         BrokenError: always.
@@ -28,10 +28,10 @@ def fail(rule: str, text: str) -> NoReturn:
 
 
 class Rules:
-    """What must hold.
+    """The stateless invariants.
 
     Arguments:
-        fail: Is told the rule that does not hold, and what was seen; it raises.
+        fail: Called with the violated rule and a description. It must raise.
     """
 
     def __init__(self, fail: Callable[[str, str], NoReturn] = fail) -> None:
@@ -40,153 +40,172 @@ class Rules:
     # -- promises
 
     def remembers_promise(self, who: Who, promised: Ballot, said: Ballot) -> None:
-        """A start knows the highest ballot that was promised or acted in."""
+        """Check that a restarted member remembers the highest ballot it promised or acted in."""
         if promised < said:
             self.fail("I-5", f"{who} forgot its promise {said}")
 
     def keeps_promise(self, who: Who, promised: Ballot, before: Ballot) -> None:
-        """A promise is only ever raised."""
+        """Check that a promise never decreases."""
         if promised < before:
-            self.fail("I-5", f"{who} lowers its promise to {promised}")
+            self.fail("I-5", f"{who} lowered its promise to {promised}")
 
     def acts_upwards(self, who: Who, ballot: Ballot, said: Ballot) -> None:
-        """Who has acted in a ballot acts in no lower one."""
+        """Check that a member never acts in a lower ballot than before."""
         if ballot < said:
-            self.fail("I-5", f"{who} acts in {ballot} after {said}")
+            self.fail("I-5", f"{who} acted in {ballot} after acting in {said}")
 
     def has_promised(
         self, who: Who, message: Prepare | Promise | Accepted, durable: Ballot
     ) -> None:
-        """What shows a promise leaves when that is durable."""
+        """Check that a promise is durable before a message that implies it is sent."""
         if durable is message.ballot or durable >= message.ballot:
             return
-        rule, acts = {Prepare: ("D1", "asks for"), Promise: ("D2", "promises")}.get(
+        rule, acts = {Prepare: ("D1", "requests votes for"), Promise: ("D2", "promises")}.get(
             type(message), ("D3", "accepts in")
         )
-        self.fail(rule, f"{who} {acts} {message.ballot}, durable {durable}")
+        self.fail(rule, f"{who} {acts} {message.ballot}, but its durable promise is {durable}")
 
     # -- elections
 
     def may_stand(self, who: Who, ballot: Ballot, *, recovering: bool) -> None:
-        """Who has lost what it acknowledged does not stand, nor lead."""
+        """Check that a member that lost acknowledged entries neither runs for election nor
+        leads.
+        """
         if recovering:
-            self.fail("I-19", f"{who} stands for {ballot} while it is recovering")
+            self.fail("I-19", f"{who} ran for election in {ballot} while recovering")
 
     def may_let_lead(self, who: Who, ballot: Ballot, shown: Position, lost: Position) -> None:
-        """Who has lost its log lets only those lead who have its end, or are shown it (W4)."""
+        """Check that a member that lost its log votes only for a candidate that has, or is sent,
+        the last lost entry (W4).
+        """
         if shown < lost:
-            self.fail("I-19", f"{who} promises {ballot}, which lacks {lost}, and has lost it")
+            self.fail("I-19", f"{who} lost {lost}, but promised {ballot} to a candidate without it")
 
     def is_elected(
         self, who: Who, name: Incarnation, ballot: Ballot, promised: Sequence[object], voters: int
     ) -> None:
-        """A master leads in a ballot of its own that a majority has promised."""
+        """Check that a master owns its ballot and has promises from a majority."""
         if ballot.owner != name:
-            self.fail("I-2", f"{who} leads in a foreign ballot {ballot}")
+            self.fail("I-2", f"{who} leads in another member's ballot {ballot}")
         if 2 * len(promised) <= voters:
-            told = ", ".join(map(str, promised))
-            self.fail("E5", f"{who} leads in {ballot}, promised by {told} of {voters} voters")
+            names = ", ".join(map(str, promised))
+            self.fail(
+                "E5", f"{who} leads in {ballot} with promises only from {names}, of {voters} voters"
+            )
 
     def leads_with(self, who: Who, ballot: Ballot, chosen: Position, held: Ballot | None) -> None:
-        """A master has what was chosen in lower ballots."""
+        """Check that a master has the entries committed in lower ballots."""
         if held != chosen.ballot:
-            self.fail("I-4", f"{who} leads in {ballot} without {chosen}")
+            self.fail("I-4", f"{who} leads in {ballot} without the committed entry {chosen}")
 
     # -- the log
 
     def may_cut(self, who: Who, cut: int, commit: int) -> None:
-        """What is committed stays."""
+        """Check that a truncation keeps all locally committed entries."""
         if cut <= commit:
-            self.fail("I-7", f"{who} cuts {cut}, committed up to {commit}")
+            self.fail("I-7", f"{who} truncated its log at {cut}, but had committed up to {commit}")
 
     def gives_up(self, who: Who, position: Position, *, chosen: bool) -> None:
-        """What is chosen stays, committed here or not."""
+        """Check that a discarded entry is not committed on any member."""
         if chosen:
-            self.fail("I-4", f"{who} gives up the chosen entry {position}")
+            self.fail("I-4", f"{who} discarded the committed entry {position}")
 
     def may_begin_behind(self, who: Who, base: Position, commit: int, snapshot: int) -> None:
-        """A log gives way to a snapshot that is durable and leads further."""
+        """Check that a snapshot that replaces the log is durable and beyond the commit index."""
         if base.seq <= commit:
-            self.fail("S3", f"{who} begins anew behind {base}, committed {commit}")
+            self.fail(
+                "S3", f"{who} restarted its log after {base}, but had committed up to {commit}"
+            )
         if snapshot < base.seq:
-            self.fail("S4", f"{who} begins anew behind {base} without a durable snapshot")
+            self.fail("S4", f"{who} restarted its log after {base} without a durable snapshot")
 
     def may_forget(self, who: Who, base: Position, snapshot: int) -> None:
-        """A log begins nowhere but behind what a durable snapshot covers."""
+        """Check that a durable snapshot covers all compacted entries."""
         if base.seq > snapshot:
-            self.fail("S6", f"{who} forgets {base}, which no snapshot of it covers")
+            self.fail(
+                "S6", f"{who} compacted its log up to {base}, which none of its snapshots covers"
+            )
 
     def may_count_on(self, who: Who, counted: int, snapshot: int) -> None:
-        """A member counts on durable snapshots only."""
+        """Check that a member relies only on durable snapshots."""
         if counted > snapshot:
-            self.fail("D7", f"{who} counts on a snapshot of {counted}, which is not durable")
+            self.fail("D7", f"{who} relies on a snapshot at {counted}, which is not durable")
 
     def is_of_the_cluster(self, rule: str, who: Who, position: Position, *, chosen: bool) -> None:
-        """What a log begins behind is chosen."""
+        """Check that the base of a log is committed."""
         if not chosen:
-            self.fail(rule, f"{who} begins its log behind {position}, which is not chosen")
+            self.fail(rule, f"the log of {who} starts after {position}, which is not committed")
 
     def continues(self, who: Who, entry: Entry, last_seq: int) -> None:
-        """Entries have consecutive sequences."""
+        """Check that entries have consecutive sequences."""
         if entry.seq != last_seq + 1:
-            self.fail("I-9", f"{who} writes {entry} behind {last_seq}")
+            self.fail("I-9", f"{who} wrote {entry} directly after {last_seq}")
 
     def is_same_entry(
         self, who: Who, entry: Entry, before: Ballot, other: tuple[int, Ballot | None, float]
     ) -> None:
-        """One sequence and ballot is one entry behind one ballot, wherever it is written.
+        """Check that a sequence and ballot identify the same entry and predecessor in every log.
 
         Arguments:
-            before: The ballot of the entry before it.
-            other: Its checksum, that ballot and its time elsewhere.
+            before: The ballot of the preceding entry.
+            other: The entry's checksum, preceding ballot and time in another log.
         """
         if other != (entry.crc, before, entry.time):
-            self.fail("I-3", f"{who} holds another {entry}: {other}, {before}")
+            self.fail("I-3", f"{who} holds a conflicting version of {entry}: {other}, {before}")
 
-    # -- what is chosen
+    # -- commits
 
     def keeps_commit(self, who: Who, commit: int, before: int) -> None:
-        """A commit never goes back."""
+        """Check that the commit index never decreases."""
         if commit < before:
-            self.fail("I-6", f"{who} takes back its commit {before}")
+            self.fail("I-6", f"{who} lowered its commit index from {before}")
 
     def starts_with(self, who: Who, commit: int, *, chosen: bool) -> None:
-        """A start takes nothing for chosen that is not."""
+        """Check that the entry at a starting member's commit index is really committed."""
         if not chosen:
-            self.fail("I-6", f"{who} starts with commit {commit}, not chosen")
+            self.fail("I-6", f"{who} started with commit index {commit}, which is not committed")
 
     def agrees(
         self, who: Who, seq: int, held: tuple[Ballot | None, int], chosen: tuple[Ballot, int]
     ) -> None:
-        """Nobody commits anything but what is chosen: ballot and checksum."""
+        """Check that all members commit the same ballot and checksum at a sequence."""
         if held != chosen:
-            self.fail("I-1", f"{who} commits {seq}@{held[0]}, chosen is {seq}@{chosen[0]}")
+            self.fail(
+                "I-1",
+                f"{who} committed {seq}@{held[0]}, but {seq}@{chosen[0]} was already committed",
+            )
 
     def may_commit(
         self, who: Who, position: Position, holders: Sequence[object], voters: int, *, leads: bool
     ) -> None:
-        """What is chosen anew is of the ballot that its master leads in, and at a majority."""
+        """Check that a newly committed entry has the master's ballot and is on a majority."""
         if not leads:
-            self.fail("I-10", f"{who} commits {position} without leading in it")
+            self.fail("I-10", f"{who} committed {position} without leading in that ballot")
         if 2 * len(holders) <= voters:
-            told = ", ".join(map(str, holders))
-            self.fail("I-10", f"{who} commits {position}, durable at [{told}] of {voters}")
+            names = ", ".join(map(str, holders))
+            self.fail(
+                "I-10",
+                f"{who} committed {position}, which is durable only on [{names}] of {voters} "
+                "voters",
+            )
 
     # -- acknowledgements
 
     def has_durably(self, who: Who, match: int, last_seq: int, snapshot: int) -> None:
-        """An acknowledgement claims what is durable."""
+        """Check that a member acknowledges only durable entries."""
         if match > last_seq and match > snapshot:
-            self.fail("D3", f"{who} claims {match}, durable {last_seq}")
+            self.fail("D3", f"{who} acknowledged {match}, but its durable log ends at {last_seq}")
 
     def matches(
         self, who: Who, master: Who, match: int, held: Ballot | None, theirs: Ballot | None
     ) -> None:
-        """Up to what is acknowledged the log is equal to the master's."""
+        """Check that a log matches the master's up to the acknowledged sequence."""
         if held != theirs:
-            self.fail("I-8", f"{who} claims to match {master} at {match}")
+            self.fail(
+                "I-8", f"{who} acknowledged {match}, where its log differs from that of {master}"
+            )
 
     def has_again(self, who: Who, position: Position, *, held: bool) -> None:
-        """Who wants its vote back holds everything chosen that it ever acknowledged."""
+        """Check that a member leaving recovery has every committed entry it acknowledged."""
         if not held:
-            self.fail("W5", f"{who} has its vote again, and lost {position}")
+            self.fail("W5", f"{who} regained its vote without recovering {position}")

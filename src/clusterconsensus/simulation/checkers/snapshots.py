@@ -1,8 +1,8 @@
-"""The snapshot files of a simulated machine, read off the platter.
+"""The snapshot files of a simulated machine, parsed from the raw disk.
 
-The ghost believes no member about its snapshots either: a file counts from the moment its bytes and
-its name would survive a power failure, and only if it is whole. What it holds is told by the number
-of changes that the witness has put in front of the state.
+The checker does not trust a member's claims about its snapshots. A file counts only if it is valid,
+and once its contents and name would survive a power failure. ``InstrumentedState`` prefixes each
+snapshot with the number of changes that it contains.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from clusterconsensus.storage.snapshot_format import SnapshotFile, SnapshotHead,
 
 
 class ValidSnapshot(NamedTuple):
-    """A snapshot file that is whole: what stands at its head, what it holds beside the state, how
-    many changes it says it holds, and the state's content."""
+    """A valid snapshot file: its header, the applier's metadata, the number of changes that it
+    claims to contain, and the encoded state.
+    """
 
     head: SnapshotHead
     memory: Memory
@@ -29,12 +30,12 @@ class ValidSnapshot(NamedTuple):
 
     @property
     def seq(self) -> int:
-        """Up to where it goes."""
+        """The last sequence that the snapshot covers."""
         return self.head.position.seq
 
 
 class _Platter(RealFiles):
-    """Reads one file's durable bytes through the port of the file system."""
+    """A ``Files`` implementation that reads the durable bytes of one file."""
 
     def __init__(self, content: Content) -> None:
         self._content = content
@@ -44,7 +45,7 @@ class _Platter(RealFiles):
 
 
 def read_whole(path: str, content: Content) -> ValidSnapshot | None:
-    """Read a snapshot file as it stands on the platter; None if it is not whole."""
+    """Parse the durable bytes of a snapshot file. Return None if it is incomplete or corrupt."""
     pieces: dict[SnapshotRecordKind, list[bytes]] = {kind: [] for kind in SnapshotRecordKind}
     try:
         file = SnapshotFile(_Platter(content), path)
@@ -60,10 +61,10 @@ def read_whole(path: str, content: Content) -> ValidSnapshot | None:
 
 
 class SnapshotsOnDisk:
-    """The whole snapshots of one machine's disk.
+    """The valid snapshots on one machine's disk.
 
     Arguments:
-        disk: Whose.
+        disk: The machine's disk.
         directory: The member's directory.
     """
 
@@ -75,33 +76,33 @@ class SnapshotsOnDisk:
         self._newest = 0
 
     def forget(self) -> None:
-        """Something else than the process has changed the disk: read it again."""
+        """Clear the cache, because the disk was changed from outside the process."""
         self._known.clear()
         self._looked_at = -1
 
     def paths(self) -> list[str]:
-        """The paths of the durable snapshot files, whole or not, the oldest first."""
+        """Return the paths of all durable snapshot files, valid or not, oldest first."""
         names = self._disk.durable_names
         return sorted(
             path for path in names if path.startswith(self._prefix) and path.endswith(".snap")
         )
 
     def newest(self) -> int:
-        """Up to where the newest whole one goes; 0 if there is none."""
+        """Return the last sequence in the newest valid snapshot, or 0 if there is none."""
         if self._looked_at != self._disk.operations:
             self._looked_at = self._disk.operations
             self._newest = max(map(self.seq, self.paths()), default=0)
         return self._newest
 
     def seq(self, path: str) -> int:
-        """Up to where a snapshot goes, 0 if it is damaged."""
+        """Return the last sequence in a snapshot, or 0 if it is corrupt."""
         content = self._disk.durable_names[path]
         known = self._known.get(path)
         if known is not None and known[0] is content:
             return known[1]
         if content.writes:
             return 0  # not synced yet
-        whole = read_whole(path, content)
-        seq = 0 if whole is None else whole.seq
+        snapshot = read_whole(path, content)
+        seq = 0 if snapshot is None else snapshot.seq
         self._known[path] = (content, seq)
         return seq

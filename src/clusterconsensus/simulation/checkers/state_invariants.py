@@ -1,17 +1,13 @@
-"""What is replicated, seen from all members at once: who applied what, and what came of it.
+"""Invariants of the replicated state machines, checked across all members.
 
-``ClusterChecker`` adds to the invariants over cores what only a whole cluster can show. From the
-chosen log it works out by itself, in the plainest way, which change takes effect at which place,
-and holds every member's state machine to it: the same changes, each once, in that order (I-15),
-with the same results (I-13).
+``ClusterChecker`` adds the checks that need complete participants. It derives the order of changes
+independently from the committed log. Every member must apply those changes exactly once and in that
+order (I-15), with the same results (I-13).
 
-For this each member's state and codec are wrapped in a ``InstrumentedState``. The codec puts the
-number of
-the client's operation in front of each encoded change and takes it off again, so that any change of
-any user can be recognised wherever it turns up. A snapshot begins with the number of changes that
-are in it, so it is known of every copy, wherever it came from, what it claims to hold; and a fresh
-state machine of the ghost's own, to which the chosen changes are applied one after another, tells
-what it should hold (I-14).
+Each member's state and codec are wrapped in an ``InstrumentedState``. It prefixes each encoded
+change with the number of the client's operation, so that changes of any workload can be identified.
+It also prefixes each snapshot with the number of changes that it contains, so that any copy can be
+compared with a reference state that applied the same changes (I-14).
 """
 
 from __future__ import annotations
@@ -55,29 +51,28 @@ if TYPE_CHECKING:
     from clusterconsensus.simulation.checkers.snapshots import ValidSnapshot
 
 HEAD_BYTES = 6
-"""What the witness puts in front of a change: the operation's number and the change's place in
-it."""
+"""The size of a change's prefix: the operation number, and the change's index in the operation."""
 
 APPLIED_BYTES = 8
-"""What it puts in front of a snapshot: the number of changes in it."""
+"""The size of a snapshot's prefix: the number of changes that it contains."""
 
 
 def digest(content: bytes) -> tuple[int, int]:
-    """The length and the checksum of something."""
+    """Return the length and checksum of ``content``."""
     return len(content), crc32(content)
 
 
 def operation_of(data: bytes) -> int:
-    """The number of the operation that an encoded change belongs to."""
+    """Return the number of the operation that an encoded change belongs to."""
     return int.from_bytes(data[:4], "big")
 
 
 class ClusterChecker(InvariantChecker):
-    """The invariants over a cluster of whole participants.
+    """The checker for a cluster of complete participants.
 
     Arguments:
         members: The cluster's table of members.
-        failed: Is told of the first broken invariant; members swallow what is raised in them.
+        failed: Called with each violation, because members catch exceptions raised inside them.
     """
 
     def __init__(
@@ -86,16 +81,16 @@ class ClusterChecker(InvariantChecker):
         super().__init__(members)
         self._failed = failed
         self.order: list[tuple[int, int, bytes]] = []
-        """Every change that takes effect: its sequence, its index in the entry, itself encoded."""
+        """The sequence, index within the entry, and encoding of each change that takes effect."""
         self.places: dict[int, int] = {}
-        """By the number of an operation: where in ``order`` its (first) change stands."""
+        """The index in ``order`` of each operation's first change, by operation number."""
         self.results: list[bytes | None] = []
-        """What came of each, as whoever applied it first found."""
+        """The result of each change in ``order``, from the first member that applied it."""
         self.refused: set[int] = set()
-        """Operations of which a client was told that they are not applied and never will be."""
+        """Operations that were reported to a client as not applied."""
         self.sometimes: Counter[str] = Counter()
         self.replay: Replay | None = None
-        """What the state should be after each change; None judges no snapshots."""
+        """The reference member. If None, snapshot contents are not checked."""
         self._contexts: list[Context] = []
         self._tokens = NO_TOKENS
         self._sessions = SessionTable()
@@ -106,11 +101,11 @@ class ClusterChecker(InvariantChecker):
         self._failed(error)
         raise error
 
-    # -- what the chosen log says
+    # -- the committed log
 
     @property
     def configuration(self) -> Configuration:
-        """The latest chosen configuration; an empty one before there is any."""
+        """The latest committed configuration, or an empty one if there is none yet."""
         return self.configurations[-1][1] if self.configurations else Configuration()
 
     def on_chosen(self, entry: Entry) -> None:
@@ -144,8 +139,11 @@ class ClusterChecker(InvariantChecker):
         for group in decode_groups(entry.payload):
             level, token = group.level, self._tokens.first(entry.seq, group.level)
             if group.acked_below > group.first:
-                text = f"request {group.first} again and has all outcomes below {group.acked_below}"
-                self.fail("X1", f"the owner of session {group.session} asks for {text}")
+                text = (
+                    f"request {group.first} after acknowledging all outcomes below "
+                    f"{group.acked_below}"
+                )
+                self.fail("X1", f"the owner of session {group.session} resent {text}")
             session = self._sessions.get(group.session)
             if session is None:
                 self.sometimes["request of a closed session"] += 1
@@ -185,9 +183,11 @@ class ClusterChecker(InvariantChecker):
     def _on_change(self, seq: int, index: int, data: bytes) -> None:
         operation = operation_of(data)
         if operation and operation in self.places and not data[4] + data[5]:
-            self.fail("I-15", f"operation {operation} takes effect at {seq} and before")
+            self.fail("I-15", f"operation {operation} took effect a second time at {seq}")
         if operation in self.refused:
-            self.fail("X4", f"operation {operation} was not applied, and takes effect at {seq}")
+            self.fail(
+                "X4", f"operation {operation} was reported as not applied, but took effect at {seq}"
+            )
         self.places.setdefault(operation, len(self.order))
         self.order.append((seq, index, data))
         self.results.append(None)
@@ -195,35 +195,37 @@ class ClusterChecker(InvariantChecker):
     # -- snapshots
 
     def count_up_to(self, seq: int) -> int:
-        """How many changes take effect up to a sequence."""
+        """Return the number of changes that take effect up to a sequence."""
         return bisect_left(self.order, (seq + 1,))
 
     def change(self, place: int) -> tuple[bytes, Context]:
-        """The change that takes effect as the ``place``-th, encoded, and what it is told."""
+        """Return the encoded change at an index of ``order``, and its context."""
         return self.order[place][2], self._contexts[place]
 
     def on_snapshot(self, member: str, found: ValidSnapshot) -> None:
-        """A snapshot of a member is on its disk: it is what its label says, whole (I-14, S5)."""
+        """Check that the contents of a durable snapshot match its header (I-14, S5)."""
         head = found.head
         seq = head.position.seq
         if not self.is_chosen(head.position):
-            self.fail("S5", f"a snapshot of {member} is of {head.position}, which is not chosen")
+            self.fail("S5", f"a snapshot of {member} is at {head.position}, which is not committed")
         named, right = (head.configuration_seq, head.configuration), self.configuration_at(seq)
         if named != plain(right):
-            self.fail("S5", f"a snapshot of {member} at {seq} names {named}; chosen was {right}")
+            self.fail(
+                "S5",
+                f"a snapshot of {member} at {seq} has the configuration {named}, expected {right}",
+            )
         expected = self.count_up_to(seq)
         if found.applied != expected:
             self.fail(
                 "I-14",
-                f"a snapshot of {member} holds {found.applied} changes; up to {seq} it should be "
+                f"a snapshot of {member} at {seq} holds {found.applied} changes, expected "
                 f"{expected}",
             )
         self.on_content(member, found.applied, found.state)
         self.on_memory(f"a snapshot of {member}", found.memory)
 
     def on_memory(self, whose: str, held: Memory) -> None:
-        """What is held at a sequence beside the state (I-14): the rolling checksum, the replicated
-        time and the sessions."""
+        """Check the rolling checksum, replicated time and sessions at a sequence (I-14)."""
         if self.replay is None:
             return
         expected, _, _ = self.replay.at(self, held.seq)
@@ -231,51 +233,54 @@ class ClusterChecker(InvariantChecker):
             if found != right:
                 self.fail(
                     "I-14",
-                    f"{whose} at {held.seq} has the {name} {found}; who applies the log from its "
-                    f"beginning has {right}",
+                    f"{whose} at {held.seq} has the {name} {found}, but replaying the log gives "
+                    f"{right}",
                 )
 
     def on_content(self, member: str, applied: int, content: bytes) -> None:
-        """What a copy of the state holds after so many changes (I-14)."""
+        """Check the contents of a state after ``applied`` changes (I-14)."""
         if applied > len(self.order):
-            self.fail("I-14", f"{member} holds {applied} changes, {len(self.order)} are chosen")
+            self.fail(
+                "I-14",
+                f"{member} holds {applied} changes, but only {len(self.order)} are committed",
+            )
         if self.replay is None:
             return
         seq = self.order[applied - 1][0] if applied else 0
         if self.replay.at(self, seq)[1:] != (applied, digest(content)):
             self.fail(
                 "I-14",
-                f"the copy of {member} after {applied} changes is not what these changes make of a "
-                "fresh state",
+                f"the state of {member} after {applied} changes differs from a fresh state that "
+                "applied the same changes",
             )
 
-    # -- what members and clients say
+    # -- reports from members and clients
 
     def on_apply(self, member: str, place: int, data: bytes, context: Context) -> None:
-        """A member applies something as its ``place``-th change, and tells it where and when."""
+        """Check the order and context of a change that a member is about to apply."""
         found = context.sequence, context.index, data
         if place >= len(self.order):
-            self.fail("I-10", f"{member} applies sequence {found[0]} before it is chosen")
+            self.fail("I-10", f"{member} applied sequence {found[0]} before it was committed")
         logged = self._contexts[place]
         expected = logged.sequence, logged.index, self.order[place][2]
         if found != expected:
             self.fail(
                 "I-15",
-                f"{member} applies operation {operation_of(found[2])} at {found[:2]}; next is "
+                f"{member} applied operation {operation_of(found[2])} at {found[:2]}, expected "
                 f"operation {operation_of(expected[2])} at {expected[:2]}",
             )
-        told, right = (context.time, context.session), (logged.time, logged.session)
-        if told != right:
+        actual, right = (context.time, context.session), (logged.time, logged.session)
+        if actual != right:
             self.fail(
                 "R8",
-                f"{member} tells the change at {found[:2]} the time and session {told}; the log "
-                f"has {right}",
+                f"{member} applied the change at {found[:2]} with time and session {actual}, but "
+                f"the log has {right}",
             )
         if context.token != logged.token:
             self.fail("R11", f"{member} issued token {context.token}, not {logged.token}")
 
     def on_result(self, member: str, place: int, result: bytes) -> None:
-        """What came of it there."""
+        """Check that a change has the same result on every member."""
         known = self.results[place]
         if known is None:
             self.results[place] = result
@@ -284,30 +289,37 @@ class ClusterChecker(InvariantChecker):
             self.fail(
                 "I-13",
                 f"the state machine is not deterministic: change {index} of sequence {seq} "
-                f"(operation {operation_of(data)}) gives {result!r} on {member}, and gave "
-                f"{known!r} elsewhere",
+                f"(operation {operation_of(data)}) returned {result!r} on {member}, but {known!r} "
+                "on another member",
             )
 
     def on_answer(self, operation: int, result: bytes | None) -> None:
-        """A client is told that its operation was applied (I-17), and (of a single change) what
-        came of it, encoded."""
+        """Check an operation that was acknowledged to a client (I-17). ``result`` is its encoded
+        result, if it was a single change.
+        """
         place = self.places.get(operation)
         if place is None:
-            self.fail("I-17", f"operation {operation} is acknowledged and not chosen")
+            self.fail("I-17", f"operation {operation} was acknowledged but is not committed")
         self.floor = max(self.floor, self.order[place][0])
         if result is not None and self.results[place] not in (None, result):
-            self.fail("I-13", f"operation {operation} gave {self.results[place]!r}, not {result!r}")
+            self.fail(
+                "I-13",
+                f"operation {operation} returned {self.results[place]!r}, but its client "
+                f"received {result!r}",
+            )
 
     def on_refusal(self, operation: int) -> None:
-        """A client is told that its operation was not applied and never will be (X4)."""
+        """Check an operation that was reported to a client as not applied (X4)."""
         self.refused.add(operation)
         if operation in self.places:
             seq = self.order[self.places[operation]][0]
-            self.fail("X4", f"operation {operation} was applied at {seq}, and called not applied")
+            self.fail(
+                "X4", f"operation {operation} was applied at {seq}, but reported as not applied"
+            )
 
 
 class ApplyObserver(Protocol):
-    """Who is told what a copy of the state is given, and what it makes of it."""
+    """An observer of the changes, results and snapshots of one state machine."""
 
     def on_apply(self, member: str, place: int, data: bytes, context: Context) -> None: ...
 
@@ -317,13 +329,13 @@ class ApplyObserver(Protocol):
 
 
 class InstrumentedState:
-    """One run of one member's state and codec, as they are given to its participant.
+    """A wrapper around the state and codec of one process that reports to an observer.
 
     Arguments:
-        ghost: Whom to tell.
-        member: Whose they are.
-        state, codec: The user's.
-        spend: Keeps the machine busy for so many seconds.
+        ghost: The observer.
+        member: The member's id.
+        state, codec: The wrapped state machine and codec.
+        spend: Keeps the machine busy for the given number of seconds.
     """
 
     def __init__(
@@ -341,17 +353,17 @@ class InstrumentedState:
         self._encode_canonical = result_encoder(codec)
         self._spend = spend
         self.apply_seconds = 0.0
-        """How long each ``apply`` keeps the machine busy."""
+        """The virtual time that each ``apply`` takes."""
         self.operation = 0
-        """Whose change is encoded next; 0 if nobody said."""
+        """The operation that the next encoded change belongs to; 0 for none."""
         self.applied = 0
-        """How many changes this run has applied."""
+        """The number of changes that the state contains."""
         self._encoded = 0
         self._data = b""
         self._place = -1
 
     def call(self, operation: int) -> None:
-        """The next changes that are encoded belong to this operation."""
+        """Attribute the changes that are encoded next to this operation."""
         self.operation = operation
         self._encoded = 0
 
@@ -401,11 +413,11 @@ class InstrumentedState:
         return result
 
     def query(self, question: Any) -> Any:
-        """Answer a client that is no member."""
+        """Serve an external client's query."""
         return self.state.query(question)  # type: ignore[attr-defined]  # such states are asked
 
     def snapshot(self) -> bytes | Iterable[bytes]:
-        """The number of changes in it, and then the state's own."""
+        """Return the state's snapshot, prefixed with the number of changes that it contains."""
         head = self.applied.to_bytes(APPLIED_BYTES, "big")
         snapshot = self.state.snapshot()
         return head + snapshot if isinstance(snapshot, bytes) else chain((head,), snapshot)
@@ -419,20 +431,22 @@ class InstrumentedState:
 
 
 class Listener(EventHandler):
-    """One run of one member's event handler: masterships come and go in turns."""
+    """An event handler that checks that gaining and losing mastership alternate."""
 
     def __init__(self, ghost: ClusterChecker, member: str) -> None:
         self._ghost = ghost
         self._member = member
         self.leads = False
-        """Whether the application was told that it leads."""
+        """Whether the application was last notified that it is master."""
 
     def on_become_master(self) -> None:
         if self.leads:
-            self._ghost.fail("E8", f"{self._member} is told twice that it leads")
+            self._ghost.fail("E8", f"{self._member} was notified twice that it became master")
         self.leads = True
 
     def on_lose_master(self) -> None:
         if not self.leads:
-            self._ghost.fail("E9", f"{self._member} is told that it lost what it never had")
+            self._ghost.fail(
+                "E9", f"{self._member} was notified that it lost a mastership it never had"
+            )
         self.leads = False

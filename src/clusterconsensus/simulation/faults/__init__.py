@@ -1,8 +1,7 @@
-"""What the fault injector can do to a cluster, by kind: each fault is one method.
+"""Fault injection for simulated clusters.
 
-A fault is given a source of chance, does what it does, and says what it did; nothing, if there was
-nothing to do it to. ``base`` has what they share. ``processes``, ``disks``, ``network``,
-``targeted``
-(at the worst moment, on purpose) and ``others`` (applications, clocks, members, and what no cluster
-survives) are put together by ``injector``.
+Each fault is a function that takes a ``FaultContext`` and a random generator, injects the fault and
+returns a description for the trace, or "" if it found no suitable target. ``plan`` decides which
+faults a seed has and when, ``injector`` runs them, and ``base`` holds the shared helpers. The other
+modules group the faults by what they affect.
 """

@@ -1,7 +1,7 @@
-"""Faults aimed at what tells two masters apart: the number of a ballot, its owner, a lease.
+"""Faults that target what distinguishes two masters: ballot numbers, ballot owners and leases.
 
-Chance alone seldom brings two members into ballots of one number, or a successor to within a few
-milliseconds of a lease's end. Each of these goes through the steps that do.
+Random faults rarely give two members the same ballot number, or elect a successor within
+milliseconds of a lease's expiry. These faults set up such situations step by step.
 """
 
 from __future__ import annotations
@@ -15,15 +15,16 @@ from clusterconsensus.simulation.machine import Machine
 from clusterconsensus.simulation.world.network import kind_of
 
 STANDING_STEPS = 0.02
-"""In election timeouts: how often those are told to stand that are to lead as soon as they may."""
+"""Interval between forced election attempts, in election timeouts."""
 
 
 class Ballots(Moments):
     """Faults aimed at ballots and leases."""
 
     def lease_edge(self, chance: Random) -> str:
-        """The successor of a master that is cut off leads as soon as it may, while what the others
-        had answered still comes in there (L2)."""
+        """Partition the master and elect a successor as early as possible, while delayed responses
+        from the followers still reach the old master (L2).
+        """
         cluster, timeout = self.cluster, self.plan.settings.election_timeout_seconds
         master = self.any_machine(chance, cluster.masters)
         if master is None:
@@ -38,7 +39,7 @@ class Ballots(Moments):
         def strike() -> None:
             for other in others:
                 self.cut_link(master.id, other.id, 2.5 * timeout)
-                if not slow:  # otherwise it hears of its successor late
+                if not slow:  # otherwise the master learns of its successor after a delay
                     self.cut_link(other.id, master.id, 2.5 * timeout)
             for other in chance.sample(others, restarted):
                 if other.runs:
@@ -47,10 +48,12 @@ class Ballots(Moments):
             self.stand_again(others, 2 * timeout)
 
         self.later(slow + timeout * chance.random() * 0.3, strike)
-        return f"the answers to {master} take {slow:.2f} s, and then it is heard no more"
+        return f"responses to {master} are delayed by {slow:.2f} s, then its messages are dropped"
 
     def stand_again(self, machines: list[Machine], seconds: float) -> None:
-        """Have machines stand for election again and again, until one of them leads."""
+        """Make the machines start elections repeatedly, until one leads or ``seconds`` have
+        passed.
+        """
         if seconds <= 0 or any(self.cluster.leads(machine) for machine in machines):
             return
         for machine in machines:
@@ -60,8 +63,11 @@ class Ballots(Moments):
         self.later(step, self.stand_again, machines, seconds - step)
 
     def twins(self, chance: Random) -> str:
-        """Of the first one's log nothing more is chosen, and it grows longer than the second one's;
-        then it is there again, and the second one is not (E5)."""
+        """Elect two masters in succession with the same ballot number (E5).
+
+        The first is partitioned and collects uncommitted entries until its log is longer than the
+        second's. Then the second is killed and the first is reconnected.
+        """
         voters = self.cluster.sound_voters()
         rest = sorted(
             (machine for machine in voters if not self.cluster.leads(machine)),
@@ -71,7 +77,7 @@ class Ballots(Moments):
             return ""
         task = self.cluster.world.outside.create_task(self._twins(rest[-1], chance))
         task.add_done_callback(ended_well)
-        return f"{rest[-1]} is to lead under the number of another one's ballot"
+        return f"{rest[-1]} will be elected with the same ballot number as another master"
 
     def _goes_on(self) -> bool:
         return not self.healed
@@ -102,8 +108,8 @@ class Ballots(Moments):
             first = new_master()
             if first is None or not self._goes_on():
                 return
-            # Whoever heard the first one must have forgotten it when the second one asks, which
-            # counts on from what it heard of before.
+            # The first master's followers must time out before the second runs for election. The
+            # second missed the first ballot, so it picks the same number.
             apart.add(first.id)
             may_stand = {second.id}
             await asyncio.sleep(1.05 * timeout)
@@ -116,7 +122,7 @@ class Ballots(Moments):
             await asyncio.sleep(timeout * chance.choice((0.05, 0.2)))
             if not self._goes_on():
                 return
-            cluster.did(f"{second} leads after {first}, and is killed")
+            cluster.did(f"{second} succeeded {first} as master and is killed")
             second.kill()
             self.later(3 * timeout, self.start_machine, second)
             apart.clear()

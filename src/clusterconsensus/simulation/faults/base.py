@@ -1,4 +1,4 @@
-"""What all faults share: whom to strike, for how long, and how it ends by itself."""
+"""Helpers that all faults share: choosing targets and durations, and undoing a fault later."""
 
 from __future__ import annotations
 
@@ -16,33 +16,34 @@ from clusterconsensus.simulation.report.recording import SpanKind
 
 
 class FaultContext:
-    """Faults of one cluster.
+    """The state of fault injection in one cluster.
 
     Arguments:
-        cluster: Whose.
-        plan: What is done and when.
+        cluster: The cluster to inject faults into.
+        plan: The schedule of faults.
     """
 
     def __init__(self, cluster: Cluster, plan: Plan) -> None:
         self.cluster = cluster
         self.plan = plan
         self.healed = False
-        """Whether all trouble is over: nothing may be begun or ended any more."""
+        """Whether fault injection has ended. Actions that are still scheduled are then skipped."""
         self.operators = Operators(cluster, plan.patience_seconds * 2)
         self.spare = [f"s{number}" for number in range(1, plan.spare + 1)]
-        """Machines that are not there yet."""
+        """Ids of spare machines that have not been created yet."""
         self.armed: list[Callable[[Machine], None]] = []
-        """What strikes whoever writes the next configuration."""
+        """Faults to inject into the next master that writes a configuration."""
         self.armed_accepts: list[Callable[[Machine], None]] = []
-        """What strikes whoever sends the next entries."""
+        """Faults to inject into the next master that sends entries."""
         self.armed_installs: list[Callable[[Machine], None]] = []
-        """What strikes whoever installs the next snapshot."""
+        """Faults to inject into the next member that installs a snapshot."""
         self.armed_relays: dict[str, Callable[[Machine], None]] = {}
-        """What strikes a machine, or ("") whichever it is, that is given the next change of a
-        client that is no member."""
+        """Faults to inject when a machine next relays an external client's change, by machine id.
+        The key "" matches any machine.
+        """
 
     def later(self, seconds: float, what: Callable[..., object], *args: object) -> None:
-        """Do something after a while, unless all is healed by then."""
+        """Schedule a call after ``seconds``. It is skipped if the cluster is healed by then."""
 
         def act() -> None:
             if not self.healed:
@@ -54,37 +55,37 @@ class FaultContext:
     def any_machine(
         self, chance: Random, machines: Sequence[Machine] | None = None
     ) -> Machine | None:
-        """One of these machines, by default of all; None if there is none."""
+        """Pick one of ``machines`` (default: all) at random, or return None if there are none."""
         choice = list(self.cluster.machines.values() if machines is None else machines)
         return choice[chance.randrange(len(choice))] if choice else None
 
     def any_running(self, chance: Random) -> Machine | None:
-        """One of the machines that run."""
+        """Pick a running machine at random."""
         return self.any_machine(chance, [m for m in self.cluster.machines.values() if m.runs])
 
     @property
     def wiped(self) -> bool:
-        """Whether some machine got an empty disk."""
+        """Whether any machine's disk has been wiped."""
         return self.operators.wiped
 
     def restart_later(self, chance: Random, machine: Machine) -> None:
-        """Start a machine again, soon or late."""
+        """Restart a machine after a random delay."""
         seconds = chance.choice((0.0, 0.05, 0.5, 2.0, 5.0)) * (0.5 + chance.random())
         self.later(seconds, self.start_machine, machine)
 
     def kill_all(self, chance: Random) -> None:
-        """Kill every process; each comes back, soon or late."""
+        """Kill every process, and restart each after a random delay."""
         for machine in self.cluster.machines.values():
             machine.kill()
             self.restart_later(chance, machine)
 
     def start_machine(self, machine: Machine) -> None:
-        """Start a machine, if its disk is sound."""
+        """Start a machine, unless its disk is permanently lost."""
         if not machine.is_lost:
             machine.start()
 
     def cut_link(self, source: str, target: str, seconds: float) -> None:
-        """Cut one direction of a link for a while."""
+        """Cut one direction of a link for ``seconds``."""
         cluster = self.cluster
         cluster.network.cuts.add((source, target))
         if cluster.recorder is not None:
@@ -92,19 +93,19 @@ class FaultContext:
         self.later(seconds, self.join_link, source, target)
 
     def join_link(self, source: str, target: str) -> None:
-        """End such a cut."""
+        """Restore one direction of a link."""
         cluster = self.cluster
         cluster.network.cuts.discard((source, target))
         if cluster.recorder is not None:
             cluster.recorder.healed(cluster.world.now, source, target)
 
     def part(self, one: Machine, other: Machine, seconds: float) -> None:
-        """Cut a link for a while, in both directions."""
+        """Cut both directions of a link for ``seconds``."""
         self.cut_link(one.id, other.id, seconds)
         self.cut_link(other.id, one.id, seconds)
 
     def cut_off(self, machine: Machine, seconds: float, how: str = "both") -> None:
-        """Cut a machine off: ``both`` ways, or so that it is only ``deaf`` or only ``mute``."""
+        """Isolate a machine. ``how`` is the direction: ``both``, ``inbound`` or ``outbound``."""
         for other in self.cluster.machines:
             if other != machine.id:
                 if how != "deaf":
@@ -113,12 +114,12 @@ class FaultContext:
                     self.cut_link(other, machine.id, seconds)
 
     def a_while(self, chance: Random) -> float:
-        """From a moment to several election timeouts."""
+        """Return a random duration of up to nine election timeouts, in seconds."""
         timeout = self.plan.settings.election_timeout_seconds
         return timeout * chance.choice((0.1, 0.5, 1.5, 3.0, 6.0)) * (0.5 + chance.random())
 
     def two_ids(self, chance: Random) -> tuple[str, str] | None:
-        """Two different machines; None where there is one only."""
+        """Pick the ids of two different machines, or return None if there is only one."""
         ids = list(self.cluster.machines)
         if len(ids) < 2:
             return None
@@ -126,13 +127,13 @@ class FaultContext:
         return one, other
 
     def band(self, machine: Machine, kind: SpanKind) -> None:
-        """A state of a machine begins, for the recording."""
+        """Record that a machine has entered a state such as ``paused``."""
         recorder = self.cluster.recorder
         if recorder is not None:
             recorder.span_begins(self.cluster.world.now, machine.id, kind)
 
     def go_on(self, machine: Machine) -> None:
-        """End a pause or a freeze."""
+        """Resume a paused or frozen machine."""
         machine.clock.resume()
         recorder = self.cluster.recorder
         if recorder is not None:
@@ -141,7 +142,7 @@ class FaultContext:
 
 
 def ignore(future: asyncio.Future[Any]) -> None:
-    """Whatever becomes of it is fine."""
+    """Discard a call's result and expected errors. Re-raise any other exception."""
     error = future.exception()
     if error is not None and not isinstance(error, ConsensusError | GoneError):
         raise error

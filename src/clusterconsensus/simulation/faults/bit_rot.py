@@ -1,4 +1,4 @@
-"""Damage at rest: what a disk may do to what had been durable, while nobody looks."""
+"""Silent corruption of journal data that was already durable."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from clusterconsensus.storage.records import HEADER_BYTES
 
 
 def damage(machine: Machine, chance: Random, *, bits: bool = False) -> str:
-    """Damage something in the journal at rest that had been durable before the last write, with
-    ``bits`` no more than a bit; says what, or nothing where there is nothing to damage."""
+    """Corrupt journal data that precedes the last write; with ``bits``, flip only one bit.
+
+    Return a description, or "" if there is no such data.
+    """
     disk, life = machine.disk, machine.life
     if life is None:
         return ""
@@ -41,7 +43,7 @@ def damage(machine: Machine, chance: Random, *, bits: bool = False) -> str:
 
 
 def damage_last_write(machine: Machine, chance: Random) -> bool:
-    """Damage the last write that is durable; False where there is none."""
+    """Flip a bit in the last durable write. Return False if there is none."""
     life, disk = machine.life, machine.disk
     if life is None or life.platter.path not in disk.paths():
         return False

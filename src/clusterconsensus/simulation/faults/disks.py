@@ -1,4 +1,4 @@
-"""Faults of disks."""
+"""Disk faults: latency, I/O errors, corruption, and power failures during snapshots."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ class Disks(FaultContext):
             machine.disk_seconds = 0.0002
 
         self.later(seconds, quick)
-        return f"the disk of {machine} takes {machine.disk_seconds} s for {seconds:.2f} s"
+        return (
+            f"disk operations on {machine} take {machine.disk_seconds} s each for {seconds:.2f} s"
+        )
 
     def hung_disk(self, chance: Random) -> str:
         machine = self.any_machine(chance, self.cluster.masters if chance.random() < 0.5 else None)
@@ -61,7 +63,7 @@ class Disks(FaultContext):
             disk.capacity_bytes = 1 << 40
 
         self.later(seconds, empty)
-        return f"the disk of {machine} has no space for {seconds:.2f} s"
+        return f"the disk of {machine} is full for {seconds:.2f} s"
 
     def rot(self, chance: Random) -> str:
         machine = self._any_sound(chance)
@@ -73,11 +75,14 @@ class Disks(FaultContext):
         if chance.random() < 0.7:
             machine.kill()
             self.later(0.1, self.start_machine, machine)
-        return f"{what} of {machine}"
+        return f"{what} on {machine}"
 
     def _any_sound(self, chance: Random) -> Machine | None:
-        """One whose disk may be damaged. It is not known when that will be noticed, nor whether it
-        can be repaired: until then the machine is not to be counted on."""
+        """Pick a machine whose disk can be corrupted without endangering the majority.
+
+        The corruption may be detected late and may be beyond repair, so the machine does not count
+        towards the majority until it has recovered.
+        """
         cluster = self.cluster
         machines = [m for m in cluster.machines.values() if not (m.is_lost or m.in_doubt)]
         machine = self.any_machine(chance, machines)
@@ -86,16 +91,17 @@ class Disks(FaultContext):
         return machine
 
     def flip_journal(self, chance: Random) -> str:
-        """It runs on with what it has in memory; the next start, or a scrub, finds it."""
+        """Flip a bit in a running member's journal. The next start or scrub detects it."""
         machine = self._any_sound(chance)
         if machine is None or not machine.runs:
             return ""
         what = damage(machine, chance, bits=True)
-        return f"{what} of {machine}, which runs on" if what else ""
+        return f"{what} on {machine}, which keeps running" if what else ""
 
     def flip_snapshot(self, chance: Random) -> str:
-        """Of two snapshots the other one serves, with the log behind it; and where there is one
-        only, the others help."""
+        """Flip a bit in a snapshot. The member must recover from its other snapshot and the log
+        after it, or else from its peers.
+        """
         cluster = self.cluster
         machine = self.any_machine(chance, [m for m in cluster.machines.values() if not m.is_lost])
         if machine is None or machine.life is None:
@@ -114,10 +120,10 @@ class Disks(FaultContext):
         if chance.random() < 0.5:
             machine.kill()
             self.later(0.1, self.start_machine, machine)
-        return f"a bit of {path} of {machine} flips"
+        return f"a bit flips in {path} on {machine}"
 
     def _can_do_without(self, machine: Machine, path: str) -> bool:
-        """Whether the log of a machine leads on from another snapshot, or from the beginning."""
+        """Return whether the machine can rebuild its state without the snapshot at ``path``."""
         life = machine.life
         if life is None or machine.in_doubt or not life.is_up:
             return False
@@ -126,8 +132,11 @@ class Disks(FaultContext):
         return base <= max(others, default=0)
 
     def rot_last(self, chance: Random) -> str:
-        """Without ``paranoid`` this would look like a write that a crash tore, and be cut off. With
-        it nobody knows what the member promised last: it stays down."""
+        """Corrupt the last write of a member, and restart it with ``paranoid``.
+
+        Without that setting the write would look torn by a crash and be truncated. With it, the
+        member cannot determine its last promise and stays down.
+        """
         machine = self._any_sound(chance)
         if machine is None or not machine.runs:
             return ""
@@ -137,7 +146,7 @@ class Disks(FaultContext):
         if not found:
             return ""
         machine.is_paranoid = True
-        return f"the last write of {machine} is damaged"
+        return f"the last write of {machine} is corrupted"
 
     def wipe(self, chance: Random) -> str:
         cluster = self.cluster
@@ -148,7 +157,7 @@ class Disks(FaultContext):
         machine.crash()
         machine.wipe()
         self.later(0.2, machine.start)
-        return f"{machine} gets an empty disk"
+        return f"the disk of {machine} is wiped"
 
     # -- snapshots
 
@@ -157,7 +166,7 @@ class Disks(FaultContext):
         if machine is None:
             return ""
         machine.ask(lambda participant: participant.snapshot()).add_done_callback(ignore)
-        return f"{machine} is asked for a snapshot"
+        return f"a snapshot is requested on {machine}"
 
     def slow_snapshot(self, chance: Random) -> str:
         machine = self.any_machine(chance)
@@ -170,7 +179,7 @@ class Disks(FaultContext):
             machine.snapshot_seconds = 0.0
 
         self.later(seconds, quick)
-        return f"snapshots take {machine} {machine.snapshot_seconds} s for {seconds:.2f} s"
+        return f"snapshots on {machine} take {machine.snapshot_seconds} s each for {seconds:.2f} s"
 
     def power_in_snapshot(self, chance: Random) -> str:
         machine = self.any_running(chance)
@@ -206,4 +215,4 @@ class Disks(FaultContext):
             self._restart_when_down(machine, seconds)
 
         self.armed_installs.append(strike)
-        return "whoever installs the next snapshot will lose power"
+        return "the next member that installs a snapshot will lose power"

@@ -1,9 +1,8 @@
-"""The fault injector: does to a simulated cluster what a plan says.
+"""The fault injector, which executes a plan against a simulated cluster.
 
-Each action draws from a source of chance of its own, so it does the same whether or not others were
-left out. Most faults end by themselves after a while; ``heal`` ends all. Members that were lost for
-good stay lost, and the injector takes care that a majority of disks is never lost nor in doubt at
-once, unless the plan says so. The faults themselves are in ``trouble``.
+Each action has its own random generator, so omitting one action does not change the random choices
+of the others. Most faults end after a while; ``heal`` ends the rest. Permanently lost members stay
+lost. Unless the plan demands it, a majority of the disks is never lost or corrupt at the same time.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ from clusterconsensus.simulation.machine import Machine
 
 
 class Injector(Processes, Disks, Links, Rolling):
-    """Makes trouble for one cluster.
+    """The fault injector of one cluster.
 
     Arguments:
-        cluster: Whose.
-        plan: What is done and when.
+        cluster: The cluster to inject faults into.
+        plan: The schedule of faults.
     """
 
     def __init__(self, cluster: Cluster, plan: Plan) -> None:
@@ -45,10 +44,10 @@ class Injector(Processes, Disks, Links, Rolling):
         return 0.1 if self.healed else 0.1 + self._chance.random() * 2.0
 
     def start(self) -> None:
-        """Begin: every action of the plan will happen at its time, from now on."""
+        """Schedule every action of the plan, relative to the current time."""
         world = self.cluster.world
         if "stranger" in self.plan.faults:
-            self.cluster.stranger()  # it takes a while until it is a cluster
+            self.cluster.stranger()  # start early: the foreign cluster needs time to form
         for action in self.plan.actions:
             world.call_at(world.now + action.at, self._act, action)
 
@@ -61,7 +60,7 @@ class Injector(Processes, Disks, Links, Rolling):
                 self.cluster.sometimes[f"fault {action.fault}"] += 1
 
     def heal(self) -> None:
-        """End all trouble that can be ended, and start whatever can be started."""
+        """End all reversible faults, and start every machine that is not permanently lost."""
         self.healed = True
         cluster = self.cluster
         if cluster.recorder is not None:
@@ -78,7 +77,7 @@ class Injector(Processes, Disks, Links, Rolling):
             self.go_on(machine)
             if not machine.is_lost:
                 machine.start()
-        cluster.did("everything is healed")
+        cluster.did("all faults are healed")
 
     def _mend(self, machine: Machine) -> None:
         machine.disk.before = None

@@ -1,4 +1,4 @@
-"""Faults of the network."""
+"""Network faults: lost, delayed, duplicated and corrupt messages, and partitions."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ class Links(FaultContext):
 
     def overtake(self, chance: Random) -> str:
         self.cluster.network.overtake = chance.choice((0.05, 0.5))
-        return f"{self.cluster.network.overtake:.0%} of all messages may be overtaken"
+        return f"{self.cluster.network.overtake:.0%} of all messages may be reordered"
 
     def garble(self, chance: Random) -> str:
         self.cluster.network.garble = chance.choice((0.002, 0.02))
-        return f"{self.cluster.network.garble:.1%} of all frames are garbled"
+        return f"{self.cluster.network.garble:.1%} of all frames are corrupted"
 
     def replay(self, chance: Random) -> str:
-        return "something old arrives again" if self.cluster.network.replay() else ""
+        return "an old message is delivered again" if self.cluster.network.replay() else ""
 
     def misdeliver(self, chance: Random) -> str:
         said = "a message arrives at the wrong machine"
@@ -49,7 +49,7 @@ class Links(FaultContext):
         seconds = self.a_while(chance)
         self.cut_link(*two, seconds)
         self.cut_link(two[1], two[0], seconds)
-        return f"{two[0]} and {two[1]} are cut for {seconds:.2f} s"
+        return f"the link between {two[0]} and {two[1]} is cut for {seconds:.2f} s"
 
     def one_way(self, chance: Random) -> str:
         two = self.two_ids(chance)
@@ -57,7 +57,7 @@ class Links(FaultContext):
             return ""
         seconds = self.a_while(chance)
         self.cut_link(*two, seconds)
-        return f"nothing passes from {two[0]} to {two[1]} for {seconds:.2f} s"
+        return f"messages from {two[0]} to {two[1]} are dropped for {seconds:.2f} s"
 
     def split(self, chance: Random) -> str:
         ids = list(self.cluster.machines)
@@ -69,7 +69,7 @@ class Links(FaultContext):
             for other in ids:
                 if (one in left) != (other in left):
                     self.cut_link(one, other, seconds)
-        return f"{' '.join(sorted(left))} are cut from the rest for {seconds:.2f} s"
+        return f"{' '.join(sorted(left))} are partitioned from the rest for {seconds:.2f} s"
 
     def bridge(self, chance: Random) -> str:
         ids = list(self.cluster.machines)
@@ -83,7 +83,7 @@ class Links(FaultContext):
             for other in rest:
                 if (one in left) != (other in left):
                     self.cut_link(one, other, seconds)
-        return f"only {middle} reaches everybody for {seconds:.2f} s"
+        return f"only {middle} can reach all machines for {seconds:.2f} s"
 
     def isolate(self, chance: Random) -> str:
         machine = self.any_machine(chance)
@@ -92,7 +92,7 @@ class Links(FaultContext):
         how = chance.choice(("both", "both", "deaf", "mute"))
         seconds = self.a_while(chance)
         self.cut_off(machine, seconds, how)
-        return f"{machine} is cut off ({how}) for {seconds:.2f} s"
+        return f"{machine} is isolated ({how}) for {seconds:.2f} s"
 
     def isolate_master(self, chance: Random) -> str:
         machine = self.any_machine(chance, self.cluster.masters)
@@ -100,7 +100,7 @@ class Links(FaultContext):
             return ""
         seconds = self.a_while(chance)
         self.cut_off(machine, seconds)
-        return f"the master {machine} is cut off for {seconds:.2f} s"
+        return f"the master {machine} is isolated for {seconds:.2f} s"
 
     def disconnect(self, chance: Random) -> str:
         two = self.two_ids(chance)
@@ -108,7 +108,7 @@ class Links(FaultContext):
             return ""
         self.cluster.network.break_link(*two)
         self.cluster.network.break_link(two[1], two[0])
-        return f"the connections of {two[0]} and {two[1]} are reset"
+        return f"the connections between {two[0]} and {two[1]} are reset"
 
     def block(self, chance: Random) -> str:
         network = self.cluster.network
@@ -116,4 +116,4 @@ class Links(FaultContext):
         seconds = self.a_while(chance)
         network.blocked_kinds |= kinds
         self.later(seconds, network.blocked_kinds.difference_update, kinds)
-        return f"no {', '.join(sorted(kinds))} passes for {seconds:.2f} s"
+        return f"{', '.join(sorted(kinds))} messages are dropped for {seconds:.2f} s"

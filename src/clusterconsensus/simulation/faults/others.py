@@ -29,21 +29,21 @@ class Others(FaultContext):
 
     def elsewhere(self, chance: Random) -> str:
         self.cluster.insists = 0.5
-        return "clients without an answer ask somebody else, too"
+        return "clients resend calls with an unknown outcome to another member"
 
     def outside(self, chance: Random) -> str:
-        """They are there from the beginning (``Plan.outside``)."""
-        return f"{self.plan.outside} of {self.plan.clients} clients are no members"
+        """Note the external clients in the trace. They run from the start (``Plan.outside``)."""
+        return f"{self.plan.outside} of {self.plan.clients} clients are external"
 
     def restore(self, chance: Random) -> str:
-        """It comes when everything else is over (``running.restoring``)."""
-        return "all will be lost in the end, and restored from a backup"
+        """Note the restore in the trace. It happens after the run (``runner.restore_scenario``)."""
+        return "the cluster will be destroyed at the end, and restored from a backup"
 
     def stranger(self, chance: Random) -> str:
-        """A cluster of the same name, but not the same one, wants one of our members (I1, I4)."""
+        """Make a foreign cluster with the same name try to add one of the members (I1, I4)."""
         target = self.any_machine(chance, self.cluster.sound_voters())
         if target is None or self.wiped:
-            return ""  # whoever has an empty disk may follow whom it likes
+            return ""  # a member with an empty disk may join any cluster
         stranger = self.cluster.stranger()
         if stranger is None:
             return ""
@@ -51,9 +51,7 @@ class Others(FaultContext):
             lambda participant: participant.add_participant(target.member, timeout=2.0)
         )
         future.add_done_callback(must_be_refused)
-        return f"a stranger wants {target}"
-
-    # -- clocks
+        return f"a foreign cluster tries to add {target}"
 
     def wall_clock(self, chance: Random) -> str:
         machine = self.any_machine(chance)
@@ -64,7 +62,7 @@ class Others(FaultContext):
         return f"the wall clock of {machine} jumps by {jump:g} s"
 
     def clock_ahead(self, chance: Random) -> str:
-        """What the master wrote meanwhile has times of the future (R10)."""
+        """Set the master's wall clock ahead for a while, so that entries get future times (R10)."""
         machine = self.any_machine(chance, self.cluster.masters)
         if machine is None:
             return ""
@@ -73,7 +71,7 @@ class Others(FaultContext):
 
         def correct() -> None:
             machine.wall_skew -= ahead
-            self.cluster.did(f"the wall clock of {machine} is right again")
+            self.cluster.did(f"the wall clock of {machine} is corrected")
 
         self.later(seconds, correct)
         return f"the wall clock of {machine} is {ahead:g} s ahead, for {seconds:.2f} s"
@@ -83,36 +81,35 @@ class Others(FaultContext):
         for machine in self.cluster.machines.values():
             machine.set_clock(rate=1.0 + chance.choice((-0.3, -0.05, 0.0, 0.05, 0.3)))
             said.append(f"{machine} {machine.clock.rate:g}")
-        return f"clocks run at {', '.join(said)}"
+        return f"clock rates are {', '.join(said)}"
 
     def lease_clock(self, chance: Random) -> str:
-        """Never by more than the members were told to expect (``max_clock_drift``): what is allowed
-        is shared by drift and jumps, since a lease of E may see both."""
+        """Make monotonic clocks drift or jump within ``max_clock_drift``. Drift and jumps share
+        that allowance, because both may occur during one lease.
+        """
         settings = self.plan.settings
         if "drift" not in self.plan.faults and chance.random() < 0.5:
             said = []
             for machine in self.cluster.machines.values():
                 machine.set_clock(rate=1.0 + chance.choice((-0.02, 0.0, 0.02)))
                 said.append(f"{machine} {machine.clock.rate:g}")
-            return f"clocks run at {', '.join(said)}"
+            return f"clock rates are {', '.join(said)}"
         struck = self.any_machine(chance)
         if struck is None:
             return ""
         now, timeout = self.cluster.world.now, settings.election_timeout_seconds
         if now < self._jumped_at + 3 * timeout:
-            return ""  # two jumps in one lease would be more than the members were told of
+            return ""  # two jumps during one lease would exceed max_clock_drift
         self._jumped_at = now
         jump = chance.choice((-1, 1)) * timeout * (0.02 if "drift" in self.plan.faults else 0.04)
         struck.set_clock(jump=jump)
         return f"the clock of {struck} jumps by {jump:g} s"
 
-    # -- members
-
     def membership(self, chance: Random) -> str:
-        """The spare machines are there from the beginning (``Plan.machines``)."""
+        """Change the membership continuously, using the spare machines of ``Plan.machines``."""
         task = self.cluster.world.outside.create_task(self.operators.run(chance))
         task.add_done_callback(ended_well)
-        return "the membership changes all the time"
+        return "the membership changes continuously"
 
     def remove_member(self, chance: Random) -> str:
         cluster, operators = self.cluster, self.operators
@@ -125,7 +122,7 @@ class Others(FaultContext):
         if chance.random() < 0.3:
             self.cut_off(target, self.a_while(chance))
         self._operate(operators.ask(via, Action.REMOVE, target))
-        return f"{target} is to be removed by {via}"
+        return f"the removal of {target} is requested through {via}"
 
     def _operate(self, what: Coroutine[Any, Any, object]) -> None:
         self.cluster.world.outside.create_task(what).add_done_callback(ended_well)
@@ -146,7 +143,7 @@ class Others(FaultContext):
             target.crash()
             target.wipe()
         self._operate(operators.replace(via, target))
-        return f"{target} gets an empty disk, and is to be replaced by {via}"
+        return f"the disk of {target} is wiped, and its replacement is requested through {via}"
 
     def transfer(self, chance: Random) -> str:
         operators = self.operators
@@ -155,10 +152,10 @@ class Others(FaultContext):
         if via is None or target is None:
             return ""
         self._operate(operators.ask(via, Action.TRANSFER, target))
-        return f"{via} is asked that {target} leads"
+        return f"a handover to {target} is requested through {via}"
 
     def members(self, chance: Random) -> str:
-        """Mostly sensible: somebody new, by somebody who belongs. Sometimes not."""
+        """Add a member: usually a new machine through a voter, sometimes any through any."""
         cluster = self.cluster
         if self.spare and chance.random() < 0.7:
             cluster.add_machine(self.spare.pop(0)).start()
@@ -173,7 +170,7 @@ class Others(FaultContext):
             lambda participant: participant.add_participant(target.member, timeout=5.0)
         )
         future.add_done_callback(ignore)
-        return f"{target} is to be added by {via}"
+        return f"the addition of {target} is requested through {via}"
 
     def old_image(self, chance: Random) -> str:
         machine = self.any_running(chance)
@@ -186,10 +183,10 @@ class Others(FaultContext):
             machine.crash()
             machine.disk.restore_image(image)
             self.later(0.1, machine.start)
-            self.cluster.did(f"{machine} gets its disk of {seconds:.2f} s ago")
+            self.cluster.did(f"the disk of {machine} is rolled back by {seconds:.2f} s")
 
         self.later(seconds, restore)
-        return f"an image of the disk of {machine} is taken, for later"
+        return f"the disk of {machine} is imaged for a later rollback"
 
     def lying_disk(self, chance: Random) -> str:
         machine = self.any_running(chance)
@@ -203,7 +200,7 @@ class Others(FaultContext):
             self.later(0.1, machine.start)
 
         self.later(self.a_while(chance), fails)
-        return f"the disk of {machine} lies"
+        return f"the disk of {machine} ignores syncs"
 
     def lost_majority(self, chance: Random) -> str:
         cluster = self.cluster
@@ -214,18 +211,18 @@ class Others(FaultContext):
             for machine in ids[: len(ids) // 2 + 1]:
                 machine.crash()
                 machine.is_lost = True
-            cluster.did("a majority is lost for good")
+            cluster.did("a majority is permanently lost")
 
         self.later(seconds, lose)
         return f"a majority will be lost after {seconds:.2f} s"
 
 
 def ended_well(task: asyncio.Task[Any]) -> None:
-    """An operator's work is done; what it found is the end of the simulation."""
+    """Re-raise the exception of a background task, which fails the simulation."""
     if not task.cancelled() and (error := task.exception()) is not None:
         raise error
 
 
 def must_be_refused(future: asyncio.Future[Any]) -> None:
     if future.exception() is None:
-        raise BrokenError("I1", "a member was taken in by another cluster")
+        raise BrokenError("I1", "a foreign cluster added a member of this cluster")

@@ -1,11 +1,11 @@
-"""The plan of a seed: which faults there are, when, and what the cluster and its clients look like.
+"""The plan of a seed: the cluster's size and settings, its clients, and the schedule of faults.
 
-Swarm testing (Groce and others, *Swarm Testing*, ISSTA 2012): a seed does not have a little of
-every fault but draws a subset of them, and strengths. So some seeds have nothing but lost messages,
-others nothing but broken disks, and what hides behind a combination meets all combinations.
+Plans use swarm testing (Groce and others, *Swarm Testing*, ISSTA 2012): each seed enables a random
+subset of the faults at a random intensity. Some seeds only lose messages and others only break
+disks, so bugs that need a particular combination eventually meet it.
 
-The plan is drawn before anything runs, as a list of numbered *actions*, each with a source of
-chance of its own. So a run can be repeated with fewer actions, and ``shrink`` does that.
+The plan is generated before the run, as a list of numbered *actions*, each with its own random
+generator. That lets ``shrink`` repeat a run with fewer actions.
 """
 
 from __future__ import annotations
@@ -23,11 +23,12 @@ class Fault(msgspec.Struct, frozen=True):
     """One kind of fault.
 
     Attributes:
-        name: As ``--faults`` takes it.
-        what: For people.
-        every_seconds: About how often it strikes where it is drawn; 0 for one that colours the
+        name: The name that ``--faults`` accepts.
+        what: A one-line description.
+        every_seconds: The approximate interval between injections; 0 if the fault lasts for the
             whole run.
-        likely: How likely a seed draws it. 0: only by name, because no cluster survives it.
+        likely: The probability that a seed enables the fault. 0 means only on request, because no
+            cluster can survive it.
     """
 
     name: str
@@ -38,98 +39,109 @@ class Fault(msgspec.Struct, frozen=True):
 
 FAULTS: tuple[Fault, ...] = (
     # processes
-    Fault("kill", "a process is killed, and comes back soon or late", 15, 0.5),
-    Fault("close", "a process is stopped in good order, and comes back", 20, 0.3),
-    Fault("power", "a machine loses power: what was not synced is kept, lost or torn", 15, 0.5),
+    Fault("kill", "a process is killed and later restarted", 15, 0.5),
+    Fault("close", "a process shuts down cleanly and is restarted", 20, 0.3),
+    Fault("power", "a machine loses power: unsynced writes are kept, lost or torn", 15, 0.5),
     Fault("power-in-operation", "the power fails between two file operations", 15, 0.5),
-    Fault("restart-all", "every process is killed, and all come back", 60, 0.2),
+    Fault("restart-all", "all processes are killed and restarted", 60, 0.2),
     Fault("power-all", "every machine loses power at once", 60, 0.2),
     Fault("kill-master", "the master is killed", 15, 0.3),
-    Fault("pause", "a process stops for a while; its clock runs", 20, 0.4),
-    Fault("freeze", "a process stops for a while, and its clock with it", 25, 0.25),
+    Fault("pause", "a process is suspended while its clock keeps running", 20, 0.4),
+    Fault("freeze", "a process is suspended, and its clock stops too", 25, 0.25),
     # disks
     Fault("slow-disk", "a disk is slow for a while", 25, 0.4),
-    Fault("hung-disk", "a disk finishes nothing for a while", 30, 0.3),
+    Fault("hung-disk", "a disk stops responding for a while", 30, 0.3),
     Fault("failed-sync", "a sync fails, its pages are dropped, the next one succeeds", 30, 0.3),
     Fault("failed-write", "a write fails", 40, 0.2),
-    Fault("full-disk", "a disk has no space for a while", 40, 0.25),
-    Fault("rot", "something at rest is damaged: a bit, a block, a misdirected block", 40, 0.25),
-    Fault("rot-last", "the very last write is damaged, at a member that is paranoid (W3)", 40, 0.2),
-    Fault("wipe", "a machine comes back with an empty disk", 60, 0.15),
-    Fault("flip-journal", "a bit of a journal flips under a member that runs", 30, 0.25),
-    Fault("flip-snapshot", "a bit of a snapshot flips", 25, 0.25),
+    Fault("full-disk", "a disk is full for a while", 40, 0.25),
+    Fault(
+        "rot", "stored data is corrupted: a bit, a zeroed block or a misdirected block", 40, 0.25
+    ),
+    Fault("rot-last", "the last write of a member with paranoid=True is corrupted (W3)", 40, 0.2),
+    Fault("wipe", "a machine restarts with an empty disk", 60, 0.15),
+    Fault("flip-journal", "a bit flips in the journal of a running member", 30, 0.25),
+    Fault("flip-snapshot", "a bit flips in a snapshot", 25, 0.25),
     # snapshots
-    Fault("snapshot-now", "somebody asks for a snapshot", 10, 0.3),
-    Fault("slow-snapshot", "writing a snapshot takes long for a while", 20, 0.25),
+    Fault("snapshot-now", "an operator requests a snapshot", 10, 0.3),
+    Fault("slow-snapshot", "snapshot writes are slow for a while", 20, 0.25),
     Fault("power-in-snapshot", "the power fails while a snapshot is written or received", 15, 0.3),
-    Fault("power-in-install", "the power fails while a snapshot takes the log's place", 15, 0.3),
+    Fault("power-in-install", "the power fails while a snapshot replaces the log", 15, 0.3),
     # the network
     Fault("loss", "messages are lost", 0, 0.35),
-    Fault("delay", "some messages are late, some very late", 0, 0.35),
+    Fault("delay", "some messages are delayed, by up to ten election timeouts", 0, 0.35),
     Fault("repeat", "messages arrive twice", 0, 0.3),
-    Fault("overtake", "messages overtake each other", 0, 0.3),
-    Fault("garble", "bits of frames flip, connections break in the middle of a frame", 0, 0.2),
-    Fault("replay", "something very old arrives once more", 8, 0.3),
-    Fault("misdeliver", "a message arrives at somebody else", 15, 0.2),
+    Fault("overtake", "messages are reordered", 0, 0.3),
+    Fault("garble", "frames are corrupted, or truncated by a connection reset", 0, 0.2),
+    Fault("replay", "an old message is delivered again", 8, 0.3),
+    Fault("misdeliver", "a message is delivered to the wrong machine", 15, 0.2),
     Fault("cut", "two machines cannot reach each other", 15, 0.4),
     Fault("one-way", "a link works in one direction only", 15, 0.35),
-    Fault("split", "the network falls into two parts", 20, 0.4),
-    Fault("bridge", "two parts are held together by one machine", 25, 0.25),
-    Fault("isolate", "a machine is cut off; it may still hear, or still speak", 20, 0.35),
-    Fault("isolate-master", "the master is cut off", 20, 0.35),
+    Fault("split", "the network is partitioned into two groups", 20, 0.4),
+    Fault("bridge", "the network is partitioned, but one machine reaches both groups", 25, 0.25),
+    Fault("isolate", "a machine is isolated, in one direction or both", 20, 0.35),
+    Fault("isolate-master", "the master is isolated", 20, 0.35),
     Fault("disconnect", "a connection is reset", 15, 0.3),
-    Fault("block", "messages of some kinds do not pass", 25, 0.25),
-    # on purpose, at the worst moment
-    Fault("configuration-then-cut", "who has just written a configuration is cut off", 20, 0.3),
+    Fault("block", "all messages of certain types are dropped", 25, 0.25),
+    # timed to hit a vulnerable step
+    Fault(
+        "configuration-then-cut",
+        "a master is isolated right after writing a configuration",
+        20,
+        0.3,
+    ),
     Fault(
         "one-accept",
-        "of what a master has just sent, one accept arrives; then it is cut off",
+        "a master is isolated after only one of its Accept messages was delivered",
         20,
         0.4,
     ),
     Fault(
         "restart-relay",
-        "who carries a client's change is killed, and is back before it is chosen",
+        "a member that relays a client's change restarts before the change commits",
         6,
         0.35,
     ),
-    Fault("lost-answer", "everybody is killed before a client hears of its change", 20, 0.25),
-    Fault("elections", "members stand for election though all is well", 15, 0.35),
-    Fault("duel", "several members stand for election at once, and accepts are lost", 25, 0.3),
-    Fault("twins", "two members lead one after the other in ballots of one number", 12, 0.25),
-    Fault("lease-edge", "a master is cut off, and the next one leads as soon as it may", 8, 0.25),
+    Fault("lost-answer", "all members are killed before a client gets its response", 20, 0.25),
+    Fault("elections", "members start elections although the master is healthy", 15, 0.35),
+    Fault("duel", "all members start elections at once, and Accept messages are lost", 25, 0.3),
+    Fault("twins", "two successive masters use the same ballot number", 12, 0.25),
+    Fault("lease-edge", "a master is isolated, and replaced as early as its lease allows", 8, 0.25),
     # applications
     Fault("slow-apply", "a state machine is slow for a while", 25, 0.3),
-    Fault("elsewhere", "clients that got no answer ask somebody else, too", 0, 0.4),
-    Fault("outside", "some clients are no members: they ask whom they reach, and repeat", 0, 0.4),
-    Fault("restore", "all is lost, and restored from a backup; old clients go on", 0, 0.2),
-    Fault("stranger", "another cluster tries to take in a member of this one", 20, 0.15),
+    Fault("elsewhere", "clients resend calls with an unknown outcome to another member", 0, 0.4),
+    Fault("outside", "some clients are external: they fail over between members and retry", 0, 0.4),
+    Fault(
+        "restore", "the cluster is restored from a backup while its clients keep running", 0, 0.2
+    ),
+    Fault("stranger", "a foreign cluster tries to add a member of this one", 20, 0.15),
     # clocks
     Fault("wall-clock", "a wall clock jumps", 20, 0.3),
     Fault("drift", "clocks run too fast or too slow", 0, 0.3),
     Fault("lease-clock", "clocks that leases depend on drift and jump, within the bound", 6, 0.25),
     Fault("clock-ahead", "a master's wall clock is far ahead, and is corrected", 10, 0.25),
     # settings
-    Fault("settings", "leases and times change member by member, each with a restart", 12, 0.2),
+    Fault("settings", "a rolling restart changes lease reads or the election timeout", 12, 0.2),
     # members
-    Fault("members", "members are added, while everything else goes on", 30, 0.4),
-    Fault("membership", "members come and go all the time, from one voter to all and back", 0, 0.3),
-    Fault("remove-member", "a member is removed, the master too, and who is cut off", 25, 0.25),
-    Fault("replace-wiped", "a machine gets an empty disk and takes its own place again", 25, 0.25),
+    Fault("members", "members are added under load", 30, 0.4),
+    Fault(
+        "membership", "the cluster keeps growing to all machines and shrinking to one voter", 0, 0.3
+    ),
+    Fault("remove-member", "a member is removed, possibly the master or an isolated one", 25, 0.25),
+    Fault("replace-wiped", "a member loses its disk and is readmitted", 25, 0.25),
     Fault("transfer", "the mastership is handed over", 10, 0.3),
-    # beyond what any member is asked to survive
-    Fault("old-image", "an old image of a disk is restored", 30, 0.0),
-    Fault("lying-disk", "a disk reports syncs that it did not do, and loses power", 30, 0.0),
-    Fault("lost-majority", "a majority of the disks is lost for good", 0, 0.04),
+    # outside the fault model
+    Fault("old-image", "a disk is rolled back to an old image", 30, 0.0),
+    Fault("lying-disk", "a disk ignores syncs, then loses power", 30, 0.0),
+    Fault("lost-majority", "a majority of the disks is permanently lost", 0, 0.04),
 )
 BY_NAME = {fault.name: fault for fault in FAULTS}
 
 NEED_OUTSIDERS = {"outside", "restart-relay", "lost-answer"}
-"""Faults of clients that are no members."""
+"""Faults that need external clients."""
 
 
 class Action(msgspec.Struct, frozen=True):
-    """Something that is done to the cluster ``at`` seconds after the trouble begins."""
+    """One injection of a fault, ``at`` seconds after fault injection begins."""
 
     number: int
     at: float
@@ -137,17 +149,18 @@ class Action(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What one seed does."""
+    """The configuration and fault schedule of one seed."""
 
     seed: int
     members: int
     spare: int
-    """Further machines, which may be added."""
+    """The number of extra machines that faults may create and add."""
     machines: int = 0
-    """How many there are from the beginning, those that belong to nothing included; at least those
-    that belong."""
+    """The number of machines at the start, including non-members. At least ``members`` are
+    created.
+    """
     seconds: float
-    """How long the trouble lasts."""
+    """The duration of fault injection, in virtual seconds."""
     faults: tuple[str, ...]
     actions: tuple[Action, ...]
     workload: str
@@ -159,11 +172,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def outside(self) -> int:
-        """How many of the clients are no members."""
+        """The number of external clients."""
         return self.clients - 1 if NEED_OUTSIDERS & set(self.faults) else 0
 
     def without(self, faults: frozenset[str]) -> Plan:
-        """The same without some kinds of faults."""
+        """Return a copy of the plan without the named faults."""
         return msgspec.structs.replace(
             self,
             faults=tuple(name for name in self.faults if name not in faults),
@@ -171,7 +184,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def only(self, numbers: frozenset[int]) -> Plan:
-        """The same with these actions only."""
+        """Return a copy of the plan with only the actions that have these numbers."""
         return msgspec.structs.replace(
             self, actions=tuple(action for action in self.actions if action.number in numbers)
         )
@@ -185,17 +198,17 @@ def draw(
     faults: tuple[str, ...] | None = None,
     workload: str | None = None,
 ) -> Plan:
-    """Draw the plan of a seed.
+    """Generate the plan of a seed.
 
     Arguments:
-        seed: Which one.
-        members: How many voters; drawn if None.
-        seconds: How long the trouble lasts; drawn if None.
-        faults: Their names; drawn if None.
-        workload: One of ``BUILT_IN``, or ``own``; drawn if None.
+        seed: The seed, which determines every random choice.
+        members: The number of voters; random if None.
+        seconds: The duration of fault injection in virtual seconds; random if None.
+        faults: The names of the faults to enable; random if None.
+        workload: The name of a built-in workload, or ``own``; random if None.
 
     Raises:
-        ValueError: there is no such fault.
+        ValueError: a fault name is unknown.
     """
     chance = Random(f"{seed}/plan")
     count = chance.choice((1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5))
@@ -205,12 +218,13 @@ def draw(
     drawn = tuple(
         fault.name
         for fault in FAULTS
-        # A source of its own for each, so that a new kind of fault leaves the others as they are.
+        # Each fault has its own generator, so adding a fault does not change which others a seed
+        # has.
         if Random(f"{seed}/draw {fault.name}").random() < min(0.9, fault.likely * share)
     )
     for name in faults or ():
         if name not in BY_NAME:
-            raise ValueError(f"no fault {name!r}; there are {', '.join(sorted(BY_NAME))}")
+            raise ValueError(f"unknown fault {name!r}; choose from {', '.join(sorted(BY_NAME))}")
     names = drawn if faults is None else tuple(f.name for f in FAULTS if f.name in faults)
     lasts = drawn_seconds if seconds is None else seconds
     small = chance.random() < 0.6
@@ -257,7 +271,7 @@ def draw(
 
 
 def _with_snapshots(seed: int, names: tuple[str, ...], settings: Settings) -> Settings:
-    """Settings under which snapshots are taken and sent in a short run, and leases in some."""
+    """Return settings that make a short run take and send snapshots. Some enable lease reads."""
     chance = Random(f"{seed}/snapshots")
     keep = chance.choice((1, 1, 5, 50, 1_000))
     settings = msgspec.structs.replace(
@@ -273,7 +287,7 @@ def _with_snapshots(seed: int, names: tuple[str, ...], settings: Settings) -> Se
     )
     aimed = "lease-clock" in names or "lease-edge" in names
     leases = Random(f"{seed}/leases").random() < 0.3 or aimed
-    # Where clocks run as they like the bound must be as wide.
+    # The drift fault needs a correspondingly wide bound.
     drift = 0.5 if "drift" in names else 0.1
     return msgspec.structs.replace(settings, lease_reads=leases, max_clock_drift=drift)
 
@@ -281,8 +295,7 @@ def _with_snapshots(seed: int, names: tuple[str, ...], settings: Settings) -> Se
 def _actions(
     seed: int, names: tuple[str, ...], seconds: float, strength: float
 ) -> tuple[Action, ...]:
-    """When each fault strikes. Each has a source of chance of its own, so leaving one out does not
-    move the others."""
+    """Schedule the faults. Each has its own generator, so omitting one does not move the others."""
     times: list[tuple[float, str]] = []
     for name in names:
         chance = Random(f"{seed}/{name}")

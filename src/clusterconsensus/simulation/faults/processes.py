@@ -1,4 +1,4 @@
-"""Faults of processes and of the power."""
+"""Process faults: kills, shutdowns, suspensions and power failures."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class Processes(FaultContext):
         machine = self.any_machine(chance, self.cluster.up)
         if machine is None:
             return ""
-        machine.close()  # and whatever stops by itself is started again
-        return f"{machine} is stopped in good order"
+        machine.close()  # the cluster restarts every process that exits by itself
+        return f"{machine} shuts down cleanly"
 
     def kill_master(self, chance: Random) -> str:
         machine = self.any_machine(chance, self.cluster.masters)
@@ -52,13 +52,13 @@ class Processes(FaultContext):
 
     def restart_all(self, chance: Random) -> str:
         self.kill_all(chance)
-        return "everybody is killed"
+        return "all processes are killed"
 
     def power_all(self, chance: Random) -> str:
         for machine in self.cluster.machines.values():
             machine.crash()
             self.restart_later(chance, machine)
-        return "the power fails everywhere"
+        return "all machines lose power"
 
     def pause(self, chance: Random) -> str:
         machine = self.any_running(chance)
@@ -68,7 +68,7 @@ class Processes(FaultContext):
         machine.loop.pause()
         self.band(machine, "paused")
         self.later(seconds, self.go_on, machine)
-        return f"{machine} is stopped for {seconds:.2f} s"
+        return f"{machine} is paused for {seconds:.2f} s"
 
     def freeze(self, chance: Random) -> str:
         machine = self.any_running(chance)
@@ -78,4 +78,4 @@ class Processes(FaultContext):
         machine.clock.freeze()
         self.band(machine, "frozen")
         self.later(seconds, self.go_on, machine)
-        return f"{machine} is frozen for {seconds:.2f} s, its clock too"
+        return f"{machine} and its clock are frozen for {seconds:.2f} s"

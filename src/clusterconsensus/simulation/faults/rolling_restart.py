@@ -1,4 +1,4 @@
-"""Settings that change member by member, each with a restart, as in every rolling upgrade."""
+"""A rolling restart that changes the settings of one member at a time."""
 
 from __future__ import annotations
 
@@ -22,8 +22,9 @@ class Rolling(Ballots):
         """What everybody is to have in the end."""
 
     def settings(self, chance: Random) -> str:
-        """Sometimes only a part of the members gets them; and sometimes the master is heard no more
-        just when another member is started anew."""
+        """Roll out new settings, sometimes to only some members. Sometimes the master is isolated
+        just as another member restarts.
+        """
         machines = list(self.cluster.machines.values())
         if chance.random() < 0.6:
             leases = not self._settings.lease_reads
@@ -41,7 +42,7 @@ class Rolling(Ballots):
         for place, machine in enumerate(chance.sample(machines, count)):
             restart = self._restart_and_elect if place == strikes else self._restart_with
             self.later(place * pause, restart, machine, self._settings)
-        return f"{said}, at {count} of {len(machines)} members, every {pause:.2f} s one"
+        return f"{said} on {count} of {len(machines)} members, one every {pause:.2f} s"
 
     def _restart_with(self, machine: Machine, settings: Settings) -> None:
         machine.settings = settings
@@ -50,8 +51,9 @@ class Rolling(Ballots):
             self.start_machine(machine)
 
     def _restart_and_elect(self, machine: Machine, settings: Settings) -> None:
-        """All but this one have forgotten the master when it is started anew: then its vote decides
-        whether another one leads (L2)."""
+        """Restart a member after all others have lost contact with the master, so that its vote
+        decides whether a successor is elected (L2).
+        """
         timeout = self.plan.settings.election_timeout_seconds
         masters = self.cluster.masters
         others = [each for each in self.cluster.machines.values() if each not in masters]

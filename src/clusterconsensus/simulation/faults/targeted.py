@@ -1,4 +1,4 @@
-"""Faults at the worst moment, on purpose."""
+"""Faults that are timed to hit a vulnerable step of the protocol."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ class Moments(Others):
                 strike(machine)
 
     def configuration_then_cut(self, chance: Random) -> str:
-        """The configuration is in one log only, or in two; and whoever goes on must find it."""
+        """Isolate a master whose new configuration is in at most two logs. Its successor must
+        discover that configuration.
+        """
         seconds = (2 + 2 * chance.random()) * self.plan.settings.election_timeout_seconds
         reaches, dies = chance.random() < 0.7, chance.random() < 0.5
 
@@ -44,7 +46,7 @@ class Moments(Others):
             others = [each for each in self.cluster.machines if each != machine.id]
             reached = others[chance.randrange(len(others))] if reaches and others else "nobody"
             self.cluster.did(
-                f"{machine} has written a configuration, reaches {reached}, and is cut off"
+                f"{machine} wrote a configuration, sends it to {reached}, and is isolated"
             )
 
             def cut_off() -> None:
@@ -54,7 +56,8 @@ class Moments(Others):
                     self.later(seconds, self.start_machine, machine)
 
             def lost(source: str, target: str, content: bytes) -> bool:
-                # Whoever has it does not stand: somebody else must find it there (E5, E6).
+                # The member that has the configuration must not be elected, so that another
+                # candidate has to adopt it (E5, E6).
                 return source == reached and kind_of(content) in ("Probe", "Prepare")
 
             network = self.cluster.network
@@ -74,7 +77,8 @@ class Moments(Others):
         self.armed.append(strike)
         added = self.members(chance)
         return (
-            f"whoever writes the next configuration will be cut off; {added or 'nobody is added'}"
+            "the next master that writes a configuration will be isolated; "
+            f"{added or 'no member is added'}"
         )
 
     def one_accept(self, chance: Random) -> str:
@@ -96,7 +100,7 @@ class Moments(Others):
 
             network = self.cluster.network
             network.filter = lost
-            self.cluster.did(f"one more accept of {machine} arrives, at {reached}")
+            self.cluster.did(f"{machine} is isolated after one more Accept reaches {reached}")
 
             def end() -> None:
                 if network.filter is lost:
@@ -105,10 +109,12 @@ class Moments(Others):
             self.later(seconds, end)
 
         self.armed_accepts.append(strike)
-        return "of the next accepts one will arrive"
+        return "only one of the next Accept messages will be delivered"
 
     def restart_relay(self, chance: Random) -> str:
-        """The answer comes to its next run, which carries somebody else's change by then (X4)."""
+        """Restart a member that is relaying a client's change. The response then reaches a new
+        process, which is relaying a different change by then (X4).
+        """
         after = chance.choice((0.0005, 0.002, 0.005))
         ends = (0.2 + 0.6 * chance.random()) * self.plan.settings.election_timeout_seconds
 
@@ -118,7 +124,7 @@ class Moments(Others):
             self.armed_relays[machine.id] = then
 
         def again(machine: Machine) -> None:
-            """What its new run carries first waits for acknowledgements while it dies once more."""
+            """Delay the commit of the new process's first relayed change, and restart again."""
             network = self.cluster.network
 
             def lost(source: str, target: str, content: bytes) -> bool:
@@ -132,28 +138,30 @@ class Moments(Others):
             self.later(after, restart, machine, lambda _: self.later(0.001, end))
             self.later(ends, end)
             self.cluster.sometimes["restarted with a client's change"] += 1
-            self.cluster.did(f"{machine} carries a client's change, and is started anew")
+            self.cluster.did(f"{machine} is restarted while relaying a client's change")
 
         self.armed_relays[""] = lambda machine: self.later(0.05, restart, machine, again)
-        return "whoever carries a client's change is started anew, and soon once more"
+        return "the next member that relays a client's change will be restarted twice"
 
     def lost_answer(self, chance: Random) -> str:
-        """It may be applied, and for a while nobody is there to tell (X4)."""
+        """Kill all members while a client's change is in flight. The change may have been applied,
+        but no member can report that until the cluster is back (X4).
+        """
         after = chance.choice((0.001, 0.002, 0.004))
 
         def strike(machine: Machine) -> None:
             self.later(after, self.kill_all, chance)
-            self.cluster.did(f"{machine} has a client's change, and everybody is killed")
+            self.cluster.did(f"all members are killed while {machine} relays a client's change")
 
         self.armed_relays[""] = strike
-        return "everybody will be killed when somebody has a client's change"
+        return "all members will be killed when one relays a client's change"
 
     def elections(self, chance: Random) -> str:
         machine = self.any_machine(chance, self.cluster.up)
         if machine is None:
             return ""
         self.stand(machine)
-        return f"{machine} stands for election"
+        return f"{machine} starts an election"
 
     def stand(self, machine: Machine) -> None:
         future = machine.ask(lambda participant: participant.start_election(timeout=1.0))
@@ -177,4 +185,7 @@ class Moments(Others):
                 network.filter = None
 
         self.later(seconds, end)
-        return f"everybody stands, and {share:.0%} of the rest is lost for {seconds:.2f} s"
+        return (
+            f"all members start elections, and {share:.0%} of other messages are lost for "
+            f"{seconds:.2f} s"
+        )

@@ -1,5 +1,5 @@
-"""Telling people what happened: the hash of a run, its recording, the page that draws it.
+"""Reporting a run: its trace hash, its recording, and an HTML page that visualizes it.
 
-``trace`` (what is hashed and written down), ``recording`` with ``latest`` (the data), ``report``
-with ``page`` and ``explanations`` (one self-contained file).
+``trace`` hashes events and passes them to ``recording``. ``report`` combines a recording with
+``page`` and ``explanations`` into one self-contained file.
 """

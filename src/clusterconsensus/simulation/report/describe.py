@@ -1,4 +1,4 @@
-"""Messages and entries in one line each, for stories and failing schedules."""
+"""One-line descriptions of messages and entries, for stories and counterexamples."""
 
 from __future__ import annotations
 
@@ -61,12 +61,12 @@ Show = Callable[[bytes], str]
 
 
 def plain(data: bytes) -> str:
-    """For changes and outcomes that are text themselves."""
+    """Decode a change or outcome that is plain text."""
     return data.decode("utf-8", "backslashreplace")
 
 
 def describe_entry(entry: Entry, results: Sequence[bytes | None] = (), show: Show = plain) -> str:
-    """``5@2:a x=1``; with what came of its changes where it was applied."""
+    """Describe an entry, as in ``5@2:a x=1``, with its results if they are given."""
     head = f"{entry.seq}@{entry.ballot}"
     if entry.kind == EntryKind.NOOP:
         return f"{head} noop"
@@ -90,7 +90,7 @@ def describe_entry(entry: Entry, results: Sequence[bytes | None] = (), show: Sho
 
 
 def describe_seats(configuration: Configuration) -> str:
-    """``a(voter) b(learner)``; with the priority where it is not the usual one."""
+    """Describe the members, as in ``a(voter) b(learner)``, with any non-default priority."""
     texts: list[str] = []
     for seat in configuration.seats:
         priority = "" if seat.priority == 1 else f", priority {seat.priority}"
@@ -114,7 +114,7 @@ def _verdict(refusal: Refusal) -> str:
 
 
 def describe(message: Message, show: Show = plain) -> str:
-    """One line that names the message and what matters in it."""
+    """Describe a message's type and main fields in one line."""
     match message:
         case Probe():
             return f"Probe {message.ballot}"
@@ -202,7 +202,7 @@ def _describe_request(message: Message, show: Show) -> str:
 
 
 def describe_change(message: ChangeMember) -> str:
-    """What is asked for, as in ``remove d``."""
+    """Describe a membership request, as in ``remove d``."""
     text = f"{Action(message.action).name.lower().replace('_', ' ')} {message.id}".rstrip()
     if message.action is Action.PRIORITY:
         text += f" {message.priority}"

@@ -10,27 +10,27 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 Text = str | Callable[[], str]
-"""A text, or what makes it when somebody wants to read it."""
+"""A text, or a function that produces it on demand."""
 
 T = TypeVar("T")
 
 
 class Latest(Generic[T]):
-    """The last ``limit`` things appended, numbered from 0 in the order of appending.
+    """A buffer of the last ``limit`` items, which are numbered from 0 in order of appending.
 
-    Twice as many may be held for a moment: dropping half of them at once makes each cheap.
+    It may briefly hold twice as many, because dropping items in bulk keeps appends cheap.
     """
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.items: list[tuple[float, T, Text]] = []
-        """When it happened, what, and the text of it."""
+        """The time, value and text of each item."""
         self.dropped = 0
         self.dropped_until = -math.inf
 
     @property
     def next(self) -> int:
-        """The number that the next one gets."""
+        """The number of the next item."""
         return self.dropped + len(self.items)
 
     def append(self, at: float, item: T, text: Text = "") -> None:
@@ -39,7 +39,7 @@ class Latest(Generic[T]):
         self.items.append((at, item, text))
 
     def get(self, number: int) -> T | None:
-        """None for what was dropped."""
+        """Return an item by number, or None if it was dropped."""
         place = number - self.dropped
         return self.items[place][1] if 0 <= place < len(self.items) else None
 

@@ -1,12 +1,11 @@
-"""What is kept of a simulated run, so that somebody can look at it afterwards.
+"""The recording of a simulated run, for later inspection.
 
-A ``Recording`` is plain data: it goes to JSON and back unchanged, and ``report.render`` makes a
-page of it. A ``Recorder`` is filled while the run goes on. It is called for every simulated event,
-so it does little then: it appends, it keeps a text as the function that would make it until the
-recording is asked for, and of every kind of thing it keeps the latest only. What had to go is
-counted, and the recording says from when on it is complete.
+A ``Recording`` is plain data that survives a JSON round trip, and ``report.render`` turns it into a
+page. A ``Recorder`` collects it during the run. The recorder is called for every event, so it only
+appends, formats texts lazily, and keeps only the latest events of each kind. The recording states
+how many events were dropped, and from which time it is complete.
 
-Nothing here knows members, networks or disks: whoever simulates says what happened.
+This module does not depend on the simulated members, network or disks; callers report all events.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ SpanKind = Literal["down", "paused", "frozen", "master", "candidate", "slow_disk
 
 
 class Finding(msgspec.Struct, kw_only=True):
-    """What is wrong with the run. ``rule`` is one of the protocol page: ``I-4``, ``X4``."""
+    """The violation in a run. ``rule`` is a protocol rule, such as ``I-4`` or ``X4``."""
 
     rule: str
     kind: FindingKind
@@ -58,12 +57,13 @@ class Finding(msgspec.Struct, kw_only=True):
 
 
 class Sent(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """A message. ``arrived_at`` is None for one that never got to its target."""
+    """A recorded message. ``arrived_at`` is None if it never reached its target."""
 
     id: int
     kind: str
-    """In lower case: ``accept``, ``probereply``. An ``accept`` without entries is ``heartbeat``,
-    and the answer to one is ``heartbeat_reply``."""
+    """The message type in lower case, such as ``accept``. An ``accept`` without entries is a
+    ``heartbeat``, and its response a ``heartbeat_reply``.
+    """
     source: str
     target: str
     sent_at: float
@@ -71,12 +71,13 @@ class Sent(msgspec.Struct, kw_only=True, omit_defaults=True):
     fate: Fate = "delivered"
     text: str = ""
     repeated: bool = False
-    """Whether it is a copy that the network made."""
+    """Whether the message is a duplicate that the network created."""
 
 
 class Mark(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """Something that happened at one member in no time. The text of ``commit`` and ``apply`` begins
-    with the sequence."""
+    """An instantaneous event on one member. For ``commit`` and ``apply``, the text starts with the
+    sequence.
+    """
 
     at: float
     member: str
@@ -85,25 +86,27 @@ class Mark(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class Span(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """A state that a member was in for a while; ``ends`` is None if the run ended first."""
+    """A period that a member spent in one state. ``ends`` is None if the run ended first."""
 
     member: str
     kind: SpanKind
     begins: float
     ends: float | None = None
     text: str = ""
-    """Of a ``master`` or ``candidate``: the ballot."""
+    """The ballot, for ``master`` and ``candidate``."""
 
 
 class InjectedAction(msgspec.Struct, kw_only=True):
-    """Something that was done to the cluster from outside."""
+    """An external action on the cluster, such as an injected fault."""
 
     at: float
     text: str
 
 
 class Cut(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """A link that carried nothing in this direction; ``ends`` is None if the run ended first."""
+    """A period in which one direction of a link was cut. ``ends`` is None if the run ended
+    first.
+    """
 
     source: str
     target: str
@@ -112,7 +115,7 @@ class Cut(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class ClientCall(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """One call of a client; ``returned`` is None for a call without an answer."""
+    """One call of a client. ``returned`` is None if the call got no response."""
 
     number: int
     client: str
@@ -121,23 +124,23 @@ class ClientCall(msgspec.Struct, kw_only=True, omit_defaults=True):
     invoked: float
     returned: float | None = None
     outcome: str = "waits"
-    """A word: ``ok``, ``not applied``, ``unknown``, ``waits``."""
+    """One of ``ok``, ``not applied``, ``unknown`` and ``waits``."""
     result: str = ""
     wrong: bool = False
-    """Whether this call is among those that show the violation."""
+    """Whether this call is evidence of the violation."""
 
 
 class Recording(msgspec.Struct, kw_only=True):
-    """All that is known of one run, in the order in which it happened."""
+    """The recorded events of one run, in chronological order."""
 
     title: str
     command: str
-    """What replays the run, to be typed into a shell."""
+    """The shell command that replays the run."""
     seed: int | None
     faults: list[str]
-    """The faults that the run had in its plan."""
+    """The faults in the run's plan."""
     members: list[str]
-    """In the order of their lines, from the top."""
+    """The member ids, in the diagram's order from the top."""
     clients: list[str]
     begins: float
     ends: float
@@ -151,26 +154,26 @@ class Recording(msgspec.Struct, kw_only=True):
     operations: list[ClientCall] = []
     log: list[str] = []
     dropped: dict[str, int] = {}
-    """How many earlier ones the recorder forgot, by the name of the field."""
+    """The number of older events that were dropped, by field name."""
     complete_from: float | None = None
-    """The time of the latest forgotten thing, None if nothing was forgotten."""
+    """The time of the latest dropped event, or None if none was dropped."""
 
 
 M = TypeVar("M", Sent, Mark)
 
 
 class Recorder:
-    """Keeps what happens. All times are virtual ones, in seconds or steps, and never go back.
+    """A collector of a run's events. Times are virtual seconds or steps, and must not decrease.
 
     Arguments:
-        title: What was run, in a few words.
-        command: What replays it.
-        seed: Of the run, if it has one.
-        faults: The faults of its plan.
-        members: Their ids, in the order of their lines; others are added as they appear.
+        title: A short title for the run.
+        command: The shell command that replays the run.
+        seed: The run's seed, if it has one.
+        faults: The faults in the run's plan.
+        members: The member ids in diagram order. Other members are added as they appear.
         axis: Whether times are seconds or numbered steps.
-        max_messages: How many messages are kept, the latest ones.
-        max_others: How many of every other kind of thing are kept.
+        max_messages: The number of most recent messages to keep.
+        max_others: The number of most recent events to keep of each other kind.
     """
 
     def __init__(
@@ -186,7 +189,7 @@ class Recorder:
         max_others: int = 20_000,
     ) -> None:
         if max_messages < 1 or max_others < 1:
-            raise ValueError("a recorder keeps at least one of everything")
+            raise ValueError("max_messages and max_others must be at least 1")
         self.title = title
         self.command = command
         self.seed = seed
@@ -209,7 +212,7 @@ class Recorder:
         self._latest = 0.0
 
     def member(self, member_id: str) -> None:
-        """Give a member its line, below those that are there."""
+        """Add a member's line at the bottom of the diagram."""
         self._members.setdefault(member_id)
 
     def sent(
@@ -222,7 +225,7 @@ class Recorder:
         *,
         repeated: bool = False,
     ) -> int:
-        """A message left its source. Returns the number to give to ``arrived``."""
+        """Record that a message was sent. Return the number to pass to ``arrived``."""
         self._note(at)
         number = self._messages.next
         message = Sent(
@@ -238,7 +241,7 @@ class Recorder:
         return number
 
     def arrived(self, number: int, at: float, fate: Fate = "delivered") -> None:
-        """What became of a message, and when; one that is lost or cut has no time of arrival."""
+        """Record a message's fate. A lost or cut message has no arrival time."""
         self._note(at)
         message = self._messages.get(number)
         if message is not None:
@@ -247,26 +250,26 @@ class Recorder:
                 message.arrived_at = at
 
     def mark(self, at: float, member: str, kind: MarkKind, text: Text = "") -> None:
-        """Something happened at a member."""
+        """Record an instantaneous event on a member."""
         self._note(at)
         self._marks.append(at, Mark(at=at, member=member, kind=kind), text)
 
     def span_begins(self, at: float, member: str, kind: SpanKind, text: str = "") -> None:
-        """A member is in a state from now on. It ends one of the same kind, if there is one."""
+        """Record that a member entered a state, ending any open span of the same kind."""
         self.span_ends(at, member, kind)
         span = Span(member=member, kind=kind, begins=at, text=text)
         self._open_spans[member, kind] = span
         self._spans.append(at, span)
 
     def span_ends(self, at: float, member: str, kind: SpanKind) -> None:
-        """It no longer is; nothing happens if it was not."""
+        """Record that a member left a state. Do nothing if it was not in that state."""
         self._note(at)
         span = self._open_spans.pop((member, kind), None)
         if span is not None:
             span.ends = at
 
     def cut(self, at: float, source: str, target: str) -> None:
-        """A link carries nothing in this direction from now on."""
+        """Record that one direction of a link was cut."""
         self._note(at)
         if (source, target) not in self._open_cuts:
             cut = Cut(source=source, target=target, begins=at)
@@ -274,55 +277,55 @@ class Recorder:
             self._cuts.append(at, cut)
 
     def healed(self, at: float, source: str, target: str) -> None:
-        """A link works again in this direction; nothing happens if it was not cut."""
+        """Record that one direction of a link was restored. Do nothing if it was not cut."""
         self._note(at)
         cut = self._open_cuts.pop((source, target), None)
         if cut is not None:
             cut.ends = at
 
     def did(self, at: float, text: str) -> None:
-        """Something was done to the cluster: a cut, a heal, a crash."""
+        """Record an external action, such as a partition or a crash."""
         self._note(at)
         self._world.append(at, InjectedAction(at=at, text=text))
 
     def invoked(self, at: float, client: str, member: str, call: str) -> int:
-        """A client called. Returns the number to give to ``returned``."""
+        """Record the invocation of a client's call. Return the number to pass to ``returned``."""
         self._note(at)
         self._clients.setdefault(client)
         number = self._operations.next
-        shown = ClientCall(number=number, client=client, member=member, call=call, invoked=at)
-        self._operations.append(at, shown)
+        record = ClientCall(number=number, client=client, member=member, call=call, invoked=at)
+        self._operations.append(at, record)
         return number
 
     def returned(self, number: int, at: float, outcome: str, result: str = "") -> None:
-        """A client has its answer. ``outcome`` is one word, see ``ClientCall``."""
+        """Record the response to a call. See ``ClientCall`` for the values of ``outcome``."""
         self._note(at)
-        shown = self._operations.get(number)
-        if shown is not None:
-            shown.returned, shown.outcome, shown.result = at, outcome, result
+        record = self._operations.get(number)
+        if record is not None:
+            record.returned, record.outcome, record.result = at, outcome, result
 
     def is_wrong(self, number: int) -> None:
-        """This call shows the violation."""
-        shown = self._operations.get(number)
-        if shown is not None:
-            shown.wrong = True
+        """Mark a call as evidence of the violation."""
+        record = self._operations.get(number)
+        if record is not None:
+            record.wrong = True
 
     def say(self, line: str) -> None:
-        """A line of the log of the run."""
+        """Append a line to the run's log."""
         self._log.append(self._latest, line)
 
     def violated(
         self, at: float, rule: str, kind: FindingKind, text: str, members: Sequence[str] = ()
     ) -> None:
-        """A rule does not hold. The first finding stays: what follows follows from it."""
+        """Record a violation. Only the first is kept, because later ones are its consequences."""
         self._note(at)
         if self.violation is None:
             self.violation = Finding(rule=rule, kind=kind, text=text, at=at, members=list(members))
 
     def recording(self, ends: float | None = None) -> Recording:
-        """What is kept so far; ``ends`` is now, by default the time of the last event.
+        """Return the recording so far. ``ends`` defaults to the time of the last event.
 
-        What is recorded afterwards does not change it.
+        Later events do not change the returned object.
         """
         messages = _with_texts(self._messages)
         marks = _with_texts(self._marks)
@@ -351,7 +354,7 @@ class Recorder:
             spans=spans,
             world=self._world.kept(),
             cuts=[structs.replace(cut) for cut in self._cuts.kept()],
-            operations=[structs.replace(shown) for shown in self._operations.kept()],
+            operations=[structs.replace(record) for record in self._operations.kept()],
             log=self._log.kept(),
         )
         limited: dict[str, Latest[Any]] = {

@@ -1,12 +1,12 @@
-"""The page that a failing run leaves behind: a space-time diagram, and all that explains it.
+"""The HTML report of a run: a space-time diagram with explanations.
 
-One HTML file that needs nothing else: no network, no server, no library. Members are horizontal
-lines, time runs to the right, a message is an arrow that leans by the time it took. The script and
-the style are package data in ``page/``; the recording goes in as JSON.
+The report is one self-contained file. Members are horizontal lines, time runs to the right, and
+messages are arrows between the lines. The script and style sheet are package data in ``page/``, and
+the recording is embedded as JSON.
 
-Texts in a recording come from states and clients, and nobody vouches for them. So what could end
-the script element is escaped in the JSON, the script writes texts as texts only, and the page
-forbids itself by its security policy to run or load anything but what is written here.
+Texts in a recording come from state machines and clients, so they are untrusted. The JSON escapes
+characters that could close the script element, the script inserts texts only as text nodes, and a
+content security policy blocks all other scripts and resources.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ SCRIPTS = (
     "lists.js",
     "main.js",
 )
-"""In the order in which they run: one function around all of them."""
+"""The scripts in execution order. They are wrapped in a single function."""
 
 _KINDS = {
-    "safety": "the cluster did what it must never do",
-    "liveness": "the cluster did not do what it must get done",
-    "crash": "the code itself failed",
+    "safety": "the cluster behaved incorrectly",
+    "liveness": "the cluster failed to make progress",
+    "crash": "the code raised an unexpected exception",
 }
 
 
@@ -53,8 +53,9 @@ def _hash(text: str) -> str:
 
 
 def _json(value: object) -> str:
-    """JSON that may stand in a script element: ``<`` never appears in it, nor do line ends of
-    Unicode that old scripts took for the end of a string."""
+    """Encode JSON that is safe inside a script element. It contains no ``<``, and no Unicode line
+    separators, which end a string in older JavaScript engines.
+    """
     text = msgspec.json.encode(value).decode()
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
@@ -62,12 +63,12 @@ def _json(value: object) -> str:
 
 
 def moment(at: float, axis: str) -> str:
-    """A time as it is said in a sentence: ``at 12.345 s``, ``at step 7``."""
+    """Format a time for use in a sentence: ``at 12.345 s`` or ``at step 7``."""
     return f"at step {at:g}" if axis == "steps" else f"at {at:.3f} s"
 
 
 def verdict(finding: Finding | None, axis: str) -> str:
-    """The outcome of a run in one sentence without its end."""
+    """Summarize the outcome of a run in one sentence, without a full stop."""
     if finding is None:
         return "No violation was found"
     if finding.kind == "crash":
@@ -76,7 +77,7 @@ def verdict(finding: Finding | None, axis: str) -> str:
 
 
 def render(recording: Recording) -> str:
-    """The page for one run, as the text of an HTML file (UTF-8)."""
+    """Render a recording as a self-contained HTML page, to be saved as UTF-8."""
     script = '"use strict";\n(() => {\n' + "\n".join(_part(name) for name in SCRIPTS) + "\n})();\n"
     style = _part("report.css")
     finding = recording.violation
@@ -102,6 +103,8 @@ def render(recording: Recording) -> str:
         "SCRIPT": script,
         "DATA": _json(data),
     }
-    pieces = _part("report.html").split("@@")
-    # Every second piece is a name: what is put in is never searched for names itself.
-    return "".join(parts[piece] if place % 2 else piece for place, piece in enumerate(pieces))
+    segments = _part("report.html").split("@@")
+    # Every second part is a placeholder. Inserted text is never scanned for placeholders.
+    return "".join(
+        parts[segment] if place % 2 else segment for place, segment in enumerate(segments)
+    )

@@ -1,9 +1,9 @@
-"""The trace: what happened, in order, as one hash; and, if wanted, as a recording for people.
+"""The trace of a run: a hash of all events in order, and optionally a recording of them.
 
-The hash covers every frame with its fate and the time of it, every start and end of a process,
-every mastership, and everything that the fault injector and the clients did. Two runs with an equal
-hash went the same way. It must not depend on the order of sets, on addresses of objects or on the
-version of Python, so that a seed means the same everywhere.
+The hash covers every frame with its fate and time, every process start and exit, every role change,
+and all actions of the fault injector and the clients. Runs with equal hashes are identical. The
+hash must not depend on set order, object addresses or the Python version, so that a seed means the
+same everywhere.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ FATES: dict[str, Fate] = {
 
 
 class Trace:
-    """The trace of one run. Also the network's watcher.
+    """The trace of one run. It also observes the network.
 
     Arguments:
-        recorder: Where everything is written down for people; None for the hash alone.
-        clock: The true time in seconds.
+        recorder: Records the events for a report; None to compute only the hash.
+        clock: Returns the true time in seconds.
     """
 
     def __init__(self, recorder: Recorder | None, clock: Callable[[], float]) -> None:
@@ -55,21 +55,21 @@ class Trace:
         return self._hash.hexdigest()
 
     def note(self, now: float, text: str) -> None:
-        """Something happened that is not a frame."""
+        """Add an event other than a frame to the hash."""
         data = text.encode("utf-8", "backslashreplace")
         self._update(_AT.pack(now, len(data)) + data)
 
-    # -- the network's watcher
+    # -- network events
 
     def on_sent(self, source: str, target: str, content: bytes, repeated: bool) -> int:
-        """A frame leaves. Returns its number."""
+        """Record that a frame was sent, and return its number."""
         if self.recorder is None:
             return 0
         kind, text = _read(content)
         return self.recorder.sent(self._clock(), kind, source, target, text, repeated=repeated)
 
     def on_fate(self, number: int, source: str, target: str, fate: str, frame: bytes) -> None:
-        """What became of a frame."""
+        """Record whether a frame was delivered."""
         now = self._clock()
         if fate == "delivered":
             self._update(_AT.pack(now, 0) + frame)
@@ -80,7 +80,7 @@ class Trace:
 
 
 def _read(content: bytes) -> tuple[str, Callable[[], str]]:
-    """The kind of a message as the recording names it, and its text for when it is wanted."""
+    """Return a message's kind for the recording, and a function that describes the message."""
     kind = kind_of(content).lower()
     body = content[2 + int.from_bytes(content[:2], "big") :]
     message = _decode_message(body)
@@ -90,7 +90,7 @@ def _read(content: bytes) -> tuple[str, Callable[[], str]]:
 
 
 def show_data(data: bytes) -> str:
-    """An encoded change, with the head of the witness, or an encoded outcome, as text."""
+    """Format an encoded outcome, or an encoded change with its operation prefix, as text."""
     for head, name in ((HEAD_BYTES, f"#{operation_of(data)} "), (1, "")):
         try:
             return f"{name}{msgspec.msgpack.decode(data[head:])!r}"

@@ -1,6 +1,5 @@
-"""Running seeds: one from beginning to end, many of them, and a failing one made smaller.
+"""Running one seed or many, and shrinking a failing one.
 
-``seeds`` (one) with ``final_checks`` (what is judged in the end), ``runner`` with ``worker_pool``
-(many, over
-processes), ``shrinking``.
+``seeds`` runs one seed and ends with ``final_checks``. ``runner`` runs many, optionally in a
+``worker_pool``. ``shrinking`` reduces a failing plan.
 """

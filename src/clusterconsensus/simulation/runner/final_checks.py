@@ -1,8 +1,7 @@
-"""What can only be judged in the end: durability, equal copies, snapshots, histories.
+"""The checks at the end of a run: durability, equal states, snapshots and linearizability.
 
-The judges that watch all the time (``invariants``, ``witness``) have said nothing until here. What
-is left is to hold the clients' notes against the log, the log against the disks, and the copies of
-the state against each other.
+They run only if the continuous checkers found no violation. They compare the clients' history with
+the log, the log with the disks, and the members' states with each other.
 """
 
 from __future__ import annotations
@@ -22,16 +21,17 @@ from clusterconsensus.simulation.incarnation import MemberIncarnation
 from clusterconsensus.state import whole
 
 MAX_CHECK_STEPS = 200_000
-"""Steps of the search for an order, for each key; a history that takes more is held against the
-log's order instead."""
+"""The linearizability search limit for each key. A history that exceeds it is checked in log order
+instead.
+"""
 
 
 class Verdicts:
-    """Judges one run.
+    """The final checks of one run.
 
     Arguments:
-        cluster: What ran.
-        clients: Who asked it.
+        cluster: The cluster to check.
+        clients: The clients, with their history.
     """
 
     def __init__(self, cluster: Cluster, clients: Clients) -> None:
@@ -39,10 +39,10 @@ class Verdicts:
         self.clients = clients
 
     def check(self) -> None:
-        """Judge everything.
+        """Run all final checks.
 
         Raises:
-            BrokenError: the first thing that does not hold.
+            BrokenError: a rule was violated.
         """
         cluster, ghost = self.cluster, self.cluster.ghost
         place_all(self.clients.history, ghost.places)
@@ -57,7 +57,7 @@ class Verdicts:
         self._check_history()
 
     def _check_durable(self) -> None:
-        """Everything acknowledged is on a majority of disks (I-21)."""
+        """Check that every acknowledged change is on a majority of disks (I-21)."""
         cluster, ghost = self.cluster, self.cluster.ghost
         voters = cluster.voters()
         for operation in self.clients.history.operations:
@@ -70,21 +70,23 @@ class Verdicts:
             held = ghost.holders(voters, floor, ghost.chosen[floor].ballot)
             lost = [name for name in voters if _is_lost(cluster.lives.get(name))]
             if len(held) + len(lost) < len(voters) // 2 + 1:
-                raise BrokenError("I-21", f"{floor} was acknowledged and is durable only at {held}")
+                raise BrokenError(
+                    "I-21", f"{floor} was acknowledged, but is durable only on {held}"
+                )
 
     def _check_told(self) -> None:
-        """Applications know whether they lead."""
+        """Check that each application was notified of its current role."""
         for machine in self.cluster.up:
-            participant, told = machine.participant, machine.listener.leads
-            if participant is not None and participant.is_master is not told:
+            participant, notified = machine.participant, machine.listener.leads
+            if participant is not None and participant.is_master is not notified:
                 raise BrokenError(
-                    "E9" if told else "E8",
-                    f"{machine} {'leads no more' if told else 'leads'}, and nobody told its "
-                    "application",
+                    "E9" if notified else "E8",
+                    f"{machine} {'is no longer master' if notified else 'is master'}, but its "
+                    "application was not notified",
                 )
 
     def _check_states(self) -> None:
-        """Equal copies; and a copy that is restored from a snapshot is equal too (I-14)."""
+        """Check that all states are equal, also after a snapshot round trip (I-14)."""
         cluster = self.cluster
         by_applied: dict[int, tuple[str, bytes]] = {}
         for machine in cluster.up:
@@ -108,12 +110,12 @@ class Verdicts:
             if whole(fresh.snapshot()) != snapshot:
                 raise BrokenError(
                     "I-14",
-                    f"the snapshot that {machine_id} took after {applied} changes is another one "
-                    "once it is installed",
+                    f"the snapshot that {machine_id} took after {applied} changes gives a "
+                    "different snapshot once installed",
                 )
 
     def _check_snapshots(self) -> None:
-        """What is on disk for the next start, or for others, is what it says (I-14)."""
+        """Check that the contents of every snapshot on disk match its header (I-14)."""
         ghost = self.cluster.ghost
         for machine in self.cluster.machines.values():
             if machine.life is None:
@@ -145,7 +147,7 @@ def _is_lost(life: MemberIncarnation | None) -> bool:
 
 
 def place_all(history: History, places: dict[int, int]) -> None:
-    """Give every operation the place that the log has given it, even those nobody was told of."""
+    """Set the log position of every committed operation, including unacknowledged ones."""
     for operation in history.operations:
         place = places.get(operation.number)
         if place is not None:
@@ -153,8 +155,11 @@ def place_all(history: History, places: dict[int, int]) -> None:
 
 
 def out_of_order(operations: list[Operation]) -> str | None:
-    """Whether the log contradicts the order in which clients were answered: an operation that had
-    returned before another one was called must stand before it (reads: must not see less)."""
+    """Describe a conflict between log order and real-time order, or return None.
+
+    An operation that returned before another was invoked must precede it in the log. A later read
+    must not see fewer changes.
+    """
     events: list[tuple[int, bool, Operation]] = []
     for operation in operations:
         if operation.place is None or operation.outcome == "not applied":
@@ -171,16 +176,16 @@ def out_of_order(operations: list[Operation]) -> str | None:
             if highest is None or place > (highest.place or 0.0):
                 highest = operation
         elif highest is not None and place < (highest.place or 0.0):
-            # A read's place stands between changes, so an equal read is not behind another.
+            # Reads are positioned between changes, so two reads of the same state compare equal.
             return (
-                f"{describe(operation)} stands before {describe(highest)}, which had returned "
+                f"{describe(operation)} is ordered before {describe(highest)}, which had returned "
                 "before it was called"
             )
     return None
 
 
 def against_model(operations: list[Operation], model: Model, places: dict[int, int]) -> str | None:
-    """Whether the results that clients got are those of the specification in the log's order."""
+    """Replay the operations in log order, and describe the first wrong result, if any."""
     state = model.initial()
     states: dict[Any, Any] = {}
     for operation in sorted(
@@ -193,7 +198,7 @@ def against_model(operations: list[Operation], model: Model, places: dict[int, i
         states[key] = after
         found = operation.result
         if operation.outcome == "ok" and _plain(found) != _plain(expected):
-            return f"{describe(operation)}: in the log's order it gives {expected!r}"
+            return f"{describe(operation)}: in log order it returns {expected!r}"
     return None
 
 

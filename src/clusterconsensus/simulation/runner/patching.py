@@ -1,13 +1,11 @@
-"""Diffs of functions, applied to the running program for a while.
+"""Temporary patching of functions in the running program, for deliberate bugs.
 
-A *hunk* names a function and has lines that leave it, lines that come, and lines that only show the
-place. What it replaces must stand in the function exactly once, so that code which has changed
-breaks the diff loudly instead of leaving a change that is none. How far the code is indented does
-not matter.
+A *hunk* names a function and lists removed, added and context lines. The old lines must occur
+exactly once in the function, at any indentation, so that an outdated diff fails instead of silently
+doing nothing.
 
-A function gets the code that it would have if its source were changed, and its own code back at the
-end. So whoever has imported it, or holds a bound method, has the change as well, and nothing on
-disk changes.
+Patching replaces a function's code object and restores it afterwards. Existing imports and bound
+methods therefore see the change, and no file is modified.
 """
 
 from __future__ import annotations
@@ -29,17 +27,17 @@ SOURCE = Path(__file__).parents[2]
 
 
 class StaleMutantError(Exception):
-    """A deliberate bug no longer fits the source that it changes."""
+    """A deliberate bug no longer matches the source that it patches."""
 
 
 @dataclass(frozen=True)
 class Hunk:
-    """A change in one function.
+    """A diff of one function.
 
     Arguments:
-        path: Of the module, below the package: ``consensus/master.py``.
-        function: Its qualified name there: ``Master._commit``.
-        lines: Each behind its sign: ``-`` leaves, ``+`` comes, a space stays.
+        path: The module's path within the package, such as ``consensus/master.py``.
+        function: The function's qualified name, such as ``Master._commit``.
+        lines: The diff lines, prefixed with ``-`` (removed), ``+`` (added) or a space (context).
     """
 
     path: str
@@ -52,28 +50,30 @@ class Hunk:
 
     @property
     def old(self) -> list[str]:
-        """What stands there without the change."""
+        """The lines before the change."""
         return [line[1:] for line in self.lines if line[0] != "+"]
 
     def change(self, source: list[str]) -> list[str]:
-        """The lines of the function with the change.
+        """Return the function's lines with this hunk applied.
 
         Raises:
-            StaleMutantError: what it replaces does not stand there exactly once.
+            StaleMutantError: the old lines do not occur exactly once.
         """
         old = self.old
-        places = list(find(old, source))
-        if len(places) != 1:
+        matches = list(find(old, source))
+        if len(matches) != 1:
             text = "\n".join(old)
-            raise StaleMutantError(f"{self.where}: {len(places)} places read\n{text}")
-        (place,) = places
+            raise StaleMutantError(
+                f"{self.where}: expected one match, found {len(matches)}, for\n{text}"
+            )
+        (place,) = matches
         shift = _indent(source[place]) - _indent(old[0])
         new = [" " * shift + line[1:] for line in self.lines if line[0] != "-"]
         return source[:place] + new + source[place + len(old) :]
 
 
 def find(lines: list[str], source: list[str]) -> Iterator[int]:
-    """Where these lines stand in a source, however far they are indented there."""
+    """Yield each index at which ``lines`` occur in ``source``, at any indentation."""
     wanted = _flush(lines)
     first = lines[0].strip()
     for place, line in enumerate(source):
@@ -91,27 +91,27 @@ def _indent(line: str) -> int:
 
 @dataclass(frozen=True)
 class Source:
-    """The lines of a module, and where its functions stand in them, by qualified name."""
+    """The lines of a module, and the line range of each function by qualified name."""
 
     lines: list[str]
     functions: dict[str, slice]
 
     def function(self, name: str) -> list[str]:
-        """The lines of one function; none if there is no such function."""
+        """Return the lines of a function, or an empty list if it does not exist."""
         return self.lines[self.functions.get(name, slice(0))]
 
 
 @cache
 def source(path: str) -> Source:
-    """A module of the library.
+    """Read and parse a module of the library.
 
     Raises:
-        StaleMutantError: there is none.
+        StaleMutantError: the module does not exist.
     """
     try:
         text = (SOURCE / path).read_text()
     except FileNotFoundError:
-        raise StaleMutantError(f"there is no {path}") from None
+        raise StaleMutantError(f"{path} does not exist") from None
     functions: dict[str, slice] = {}
 
     def visit(body: Iterable[ast.stmt], prefix: str) -> None:
@@ -127,10 +127,10 @@ def source(path: str) -> Source:
 
 @cache
 def changed(hunks: tuple[Hunk, ...]) -> dict[tuple[str, str], list[str]]:
-    """The lines of each function that these hunks change, with the changes; by path and name.
+    """Return the patched lines of each affected function, by path and name.
 
     Raises:
-        StaleMutantError: one of them does not fit.
+        StaleMutantError: a hunk does not match the source.
     """
     found: dict[tuple[str, str], list[str]] = {}
     for hunk in hunks:
@@ -144,16 +144,16 @@ def changed(hunks: tuple[Hunk, ...]) -> dict[tuple[str, str], list[str]]:
 
 @contextmanager
 def applied(hunks: tuple[Hunk, ...]) -> Iterator[None]:
-    """The context in which functions are changed.
+    """Apply hunks for the duration of a ``with`` block.
 
     Raises:
-        StaleMutantError: on entering: a hunk does not fit the source.
+        StaleMutantError: a hunk does not match the source.
     """
     with ExitStack() as stack:
         for path, function in changed(hunks):
             held = _function(path, function)
             code = _compiled(hunks, path, function)
-            if not code.co_freevars:  # as where a diff takes out the only super()
+            if not code.co_freevars:  # for example, the diff removed the only super() call
                 code = code.replace(co_freevars=held.__code__.co_freevars)
             stack.callback(setattr, held, "__code__", held.__code__)
             held.__code__ = code
@@ -162,13 +162,14 @@ def applied(hunks: tuple[Hunk, ...]) -> Iterator[None]:
 
 @cache
 def _compiled(hunks: tuple[Hunk, ...], path: str, function: str) -> CodeType:
-    """The code of a function with the changes. It is compiled alone, but for the classes that it
-    stands in and its line: whole modules take long."""
+    """Compile a patched function. Compiling a module is slow, so only the function is compiled,
+    inside its class headers and at its original line number.
+    """
     names = function.split(".")
     heads = [f"{'    ' * depth}class {name}:" for depth, name in enumerate(names[:-1])]
     above = [""] * (source(path).functions[function].start - len(heads))
     text = "\n".join([*above, *heads, *changed(hunks)[path, function]])
-    flags = annotations.compiler_flag  # as every module has it
+    flags = annotations.compiler_flag  # every module uses this future import
     code: CodeType = compile(text, f"<mutant of {path}>", "exec", flags, dont_inherit=True)
     for name in names:
         inner = [each for each in code.co_consts if isinstance(each, CodeType)]
@@ -177,7 +178,7 @@ def _compiled(hunks: tuple[Hunk, ...], path: str, function: str) -> CodeType:
 
 
 def _function(path: str, function: str) -> FunctionType:
-    """The function itself, behind whatever decorates it."""
+    """Return the plain function object, without decorators."""
     name = path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
     held: Any = importlib.import_module(f"clusterconsensus.{name}")
     for each in function.split("."):

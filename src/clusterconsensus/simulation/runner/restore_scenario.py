@@ -1,9 +1,8 @@
-"""A cluster is lost for good and restored from a backup, and its old clients go on as if nothing
-had happened (X6).
+"""A scenario in which a cluster is destroyed and restored while its clients keep running (X6).
 
-They have sessions that the backup knows, and some that it does not, and changes whose outcome they
-never heard. New clients come, too. Nobody may be given the answer to somebody else's change, and
-nobody may be told that a change is applied which is not.
+The backup contains only some of the clients' sessions, and some of their changes have unknown
+outcomes. New clients connect too. No client may receive the result of another client's change, or
+an acknowledgement of a change that was not applied.
 """
 
 from __future__ import annotations
@@ -29,16 +28,16 @@ from clusterconsensus.storage.token_floor import TokenJump
 
 BACKUP = "/backup"
 VISITORS = 6
-"""So many clients come right after the backup, and so many new ones after the restore."""
+"""The number of clients that connect right after the backup, and again after the restore."""
 START_SECONDS = 30.0
 
 
 class Restoring:
-    """The end of one cluster, and the beginning of the next one.
+    """The scenario that replaces a cluster with one restored from its backup.
 
     Arguments:
-        old: What is lost. It is at rest.
-        clients: Those of it that are no members go on.
+        old: The cluster to destroy. It must be idle.
+        clients: Its clients. The external ones continue with the new cluster.
     """
 
     def __init__(self, old: Cluster, clients: Clients) -> None:
@@ -50,16 +49,16 @@ class Restoring:
         self._new.trace = old.trace
 
     async def run(self) -> None:
-        """Live through it.
+        """Run the scenario.
 
         Raises:
-            BrokenError: a rule does not hold.
-            LivenessError: the restored cluster does not serve.
+            BrokenError: a rule was violated.
+            LivenessError: the restored cluster elected no master.
         """
         old, new, chance = self._old, self._new, self._chance
         backup = self._back_up()
         self._clients.left += self._visitors(old, "v")
-        going_on = [
+        in_flight = [
             asyncio.ensure_future(self._clients.call_outside(f"{place} late", client, chance))
             for place, client in enumerate(self._clients.left)
         ]
@@ -67,8 +66,8 @@ class Restoring:
         for machine in old.machines.values():
             machine.is_lost = True
             machine.kill()
-        old.did("everything is lost, and a new cluster begins with the backup")
-        await asyncio.gather(*going_on)
+        old.did("the cluster is destroyed, and a new one is restored from the backup")
+        await asyncio.gather(*in_flight)
         try:
             await self._begin(backup)
             await self._go_on()
@@ -76,7 +75,7 @@ class Restoring:
             new.end()
 
     def _back_up(self) -> bytes:
-        """A backup of somebody who runs."""
+        """Take a backup of a running voter."""
         machine = self._chance.choice(self._old.sound_voters())
         disk = Disk(machine.disk.snapshot_image())
         save(disk, DIRECTORY, BACKUP)
@@ -111,8 +110,7 @@ class Restoring:
             raise LivenessError(f"the restored cluster has no master: {machine.reason}")
 
     def _remember(self, machine: Machine, last_seq: int) -> None:
-        """What was chosen up to the backup is chosen here, and its last entry is the new
-        cluster's."""
+        """Give the new cluster's checker the entries in the backup, and the restore's own entry."""
         old, new = self._old.ghost, self._new.ghost
         *_, jump, last = directory_history(machine.disk, DIRECTORY).entries()
         added = {jump.seq: jump, last.seq: last}
@@ -126,7 +124,7 @@ class Restoring:
         new.refused = set(old.refused)
 
     async def _go_on(self) -> None:
-        """Old and new clients make changes at once, and old ones ask what became of others."""
+        """Run old and new clients concurrently, while old ones retry their unknown outcomes."""
         clients, new, chance = self._clients, self._new, self._chance
         clients.cluster = new
         self._judge_sessions()
@@ -136,12 +134,12 @@ class Restoring:
             client.failover.cluster_id = ""  # like a client that does not check it
             if client.unknown is not None:
                 calls.append(self._ask_again(client))
-        everybody = [*clients.left, *self._visitors(new, "w")]
-        chance.shuffle(everybody)
+        all_clients = [*clients.left, *self._visitors(new, "w")]
+        chance.shuffle(all_clients)
         for _ in range(3):
             calls += [
                 clients.call_outside(f"{place} later", client, chance)
-                for place, client in enumerate(everybody)
+                for place, client in enumerate(all_clients)
             ]
             await asyncio.gather(*calls)
             calls.clear()
@@ -149,17 +147,17 @@ class Restoring:
         self._old.sometimes.update(new.sometimes)
 
     def _judge_sessions(self) -> None:
-        """No session that an old client has a secret number of is known in the new cluster (X6)."""
+        """Check that the new cluster rejects the secret session numbers of the old one (X6)."""
         (machine, *_) = self._new.masters
         driver = machine.participant and machine.participant._driver
         for client in self._clients.left:
             number = client.session.id
             if driver and number >= FIRST_SECRET_NUMBER and driver.client_sessions._find(number):
-                text = f"{machine} takes session {number}, which was opened in another cluster"
+                text = f"{machine} accepted session {number}, which was opened in another cluster"
                 self._new.ghost.fail("X6", text)
 
     async def _ask_again(self, client: ExternalClient) -> None:
-        """Whoever gets an answer believes it."""
+        """Retry a client's change with an unknown outcome, and check the response."""
         assert client.unknown is not None
         operation, error = client.unknown
         ghost, number = self._new.ghost, operation.number

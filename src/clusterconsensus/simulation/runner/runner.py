@@ -1,12 +1,11 @@
-"""Many seeds, one after another or over several processes, and what they come to together.
+"""Running many seeds, in one process or several, and summarizing the results.
 
-A seed's run depends on the seed and on the options and on nothing else. So it does not matter which
-process runs it: results are handed on in the order of the seeds, and the first violation is that of
-the first seed that has one, whatever finished first. Nothing is lost: a seed that kills its process
-is a violation like any other (``worker_pool``).
+A run depends only on its seed and the options, not on the process that executes it. Results are
+reported in seed order, so the first violation does not depend on timing. A seed that kills its
+process is reported as a violation too (see ``worker_pool``).
 
-``REQUIRED`` names the rare paths that a long run must have come by. A simulator that never gets
-there would pass for ever and prove nothing.
+``REQUIRED`` lists the rare paths that a long run must cover. Without that check, a simulator that
+never reached them would always pass.
 """
 
 from __future__ import annotations
@@ -54,31 +53,31 @@ REQUIRED: tuple[str, ...] = (
     "transfer resumed after a cut",
     "unknown outcome learnt by asking again",
 )
-"""Names in ``Result.sometimes`` that a few hundred seeds with drawn faults must have reached."""
+"""The keys of ``Result.sometimes`` that a few hundred seeds with random faults must reach."""
 
 BEYOND = ("old-image", "lying-disk", "lost-majority")
-"""Faults that no cluster survives unharmed; who wants them names them."""
+"""Faults that no cluster survives unharmed. ``--faults all`` leaves them out."""
 
 FEW_BALLOTS = 3
 
 GRAVITY = ("safety", "crash", "liveness")
-"""Kinds of violations, the gravest first."""
+"""The kinds of violation, most severe first."""
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """What all seeds of a run have in common, in words that another process understands.
+    """The options that all seeds of a run share, in a form that can be sent to a worker.
 
     Attributes:
-        members: How many voters; drawn if None.
-        seconds: How long the trouble lasts, simulated; drawn if None.
-        faults: Their names; drawn if None.
-        workload: One of ``workloads.BUILT_IN``; drawn if None.
+        members: The number of voters; random if None.
+        seconds: The duration of fault injection in virtual seconds; random if None.
+        faults: The names of the faults to enable; random if None.
+        workload: The name of a built-in workload; random if None.
         state: ``package.module:Factory`` of a user's own state, or "".
-        changes: ``package.module:function`` that draws changes for it, or "".
-        actions: Only these actions of the plan, by their numbers; all if None.
-        until: Heal after so many simulated seconds though the plan goes on; never if None.
+        changes: ``package.module:function`` that generates changes for that state, or "".
+        actions: The numbers of the plan's actions to keep; all if None.
+        until: The virtual time in seconds at which to end fault injection early, or None.
         mutant: The name of a deliberate bug to run with, or "".
-        hunks: The diff of this bug.
+        hunks: The diff of that bug.
     """
 
     members: int | None = None
@@ -94,14 +93,14 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def are_default(self) -> bool:
-        """Whether everything is drawn, so that the rare paths can be expected."""
+        """Whether no option is set, so that a long run should cover all rare paths."""
         return self == Options()
 
     def plan(self, seed: int) -> Plan:
-        """The plan of a seed.
+        """Return the plan of a seed.
 
         Raises:
-            ValueError: there is no such fault, or no such action in the plan.
+            ValueError: a fault or action does not exist.
         """
         plan = self._drawn(seed)
         if self.actions is not None:
@@ -125,10 +124,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def make_workload(self) -> Workload | None:
-        """The user's own workload; None for the one that the plan names.
+        """Load the user's workload, or return None if the plan's built-in one applies.
 
         Raises:
-            LoadError: the state or the workload cannot be had.
+            LoadError: the state or the workload could not be loaded.
         """
         if not self.state:
             return None
@@ -138,11 +137,11 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         return OwnWorkload(loaded.factory, load_workload(self.changes), loaded.codec)
 
     def command(self, seed: int, plan: Plan | None = None) -> str:
-        """What repeats a seed, to be typed into a shell.
+        """Return the shell command that replays a seed.
 
         Arguments:
-            seed: Which one.
-            plan: The seed's plan, of which ``shrink`` may have left less.
+            seed: The seed.
+            plan: The plan to replay, if ``shrink`` has reduced it.
         """
         words = ["clusterconsensus", "simulate", "--seed", str(seed)]
         actions, until = self.actions, self.until
@@ -169,13 +168,13 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _short(value: float) -> str:
-    """The shortest text that is read as the same number."""
+    """Format a number briefly, without losing precision."""
     text = f"{value:g}"
     return text if float(text) == value else repr(value)
 
 
 def shortened(plan: Plan, seconds: float) -> Plan:
-    """The same, healed after so many seconds at the latest."""
+    """Return a copy of the plan whose fault injection ends after at most ``seconds``."""
     if seconds >= plan.seconds:
         return plan
     kept = tuple(action for action in plan.actions if action.at < seconds)
@@ -183,9 +182,9 @@ def shortened(plan: Plan, seconds: float) -> Plan:
 
 
 def in_use(plan: Plan) -> Plan:
-    """The same, with the faults that strike and no others."""
-    strike = {action.fault for action in plan.actions}
-    return plan.without(frozenset(name for name in plan.faults if name not in strike))
+    """Return a copy of the plan without the faults that have no actions."""
+    used = {action.fault for action in plan.actions}
+    return plan.without(frozenset(name for name in plan.faults if name not in used))
 
 
 def run_seed(
@@ -195,17 +194,17 @@ def run_seed(
     plan: Plan | None = None,
     recorder: Recorder | None = None,
 ) -> Result:
-    """Run one seed here and now. Whatever it does to this program's code is a result.
+    """Run one seed in this process. An exception during the run is returned as a violation.
 
     Arguments:
-        seed: Which one.
-        options: Those of the run.
-        plan: Another plan than the options give, such as a shrunk one.
-        recorder: Writes everything down.
+        seed: The seed.
+        options: The options of the run.
+        plan: A plan to use instead of the seed's own, such as a shrunk one.
+        recorder: Records the run for a report.
 
     Raises:
-        LoadError, ValueError: the options name what there is not.
-        StaleMutantError: their diff does not fit the source.
+        LoadError, ValueError: the options name something that does not exist.
+        StaleMutantError: the deliberate bug does not match the source.
     """
     chosen = options.plan(seed) if plan is None else plan
     workload = options.make_workload()
@@ -215,12 +214,12 @@ def run_seed(
         except (KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:
-            # SystemExit from a user's state, say. What was simulated is gone.
+            # For example SystemExit from a user's state. The run's statistics are lost.
             return lost(chosen, type(error).__name__, f"{type(error).__name__}: {error}")
 
 
 def lost(plan: Plan, rule: str, text: str) -> Result:
-    """The result of a seed of which nothing but its end is known."""
+    """Return the result of a seed that crashed without leaving any statistics."""
     return Result(
         seed=plan.seed,
         trace="",
@@ -240,12 +239,12 @@ def lost(plan: Plan, rule: str, text: str) -> Result:
 
 
 class Summary:
-    """What many seeds came to.
+    """The combined results of many seeds.
 
     Attributes:
-        seeds: How many were run.
-        events: Simulated events in all.
-        busy_seconds: Real seconds, those of all processes added.
+        seeds: The number of seeds run.
+        events: The total number of simulated events.
+        busy_seconds: The real time spent, summed over all processes.
         failures: Results with a violation, in the order of their seeds.
         sometimes: How often each rare path was taken.
     """
@@ -261,7 +260,7 @@ class Summary:
         self._ballots: list[int] = []
 
     def add(self, result: Result) -> None:
-        """Count one more."""
+        """Add the result of one seed."""
         self.seeds += 1
         self.events += result.events
         self.busy_seconds += result.real_seconds
@@ -275,19 +274,19 @@ class Summary:
 
     @property
     def events_per_second(self) -> float:
-        """Simulated events in one real second of one core."""
+        """Simulated events per real second, per core."""
         return self.events / self.busy_seconds if self.busy_seconds else 0.0
 
     @property
     def healed_timeouts(self) -> tuple[float, float] | None:
-        """How many election timeouts after healing a change was applied: median and worst."""
+        """The median and maximum time from healing to an applied change, in election timeouts."""
         if not self._timeouts:
             return None
         return statistics.median(self._timeouts), max(self._timeouts)
 
     @property
     def share_of_few_ballots(self) -> float | None:
-        """In which share of the seeds three ballots or fewer were led in meanwhile."""
+        """The fraction of seeds that elected at most three masters while recovering."""
         if not self._ballots:
             return None
         return sum(number <= FEW_BALLOTS for number in self._ballots) / len(self._ballots)
@@ -299,7 +298,7 @@ class Summary:
 
     @property
     def gravest(self) -> Result | None:
-        """The failure to look at first: safety before crash before liveness, then by seed."""
+        """The most severe failure: safety before crash before liveness, then in seed order."""
         return min(self.failures, key=_gravity, default=None)
 
 
@@ -321,18 +320,18 @@ def run_seeds(
 
     Arguments:
         numbers: The seeds; may be endless if ``seconds`` is given.
-        options: For all of them.
-        jobs: How many processes; 1 runs everything in this one.
-        keep_going: Go on after a violation.
-        seconds: Begin no further seed after so many real seconds.
-        on_result: Told each result, in the order of the seeds.
+        options: The options for all seeds.
+        jobs: The number of worker processes. With 1, seeds run in this process.
+        keep_going: Whether to continue after a violation.
+        seconds: The real time after which no further seed is started.
+        on_result: Called with each result, in seed order.
 
     Returns:
-        The summary. But for real seconds it does not depend on ``jobs``.
+        The summary. Apart from timings, it does not depend on ``jobs``.
 
     Raises:
-        LoadError, ValueError: the options name what there is not.
-        StaleMutantError: their diff does not fit the source.
+        LoadError, ValueError: the options name something that does not exist.
+        StaleMutantError: the deliberate bug does not match the source.
     """
     summary = Summary(options)
     ends = None if seconds is None else time.monotonic() + seconds
@@ -364,7 +363,7 @@ def _in_time(numbers: Iterable[int], ends: float) -> Iterator[int]:
 
 
 def default_jobs() -> int:
-    """As many processes as this one may use cores."""
+    """Return the number of cores available to this process."""
     if hasattr(os, "sched_getaffinity"):
         return max(1, len(os.sched_getaffinity(0)))
     return max(1, os.cpu_count() or 1)

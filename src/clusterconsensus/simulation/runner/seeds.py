@@ -1,10 +1,9 @@
-"""One seed: a cluster is founded, gets into trouble, is healed, and everything is checked.
+"""The run of one seed: form a cluster, inject faults, heal them, and check everything.
 
-In order: the machines start and become a cluster; clients work while the plan's actions strike; all
-is healed; within five election timeouts a change must be applied, and soon afterwards all members
-must have the same state and nobody may wait any more (I-22). What clients were told is then held
-against the log and against the sequential specification (I-16), and every copy of the state against
-the others.
+Clients make calls while the plan's faults are injected. After healing, a change must be applied
+within five election timeouts. Soon afterwards all members must have the same state, and no call may
+be pending (I-22). Finally the clients' results are checked against the log and the sequential
+specification (I-16), and the members' states against each other.
 """
 
 from __future__ import annotations
@@ -40,20 +39,23 @@ from clusterconsensus.simulation.world.loop import StalledError, World
 from clusterconsensus.simulation.world.wire_formats import check_of
 
 HEALED_WITHIN_TIMEOUTS = 5
-"""How many election timeouts after healing a change must be applied at the latest."""
+"""The number of election timeouts after healing within which a change must be applied."""
 
 REST_SECONDS = 30.0
-"""How long after that the members may take to become equal."""
+"""The time that members then have to converge."""
 
 LAST_CALL_SECONDS = 60.0
-"""How long after that somebody may still wait: an operator may be patient."""
+"""The time that pending requests then have to finish. Operators use long timeouts."""
 
 Kind = Literal["safety", "liveness", "crash"]
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """What a seed found. ``kind`` tells a wrong answer from no answer and from a defect of the
-    program (or of the simulator) that shows as an exception."""
+    """A failure that a seed found.
+
+    ``kind`` is ``safety`` for incorrect behaviour, ``liveness`` for a lack of progress, or
+    ``crash`` for an unexpected exception in the library or the simulator.
+    """
 
     kind: Kind
     rule: str
@@ -65,12 +67,12 @@ class Violation(msgspec.Struct, frozen=True):
 
 
 class Result(msgspec.Struct, kw_only=True):
-    """What one seed did.
+    """The result and statistics of one seed.
 
-    ``trace`` is the hash of everything that happened; ``events`` how many callbacks ran;
-    ``real_seconds`` how long that took; ``healed_seconds`` after how long a change was applied
-    again, in virtual seconds, and ``ballots`` how many ballots were led in meanwhile, both None
-    where nothing had to.
+    ``trace`` is the hash of everything that happened, ``events`` the number of callbacks, and
+    ``real_seconds`` the time that they took. ``healed_seconds`` is the virtual time from healing to
+    the next applied change, and ``ballots`` the number of masters elected in that time. Both are
+    None if the cluster did not recover.
     """
 
     seed: int
@@ -96,15 +98,15 @@ def run(
     workload: Workload | None = None,
     recorder: Recorder | None = None,
 ) -> Result:
-    """Run a plan from beginning to end.
+    """Run a plan in a new simulated cluster.
 
     Arguments:
-        plan: From ``plan.draw``.
-        workload: What clients do; by default the one that the plan names.
-        recorder: Writes everything down for people. It does not change what happens.
+        plan: A plan from ``draw``.
+        workload: The workload; by default the one that the plan names.
+        recorder: Records the run for a report, without affecting it.
 
     Returns:
-        What it did, and the first thing that was wrong.
+        The run's statistics, and its first violation if there was one.
     """
     work: Workload = workload or (
         StoreWorkload(plan.workload) if plan.workload in RECIPES else built_in(plan.workload)
@@ -161,7 +163,7 @@ def _told(error: BaseException) -> str:
 
 
 class Trial:
-    """The course of one run."""
+    """The phases of one run."""
 
     def __init__(self, world: World, cluster: Cluster, plan: Plan, workload: Workload) -> None:
         self.world = world
@@ -188,12 +190,12 @@ class Trial:
         await cluster.found("abcdefghi"[: plan.members])
         for machine_id in "abcdefghi"[plan.members : plan.machines]:
             cluster.add_machine(machine_id).start()
-        # What they submit must be what JSON holds, as it is in the workloads of this package.
+        # External clients need a workload whose calls are valid JSON.
         outside = plan.outside if self.workload.name in PLAIN else 0
         self.clients.start(plan.clients, outside)
         if self.company is not None:
             self.company.start()
-        cluster.did("trouble begins")
+        cluster.did("fault injection begins")
         self.injector.start()
         await asyncio.sleep(plan.seconds)
         self.injector.heal()
@@ -207,7 +209,7 @@ class Trial:
             await Restoring(cluster, self.clients).run()
 
     async def _comes_back(self) -> None:
-        """A change is applied soon (I-22)."""
+        """Check that a change is applied and read soon after healing (I-22)."""
         cluster, world = self.cluster, self.world
         timeout = self._election_timeout()
         healed_at = world.now
@@ -223,11 +225,12 @@ class Trial:
                 if operation.outcome == "ok" and await self._reads(machine):
                     break
             if world.now >= ends and not is_served and (seconds := self._served_seconds()):
-                # The majority may need one that gets a snapshot first, at the pace that was drawn.
+                # The majority may depend on a member that is still receiving a rate-limited
+                # snapshot.
                 is_served, ends = True, world.now + seconds + timeout
             if world.now >= ends:
                 raise LivenessError(
-                    f"no change is applied and read within {HEALED_WITHIN_TIMEOUTS} election "
+                    f"no change was applied and read within {HEALED_WITHIN_TIMEOUTS} election "
                     f"timeouts ({ends - healed_at:g} s) after healing: {self._why()}"
                 )
             await asyncio.sleep(0.01)
@@ -235,12 +238,12 @@ class Trial:
         self.ballots = len(cluster.ghost.masters) - masters
 
     def _election_timeout(self) -> float:
-        """The longest of any member."""
+        """Return the longest election timeout of any member."""
         machines = self.cluster.machines.values()
         return max(machine.settings.election_timeout_seconds for machine in machines)
 
     async def _time_goes_on(self) -> None:
-        """Replicated time passes, though the log may be of the future (R10)."""
+        """Check that replicated time advances even if the log has future timestamps (R10)."""
         cluster, world = self.cluster, self.world
         chance = world.chance("time")
         found: list[tuple[float, float]] = []
@@ -257,11 +260,12 @@ class Trial:
         if second - first < (asked_at - answered_at) / 2:
             raise BrokenError(
                 "R10",
-                f"replicated time goes on by {second - first:g} s in {asked_at - answered_at:g} s",
+                f"replicated time advanced by only {second - first:g} s in "
+                f"{asked_at - answered_at:g} s",
             )
 
     def _served_seconds(self) -> float:
-        """How long the snapshots take, in seconds, that a master is still sending."""
+        """Return the time in seconds that the current snapshot transfers still need."""
         rest = [
             sending.snapshot.size_bytes - sending.acked
             for machine in self.cluster.masters
@@ -283,7 +287,7 @@ class Trial:
         return operation
 
     async def _reads(self, machine: Machine) -> bool:
-        """Whether a linearizable read at this member succeeds."""
+        """Return whether a linearizable read on this member succeeds."""
         seconds = self._election_timeout()
         try:
             await machine.ask(
@@ -294,7 +298,7 @@ class Trial:
         return True
 
     def _why(self) -> str:
-        """What each member is doing."""
+        """Describe the state of each member, for an error message."""
         parts = []
         for machine in self.cluster.machines.values():
             life = machine.life
@@ -309,7 +313,7 @@ class Trial:
         return "; ".join(parts)
 
     async def _ends(self) -> None:
-        """Every client gets its answer; every member gets everything."""
+        """Wait until all calls have finished and all members have converged."""
         cluster = self.cluster
         self.clients.stop()
         await self.clients.ended()
@@ -325,24 +329,26 @@ class Trial:
         seconds = REST_SECONDS + self._served_seconds()
         if not await cluster.until(lambda: not self._unrest(), seconds):
             raise LivenessError(
-                f"the members are not equal {seconds:g} s after healing: {self._unrest()}"
+                f"the members did not converge within {seconds:g} s after healing: {self._unrest()}"
             )
         await self._comes_to_rest()
 
     async def _comes_to_rest(self) -> None:
-        """Nothing is under way any more, and nobody waits: what is left would be left for ever."""
+        """Wait until no member has pending work. Anything that remains is a leak."""
         ends = self.world.now + LAST_CALL_SECONDS
         while left := self._left_over():
             if self.world.now >= ends:
-                raise LivenessError(f"after {LAST_CALL_SECONDS:g} s of rest {left}")
+                raise LivenessError(
+                    f"work is still pending after {LAST_CALL_SECONDS:g} idle seconds on {left}"
+                )
             await asyncio.sleep(0.25)
 
     def _left_over(self) -> str:
-        """What a member still holds that ends by itself; empty when there is nothing."""
+        """Describe pending work on any member, or return "" if there is none."""
         up = {machine.life.name: machine for machine in self.cluster.up if machine.life}
         for name, machine in up.items():
             if machine.life is not None and machine.life.local.role is Role.UNJOINED:
-                continue  # once it is added again, it goes on with what it has received
+                continue  # it keeps received data, to resume when it is added again
             if left := left_over(machine.participant):
                 return f"{machine}: {left}"
             if self.cluster.leads(machine) and (
@@ -352,7 +358,7 @@ class Trial:
         return ""
 
     def _unrest(self) -> str:
-        """What keeps the cluster from being at rest; empty when nothing does."""
+        """Describe why the cluster has not converged, or return "" if it has."""
         cluster = self.cluster
         masters = [
             machine
@@ -377,11 +383,11 @@ class Trial:
             if local.recovering:
                 return f"{life} has no vote yet"
             if seat.promoting:
-                return f"{life} is no voter yet"
+                return f"{life} is not a voter yet"
         return self._unaware()
 
     def _unaware(self) -> str:
-        """Who was removed and does not know it, though it could have asked (M8)."""
+        """Describe a removed member that is unaware of it, although it can reach a peer (M8)."""
         cluster = self.cluster
         for name in cluster.ghost.removed:
             life = cluster.lives.get(name)
@@ -394,7 +400,7 @@ class Trial:
         return ""
 
     def _could_tell(self, name: Incarnation) -> bool:
-        """Whether a member is there and has a seat, so that it knows who was removed."""
+        """Return whether a member is running and in the configuration, so it knows of removals."""
         life = self.cluster.lives.get(name)
         if life is None or life.machine.life is not life or not life.is_up:
             return False
@@ -412,7 +418,7 @@ class _Capture(logging.Handler):
 
 @contextlib.contextmanager
 def _quiet(recorder: Recorder | None) -> Iterator[None]:
-    """Keep the members' log out of the program's; into the recording, if there is one."""
+    """Redirect the members' log messages to the recorder, or suppress them if there is none."""
     logger = logging.getLogger("clusterconsensus")
     level, propagate = logger.level, logger.propagate
     handler = None if recorder is None else _Capture(recorder)
@@ -433,8 +439,9 @@ def _quiet(recorder: Recorder | None) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _no_collector() -> Iterator[None]:
-    """One run makes little garbage in circles and many small objects: the cyclic collector would
-    look at them again and again. It runs once, afterwards."""
+    """Disable the cyclic garbage collector. A run allocates many small objects but few cycles, so
+    collections would be wasted.
+    """
     enabled = gc.isenabled()
     gc.disable()
     try:

@@ -1,12 +1,12 @@
-"""From a plan that fails to a smaller one that fails in the same way.
+"""Shrinking a failing plan to a smaller one that fails in the same way.
 
-Actions draw from sources of chance of their own, so a plan can be repeated with fewer of them.
-First whole kinds of faults are left out, then actions, by halves and then one by one (Zeller and
-Hildebrandt, *Simplifying and Isolating Failure-Inducing Input*, 2002), then the end comes earlier.
-A candidate counts if it breaks the same rule in the same way; what it breaks it by may differ.
+Each action has its own random generator, so a plan can be rerun with fewer actions. The search
+first omits kinds of faults, then ever smaller groups of actions (Zeller and Hildebrandt,
+*Simplifying and Isolating Failure-Inducing Input*, 2002), and then shortens the run. A candidate is
+kept if its violation has the same rule and kind; the details may differ.
 
-Each try is a whole run, so there is a limit to them. Within it the outcome depends on the plan
-alone; only the limit of real seconds, which is there for slow machines, may end it earlier.
+Each attempt is a complete run, so their number is limited. The result depends only on the plan,
+unless a slow host reaches the time limit first.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ Run = Callable[[Plan], Result]
 
 BUDGET_RUNS = 60
 BUDGET_SECONDS = 60.0
-"""Real seconds."""
+"""The default time limit, in real seconds."""
 
 SHORTEST_SECONDS = 0.5
-"""A plan is not cut further than to this, simulated."""
+"""The minimum duration of a shrunk plan, in virtual seconds."""
 
 
 def shrink(
@@ -40,18 +40,18 @@ def shrink(
     """Make a failing plan smaller.
 
     Arguments:
-        plan: It fails.
-        violation: How.
+        plan: The failing plan.
+        violation: The violation to reproduce.
         run: Runs a plan.
-        budget_runs: How many runs it may take at most, the last one included.
-        budget_seconds: Real seconds after which no further run begins.
+        budget_runs: The maximum number of runs.
+        budget_seconds: The real time after which no further run is started.
 
     Returns:
-        The smallest failing plan that was found, with actions left out and perhaps an earlier end,
-        and the result of its run. It is the given one if nothing smaller fails in the same way.
+        The smallest failing plan found, and the result of its run. This is the original plan if no
+        smaller one fails in the same way.
 
     Raises:
-        ValueError: the plan itself does not fail in this way, so there is nothing to go by.
+        ValueError: the original plan does not reproduce the violation.
     """
     search = _Search(plan, violation, run, budget_runs, budget_seconds)
     search.leave_out_kinds()
@@ -73,8 +73,8 @@ class _Search:
         self.result = run(plan)
         if not self._is_same(self.result):
             raise ValueError(
-                f"seed {plan.seed} does not break {violation.rule} again ({violation.kind}): "
-                f"{self.result.violation or 'nothing is wrong'}"
+                f"seed {plan.seed} did not reproduce the violation of {violation.rule} "
+                f"({violation.kind}): {self.result.violation or 'the run passed'}"
             )
 
     def _is_same(self, result: Result) -> bool:
@@ -85,7 +85,7 @@ class _Search:
         )
 
     def _try(self, plan: Plan) -> bool:
-        """Whether a smaller plan fails too. It is the one to go on with then."""
+        """Run a smaller plan. If it fails in the same way, keep it and return True."""
         if self.runs_left <= 0 or time.monotonic() >= self.ends:
             return False
         self.runs_left -= 1
@@ -96,7 +96,7 @@ class _Search:
         return True
 
     def leave_out_kinds(self) -> None:
-        """First all of them, then half, then single ones."""
+        """Try omitting all kinds of faults, then half of them, then each one."""
         numbers = tuple(action.number for action in self.plan.actions)
         if not numbers or self._try(self.plan.only(frozenset())):
             return
@@ -110,7 +110,7 @@ class _Search:
                 self._try(self.plan.without(frozenset((kind,))))
 
     def leave_out_actions(self) -> None:
-        """Halves, quarters and so on, down to single ones."""
+        """Try omitting halves of the actions, then quarters, down to single actions."""
         size = len(self.plan.actions) // 2
         while size >= 1:
             start = 0
@@ -123,7 +123,7 @@ class _Search:
         self.plan = in_use(self.plan)
 
     def end_earlier(self) -> None:
-        """Soon after the last action, or else somewhere between there and the end."""
+        """Try ending the run soon after the last action, or else bisect its duration."""
         last = max((action.at for action in self.plan.actions), default=0.0)
         for seconds in (1.0, 3.0):
             end = _rounded(last + seconds)
@@ -139,10 +139,10 @@ class _Search:
 
 
 def _kinds(plan: Plan) -> tuple[str, ...]:
-    """The kinds of faults that strike, in the order of their first time."""
+    """Return the faults that have actions, in order of first occurrence."""
     return tuple(dict.fromkeys(action.fault for action in plan.actions))
 
 
 def _rounded(seconds: float) -> float:
-    """To hundredths, upwards, so that a command is short and nothing that was meant is cut off."""
+    """Round up to hundredths, to keep the replay command short without dropping an action."""
     return int(seconds * 100 + 1) / 100

@@ -1,4 +1,4 @@
-"""Fresh interpreters that run a part of this program: what they are born with, and how they end."""
+"""Helpers for running Python subprocesses and describing their failures."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ import sys
 
 
 def environment(**more: str) -> dict[str, str]:
-    """This process's own, with which a child finds the same modules."""
+    """Return this process's environment, with a ``PYTHONPATH`` that finds the same modules."""
     here = os.getcwd()
     path = os.pathsep.join(entry or here for entry in sys.path)
     return {**os.environ, "PYTHONPATH": path, **more}
 
 
 def answer(*arguments: str, given: bytes = b"", timeout: float = 60.0, **more: str) -> bytes:
-    """What a fresh interpreter prints that is started with these arguments and runs to its end.
+    """Run a new Python interpreter with these arguments, and return its standard output.
 
     Arguments:
-        given: Its standard input.
-        timeout: Seconds after which it is killed.
-        more: What is in its environment beside this process's own.
+        given: The standard input.
+        timeout: The time in seconds after which the process is killed.
+        more: Additional environment variables.
 
     Raises:
-        ChildProcessError: it failed; the text says how.
-        TimeoutError: it took too long.
+        ChildProcessError: the process failed.
+        TimeoutError: the process timed out.
     """
     try:
         ended = subprocess.run(
@@ -37,18 +37,18 @@ def answer(*arguments: str, given: bytes = b"", timeout: float = 60.0, **more: s
         )
     except subprocess.TimeoutExpired as error:
         words = last_words(error.stderr or b"")
-        raise TimeoutError(f"is not done after {timeout:g} seconds{words}") from None
+        raise TimeoutError(f"timed out after {timeout:g} seconds{words}") from None
     if ended.returncode:
         raise ChildProcessError(how_it_ended(ended.returncode) + last_words(ended.stderr))
     return ended.stdout
 
 
 def how_it_ended(code: int) -> str:
-    """What an exit code says, for people."""
-    return f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}"
+    """Describe an exit code."""
+    return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
 
 
 def last_words(errors: bytes) -> str:
-    """The end of what a child wrote to its standard error, to be put behind how it ended."""
+    """Format the last lines of a standard error output as a suffix for an error message."""
     last = errors.decode("utf-8", "replace").strip().splitlines()[-3:]
-    return f"; its last words: {' | '.join(last)}" if last else ""
+    return f"; stderr: {' | '.join(last)}" if last else ""

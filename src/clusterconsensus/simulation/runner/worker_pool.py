@@ -1,11 +1,11 @@
-"""Processes that run seeds, and the one that hands them out.
+"""A pool of worker processes that run seeds.
 
-Each worker is a fresh interpreter that gets one seed at a time on its standard input and answers
-with one line of JSON. So it is known at any moment which seed a worker is at: when it dies, by a
-signal, for want of memory or because a user's state ends the process, that seed has failed with a
-crash, and another worker takes the next one. A worker that is silent for too long is treated alike.
+Each worker is a new interpreter that reads one seed at a time from its standard input and responds
+with one line of JSON, so the pool always knows which seed a worker is running. If a worker dies
+(from a signal, lack of memory, or a state machine that exits) or times out, that seed counts as a
+crash and a new worker continues.
 
-Workers end with whoever started them: they notice when their standard input is closed.
+Workers exit when their standard input closes, so they never outlive the parent.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ from clusterconsensus.simulation.runner.seeds import Result
 from clusterconsensus.simulation.runner.subprocesses import environment, how_it_ended, last_words
 
 MAX_SEED_SECONDS = 300.0
-"""Real seconds after which a seed is taken to run for ever. Usual ones take about one."""
+"""The timeout of one seed, in real seconds. A typical seed takes about one."""
 
 KEPT_BYTES = 4096
-"""How much of a worker's last words is kept."""
+"""The number of bytes kept from the end of a worker's standard error."""
 
 AHEAD = 4
-"""How many seeds per worker may be done while an earlier one is still at work."""
+"""The number of seeds per worker that may run ahead of the oldest unfinished seed."""
 
 PROGRAM = "from clusterconsensus.simulation.runner.worker_pool import serve; serve()"
 
 
 class Worker:
-    """One process, as seen by who started it."""
+    """The parent's handle on one worker process."""
 
     def __init__(self, options: Options) -> None:
         self.process = subprocess.Popen(
@@ -66,19 +66,19 @@ class Worker:
         self._write(msgspec.json.encode(options))
 
     def give(self, place: int, seed: int) -> None:
-        """Let it run a seed, the one at this place of all."""
+        """Send the worker a seed, and remember the seed's position in the run."""
         self.place, self.seed, self.since = place, seed, time.monotonic()
         self._write(str(seed).encode())
 
     def _write(self, line: bytes) -> None:
-        with contextlib.suppress(BrokenPipeError):  # it is dead: that will be read in a moment
+        with contextlib.suppress(BrokenPipeError):  # the next read detects the dead worker
             self.orders.write(line + b"\n")
 
     def hear(self) -> Result | None:
-        """Read what it says.
+        """Read from the worker, and return a result once it is complete.
 
         Raises:
-            EOFError: it has ended.
+            EOFError: the worker has exited.
         """
         data = os.read(self.answers.fileno(), 1 << 16)
         if not data:
@@ -91,38 +91,38 @@ class Worker:
         return msgspec.json.decode(line, type=Result)
 
     def complain(self) -> bool:
-        """Keep the end of what it writes to its standard error; False at the end of it."""
+        """Read the worker's standard error and keep its tail. Return False at end of file."""
         data = os.read(self.complaints.fileno(), 1 << 16)
         self._words = (self._words + data)[-KEPT_BYTES:]
         return bool(data)
 
     def how_it_ended(self) -> str:
-        """What became of it, for people; after ``end``."""
-        os.set_blocking(self.complaints.fileno(), False)  # children of its own may hold the pipe
+        """Describe how the worker exited. Call ``end`` first."""
+        os.set_blocking(self.complaints.fileno(), False)  # its children may hold the pipe open
         with contextlib.suppress(BlockingIOError):
             while self.complain():
                 pass
         how = self.ends or how_it_ended(self.process.wait())
-        return f"the process that ran it {how}{last_words(self._words)}"
+        return f"the worker process {how}{last_words(self._words)}"
 
     def end(self) -> None:
-        """End it, if it has not ended by itself."""
+        """Kill the worker if it is still running, and wait for it."""
         if self.process.poll() is None:
             self.process.kill()
         self.process.wait()
 
     def close(self) -> None:
-        """Give back its pipes; after ``end``."""
+        """Close the worker's pipes. Call ``end`` first."""
         for pipe in (self.orders, self.answers, self.complaints):
             pipe.close()
 
 
 class WorkerPool:
-    """Several workers. Leaving its context ends them all.
+    """A pool of workers. Leaving its ``with`` block kills them all.
 
     Arguments:
-        options: For all seeds.
-        jobs: How many workers.
+        options: The options for all seeds.
+        jobs: The number of workers.
     """
 
     def __init__(self, options: Options, jobs: int) -> None:
@@ -146,11 +146,11 @@ class WorkerPool:
         self._selector.close()
 
     def run(self, numbers: Iterable[int], take: Callable[[Result], bool]) -> None:
-        """Run seeds until there are no more or ``take`` wants no more.
+        """Run seeds until none are left or ``take`` returns False.
 
         Arguments:
             numbers: The seeds.
-            take: Gets the results in the order of the seeds; False ends the run.
+            take: Called with each result, in seed order.
         """
         waiting = enumerate(numbers)
         given = taken = 0
@@ -189,11 +189,11 @@ class WorkerPool:
         return worker
 
     def _listen(self) -> Iterator[tuple[int, Result]]:
-        """Wait until somebody says something, and a second at most."""
+        """Wait up to one second for output, and yield finished results with their positions."""
         for key, _ in self._selector.select(1.0):
             worker: Worker = key.data
             if worker not in self._workers:
-                continue  # buried a moment ago
+                continue  # removed earlier in this loop
             if key.fileobj is worker.complaints:
                 if not worker.complain():
                     self._selector.unregister(worker.complaints)
@@ -209,7 +209,7 @@ class WorkerPool:
         now = time.monotonic()
         for worker in [each for each in self._workers if each.place is not None]:
             if now - worker.since > MAX_SEED_SECONDS:
-                worker.ends = f"had not ended after {MAX_SEED_SECONDS:g} s"
+                worker.ends = f"timed out after {MAX_SEED_SECONDS:g} s"
                 yield from self._bury(worker)
 
     def _bury(self, worker: Worker) -> Iterator[tuple[int, Result]]:
@@ -225,17 +225,17 @@ class WorkerPool:
 
 
 DIED = "process"
-"""The rule of a violation whose run took its process with it."""
+"""The ``rule`` of the violation that is reported when a worker dies."""
 
 
 # -- in the worker
 
 
 def serve() -> None:
-    """Run the seeds that come in on the standard input until it is closed."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # whoever started us ends us
+    """Run the seeds from standard input until it is closed."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
     answers = os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)  # what a user's state prints is no answer
+    os.dup2(2, 1)  # keep a state machine's prints out of the responses
     options = msgspec.json.decode(sys.stdin.buffer.readline(), type=Options)
     orders: queue.SimpleQueue[int] = queue.SimpleQueue()
     threading.Thread(target=_hear_orders, args=(orders,), daemon=True).start()
@@ -246,7 +246,7 @@ def serve() -> None:
 
 
 def _hear_orders(orders: queue.SimpleQueue[int]) -> None:
-    """In a thread of its own, so that the end of the input is noticed in the middle of a seed."""
+    """Read seeds in a separate thread, so that the worker can exit in the middle of a seed."""
     for line in sys.stdin.buffer:
         orders.put(int(line))
     os._exit(0)

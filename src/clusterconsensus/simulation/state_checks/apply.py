@@ -1,8 +1,8 @@
-"""Changes and their contexts, and applying them as the library does.
+"""Generating changes and contexts, and applying them as a member would.
 
-A change always takes the way through the codec, as it does on every member, the submitter's own
-included: what was a tuple may arrive as a list. What comes of it is judged as ``runtime.applier``
-judges: an exception is an answer, and a result that does not encode is one too.
+Every change passes through the codec, as it does even on the submitting member, so a tuple may
+arrive as a list. As in ``runtime.applier``, an exception or a result that cannot be encoded is an
+ordinary outcome.
 """
 
 from __future__ import annotations
@@ -20,30 +20,30 @@ from clusterconsensus.simulation.state_checks.loading import Workload
 from clusterconsensus.state import Codec, Context, State
 
 BEGIN_SECONDS = 1_700_000_000.0
-"""What the replicated clock shows at the first change; seconds since 1970."""
+"""The replicated time of the first change, as a Unix timestamp."""
 
 
 class Step(msgspec.Struct, frozen=True):
-    """One change as the log holds it."""
+    """One encoded change and its context."""
 
     data: bytes
     context: Context
     name: str
 
     def describe(self, codec: Codec) -> str:
-        """The change in a message."""
+        """Describe the change for a message."""
         return f"{self.name}: {shown(codec.decode_change(self.data))}"
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """What came of a change.
+    """The outcome of applying one change.
 
     Attributes:
         outcome: The bytes that must be equal on every member (R9).
-        value: What ``apply`` returned, the object itself.
-        shown: The same in a message.
+        value: The object that ``apply`` returned.
+        shown: The result or exception as text, for messages.
         raised: Whether ``apply`` raised.
-        trouble: Why the result cannot travel, or "".
+        trouble: The reason why the result cannot be sent to the submitter, or "".
     """
 
     outcome: bytes
@@ -54,7 +54,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class FoundError(Exception):
-    """Ends a check early: what follows would make no sense."""
+    """A finding that aborts a check, because the remaining steps would be meaningless."""
 
     def __init__(self, finding: Finding) -> None:
         super().__init__(finding.seen)
@@ -62,15 +62,15 @@ class FoundError(Exception):
 
 
 def draw(workload: Workload, codec: Codec, seed: int, count: int) -> list[bytes]:
-    """The first changes of a seed, encoded.
+    """Generate and encode the first ``count`` changes of a seed.
 
     Raises:
-        FoundError: the workload raises, or the codec does not take what it makes.
+        FoundError: the workload raised, or the codec rejected a change.
     """
     chance = random.Random(seed)
     changes: list[bytes] = []
     for number in range(1, count + 1):
-        doing, change = "the workload raises", ""
+        doing, change = "the workload raised", ""
         try:
             made = workload(chance)
             change = f"change {number} of seed {seed}: {shown(made)}"
@@ -83,11 +83,11 @@ def draw(workload: Workload, codec: Codec, seed: int, count: int) -> list[bytes]
                 Finding(
                     "workload",
                     f"{doing}: {type(error).__name__}: {error}",
-                    "submit would raise InvalidChangeError. Let the workload make what your "
-                    "program submits, and give the codec that it uses, if it is not the default "
-                    "one, as the attribute `codec` of the factory or of its module."
+                    "submit would raise InvalidChangeError. Make the workload generate the "
+                    "changes that your program submits. If it uses a custom codec, set the "
+                    "attribute `codec` of the factory or its module."
                     if change
-                    else "The workload is called with a random.Random and returns one change.",
+                    else "The workload must take a random.Random and return one change.",
                     change=change or f"change {number} of seed {seed}",
                 )
             ) from error
@@ -96,8 +96,9 @@ def draw(workload: Workload, codec: Codec, seed: int, count: int) -> list[bytes]
 
 
 def place_in_log(changes: list[bytes], seed: int) -> list[Step]:
-    """Give changes their contexts: entries of one to three changes, of three sessions, in turn with
-    what else a log holds."""
+    """Assign realistic contexts: one to three changes per entry, three sessions, and gaps in the
+    sequence for other kinds of entries.
+    """
     chance = random.Random(f"contexts of {seed}")
     steps: list[Step] = []
     sequence, index, left, time, session = 3, 0, 0, BEGIN_SECONDS, 1
@@ -117,7 +118,7 @@ def perform(state: State, codec: Codec, step: Step) -> Answer:
     """Apply one change as a member does.
 
     Raises:
-        BaseException: what is no answer and stops a member: MemoryError, SystemExit, ...
+        BaseException: an exception that would stop a member, such as MemoryError or SystemExit.
     """
     change = codec.decode_change(step.data)
     try:
@@ -140,12 +141,12 @@ def perform(state: State, codec: Codec, step: Step) -> Answer:
         try:
             codec.decode_result(data)
         except Exception as error:
-            trouble = f"encodes and does not decode: {type(error).__name__}: {error}"
+            trouble = f"can be encoded but not decoded: {type(error).__name__}: {error}"
     return Answer(outcomes.RESULT + data, value, shown(value), trouble=trouble)
 
 
 def first_difference(one: list[Answer], other: list[Answer]) -> int | None:
-    """Where two runs of the same changes part; None where they do not."""
+    """Return the index of the first outcome that differs between two runs, or None."""
     for place, (left, right) in enumerate(zip(one, other, strict=True)):
         if left.outcome != right.outcome:
             return place

@@ -1,9 +1,8 @@
-"""One fresh process that applies given changes and tells what came of them.
+"""The subprocess of the determinism check, which applies changes and reports the results.
 
-Started by ``determinism`` as ``python -m clusterconsensus.simulation.state_checks.child``: a
-``Task`` as
-JSON on the standard input, one ``ChildReply`` as JSON a line on the standard output. What the state
-machine prints goes to the standard error.
+``determinism`` starts this module with ``python -m``. It reads a ``Task`` as JSON from standard
+input and writes one ``ChildReply`` per line to standard output. The state machine's own output goes
+to standard error.
 """
 
 from __future__ import annotations
@@ -22,24 +21,25 @@ from clusterconsensus.simulation.state_checks.messages import ChildReply, Task, 
 from clusterconsensus.state import whole
 
 MAX_SNAPSHOT_BYTES = 16 * 1024 * 1024
-"""A larger last snapshot is told by its digest only."""
+"""If the final snapshot is larger than this, only its digest is sent."""
 
 
 def _set_clock_ahead(seconds: int) -> None:
-    """Let ``time.time`` and ``time_ns`` show another day. Before the user's modules are imported,
-    so that it does not matter how they do it."""
+    """Shift ``time.time`` and ``time.time_ns``. Call this before importing the user's modules, so
+    that ``from time import time`` is affected too.
+    """
     now, now_ns = time.time, time.time_ns
     time.time = lambda: now() + seconds
     time.time_ns = lambda: now_ns() + seconds * 1_000_000_000
 
 
 def main() -> None:
-    """Do the task on the standard input."""
-    told = os.fdopen(os.dup(1), "wb")
+    """Execute the task from standard input."""
+    output = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
 
     def tell(line: ChildReply) -> None:
-        told.write(msgspec.json.encode(line) + b"\n")
+        output.write(msgspec.json.encode(line) + b"\n")
 
     task = msgspec.json.decode(sys.stdin.buffer.read(), type=Task)
     if task.clock_ahead_seconds:
@@ -56,13 +56,13 @@ def main() -> None:
         tell(ChildReply("answer", number, digest(answer.outcome), answer.shown))
         if number % every == 0 or number == len(steps):
             snapshot: object = None
-            with contextlib.suppress(Exception):  # check_snapshot tells of it
+            with contextlib.suppress(Exception):  # check_snapshot reports it
                 snapshot = whole(state.snapshot())
             if isinstance(snapshot, bytes):
                 fits = number == len(steps) and len(snapshot) <= MAX_SNAPSHOT_BYTES
                 data = snapshot if fits else b""
                 tell(ChildReply("snapshot", number, digest(snapshot), shown(snapshot), data))
-    told.close()
+    output.close()
 
 
 if __name__ == "__main__":

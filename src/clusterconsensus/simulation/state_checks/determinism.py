@@ -1,9 +1,8 @@
-"""Check of determinism over fresh processes.
+"""The determinism check, which compares a state machine's results between subprocesses.
 
-Members are processes of different birth: each has its own hash seed, so that sets of strings have
-an order of their own; its own addresses, so that ``id()`` has; its own clock and time zone. The
-first process is what the others are compared with. The second has the first one's hash seed and
-differs in everything else, which tells the two kinds of causes apart.
+Real members differ in hash seed (which orders sets of strings), memory addresses (``id()``), clock
+and time zone. The first subprocess is the reference. The second has the same hash seed and differs
+in everything else, which separates hash order from the other causes.
 """
 
 from __future__ import annotations
@@ -22,24 +21,25 @@ from clusterconsensus.simulation.state_checks.messages import ChildReply, Task, 
 from clusterconsensus.simulation.state_checks.result_checks import Trial
 
 TIMEOUT_SECONDS = 60.0
-"""How long the processes of a check may take, which run beside each other."""
+"""The timeout of the subprocesses, which run concurrently."""
 
 CLOCK_AHEAD_SECONDS = 400 * 24 * 3600 + 12_345
-"""Another day, hour, minute and second."""
+"""A clock offset that changes the day, hour, minute and second."""
 
 _HASH_ADVICE = (
-    "The order of a set of strings, or hash(), differs with PYTHONHASHSEED: sort before you go "
-    "through a set, or use a dict, which keeps its order; never let hash() decide."
+    "The order of a set of strings, and hash(), depend on PYTHONHASHSEED. Sort a set before "
+    "iterating over it, or use a dict, which keeps insertion order. Never let results depend on "
+    "hash()."
 )
 _WORLD_ADVICE = (
-    "The hash seeds were equal, so it is no set of strings. Look for a clock (use context.time), a "
-    "time zone (name one), a random source (put the number into the change), id() or the order of "
-    "a set of objects, the process id, the environment."
+    "The hash seeds were equal, so a set of strings is not the cause. Look for a clock (use "
+    "context.time), a time zone (specify one), a random source (put the value into the change), "
+    "id(), the order of a set of objects, the process id or environment variables."
 )
 
 
 class ProcessEnvironment(msgspec.Struct, frozen=True):
-    """What a process is born with."""
+    """The hash seed of a subprocess, and whether its clock and time zone are shifted."""
 
     hash_seed: int
     elsewhere: bool = False
@@ -50,12 +50,12 @@ class ProcessEnvironment(msgspec.Struct, frozen=True):
 
 
 class Comparison(msgspec.Struct, frozen=True):
-    """What came of comparing processes.
+    """The result of comparing subprocesses.
 
     Attributes:
         found: The findings.
-        births: The processes, in words.
-        world: Whether equal hash seeds gave different answers.
+        births: A description of the subprocesses' environments.
+        world: Whether equal hash seeds gave different results.
     """
 
     found: list[Finding]
@@ -70,15 +70,15 @@ def compare_processes(
     hash_seeds: Sequence[int],
     hints: dict[str, str],
 ) -> Comparison:
-    """Apply the same changes in fresh processes and compare what came of them.
+    """Apply the same changes in several subprocesses, and compare results and snapshots.
 
     Arguments:
-        trial: What to apply; ``trial.foreign`` follows where two snapshots are to be compared by
-            what they lead to.
-        names: Where a process finds the factory and the workload; the second may be "".
+        trial: The changes to apply. If two snapshots differ, ``trial.foreign`` is applied to both
+            to see whether they behave differently.
+        names: The import names of the factory and the workload. The second may be "".
         seed: The seed of the changes.
-        hash_seeds: One process each, and one more with the first of them.
-        hints: Where the author's code calls ``hash`` and ``id``.
+        hash_seeds: The hash seed of each subprocess. The first is used twice.
+        hints: The locations at which the user's code calls ``hash`` and ``id``.
     """
     born = [
         ProcessEnvironment(hash_seeds[0]),
@@ -98,10 +98,10 @@ def compare_processes(
             found.append(
                 Finding(
                     "workload",
-                    f"the workload makes other changes of seed {seed} in a process with {birth}",
-                    "Draw from the random.Random that it is given and from nothing else; sort "
-                    "sets. Otherwise a seed names other changes each time, and no failure can be "
-                    "repeated.",
+                    f"the workload generated different changes for seed {seed} in a process with "
+                    f"{birth}",
+                    "Use only the random.Random that is passed in, and sort sets. Otherwise "
+                    "failures cannot be reproduced.",
                 )
             )
             break
@@ -127,24 +127,24 @@ def _compare(
     left, right = _first_difference(one[1], other[1], "answer")
     if left is not None and right is not None:
         rule, method = "determinism", "apply"
-        seen = f"with {one[0]} the answer is {left.shown}, with {other[0]} it is {right.shown}"
+        seen = f"with {one[0]} the result is {left.shown}, with {other[0]} it is {right.shown}"
     else:
         left, right = _first_difference(one[1], other[1], "snapshot")
         if left is None or right is None:
             return None
         rule, method = "snapshot", "snapshot"
         seen = (
-            f"all answers are alike, and with {one[0]} the snapshot is {left.shown}, with "
+            f"all results are equal, but with {one[0]} the snapshot is {left.shown}, and with "
             f"{other[0]} it is {right.shown}"
         )
-        parted = _lead_apart(trial, one[1][-1].data, other[1][-1].data)
-        if parted:
-            seen += f"; installed, the two lead to different answers: {parted}"
+        divergence = _lead_apart(trial, one[1][-1].data, other[1][-1].data)
+        if divergence:
+            seen += f"; once installed, they give different results: {divergence}"
         else:
             severity = "warning"
             advice += (
-                " Members compare answers, not snapshots; but snapshots that differ where states "
-                "are equal hide those that differ where states are not."
+                " Members compare results, not snapshots, but harmless differences between "
+                "snapshots hide real ones."
             )
     step = trial.steps[left.step - 1]
     text = f"{'' if method == 'apply' else 'after '}{trial.describe(step)}"
@@ -161,7 +161,7 @@ def _first_difference(
 
 
 def _lead_apart(trial: Trial, one: bytes, other: bytes) -> str:
-    """How two states part that are restored from two snapshots; "" where they do not."""
+    """Describe how the states restored from two snapshots diverge, or return "" if they do not."""
     if not one or not other:
         return ""
     states = trial.fresh(), trial.fresh()
@@ -169,7 +169,7 @@ def _lead_apart(trial: Trial, one: bytes, other: bytes) -> str:
         states[0].install(io.BytesIO(one))
         states[1].install(io.BytesIO(other))
     except Exception:
-        return ""  # check_install tells of it
+        return ""  # check_install reports it
     left, right = (trial.run(state, trial.foreign) for state in states)
     place = first_difference(left, right)
     if place is None:
@@ -184,17 +184,17 @@ def _lead_apart(trial: Trial, one: bytes, other: bytes) -> str:
 def _run(
     born: list[ProcessEnvironment], names: tuple[str, str], seed: int, changes: list[bytes]
 ) -> list[list[ChildReply]]:
-    """What each process told.
+    """Run the subprocesses, and return the replies of each.
 
     Raises:
-        FoundError: one of them died, or time was up.
+        FoundError: a subprocess failed or timed out.
     """
 
     def run(birth: ProcessEnvironment) -> list[ChildReply]:
         ahead = CLOCK_AHEAD_SECONDS if birth.elsewhere else 0
-        advice = "Nothing that apply, snapshot or install does may end the process."
+        advice = "apply, snapshot and install must not exit the process."
         try:
-            told = answer(
+            output = answer(
                 *("-m", "clusterconsensus.simulation.state_checks.child"),
                 given=msgspec.json.encode(Task(names[0], names[1], seed, changes, ahead)),
                 timeout=TIMEOUT_SECONDS,
@@ -203,10 +203,10 @@ def _run(
             )
         except (ChildProcessError, TimeoutError) as error:
             if isinstance(error, TimeoutError):
-                advice = "Fewer changes (`changes=`), or a quicker apply."
-            seen = f"a process with {birth}, told to apply the changes, {error}"
+                advice = "Use fewer changes (`changes=`), or make apply faster."
+            seen = f"the process that applied the changes with {birth} {error}"
             raise FoundError(Finding("determinism", seen, advice)) from error
-        return [msgspec.json.decode(line, type=ChildReply) for line in told.splitlines()]
+        return [msgspec.json.decode(line, type=ChildReply) for line in output.splitlines()]
 
     with ThreadPoolExecutor(len(born)) as threads:
         return list(threads.map(run, born))

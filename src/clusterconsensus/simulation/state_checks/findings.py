@@ -1,4 +1,4 @@
-"""What the kit has to say, in words for the author of the state machine."""
+"""The findings of ``check_state``, and their formatting."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ MAX_SHOWN_CHARACTERS = 200
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """One thing that is wrong, or looks wrong.
+    """One error or warning about a state machine.
 
     Attributes:
-        rule: Which check found it: ``forbidden_calls``, ``determinism``, ``snapshot``, ``install``,
+        rule: The check that found it: ``sentinels``, ``determinism``, ``snapshot``, ``install``,
             ``results``, ``raising`` or ``workload``.
-        seen: What was seen.
-        advice: What to change.
-        where: ``file:line`` of the author's code, or "".
-        change: The change, or the sequence of steps, that shows it; or "".
-        severity: A ``warning`` may be meant that way; an ``error`` will hurt.
+        seen: The observed problem.
+        advice: The suggested fix.
+        where: ``file:line`` in the user's code, or "".
+        change: The change or steps that reproduce the problem, or "".
+        severity: ``error`` for a definite bug, ``warning`` for behaviour that may be intended.
     """
 
     rule: str
@@ -33,7 +33,7 @@ class Finding(msgspec.Struct, frozen=True):
     severity: Literal["error", "warning"] = "error"
 
     def describe(self) -> str:
-        """The finding as a paragraph for a terminal."""
+        """Format the finding for a terminal."""
         head = f"{self.severity} ({self.rule})"
         if self.where:
             head += f" at {self.where}"
@@ -54,12 +54,12 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class Findings(msgspec.Struct, frozen=True):
-    """The outcome of a whole check.
+    """The result of ``check_state``.
 
     Attributes:
         found: Errors first, then warnings.
-        checked: What was looked at, one sentence each.
-        not_checked: What could not be looked at, and why.
+        checked: A description of each check that ran.
+        not_checked: A description of each check that was skipped, with the reason.
     """
 
     found: tuple[Finding, ...]
@@ -88,7 +88,7 @@ class Findings(msgspec.Struct, frozen=True):
         return not self.errors and not self.not_checked
 
     def describe(self) -> str:
-        """All of it for a terminal, the findings before what was checked."""
+        """Format the findings and the list of checks for a terminal."""
         parts = [finding.describe() for finding in self.found]
         parts += [f"checked: {text}" for text in self.checked]
         parts += [f"NOT CHECKED: {text}" for text in self.not_checked]
@@ -102,7 +102,7 @@ def _count(number: int, noun: str) -> str:
 
 
 def shown(value: object) -> str:
-    """A value in a message: its repr, cut where it gets long."""
+    """Return a value's repr for a message, truncated if it is long."""
     try:
         text = repr(value)
     except Exception as error:

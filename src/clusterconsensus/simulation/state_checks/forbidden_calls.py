@@ -1,17 +1,18 @@
-"""Sentinels: who notices that a state machine asks the world instead of its changes (K6).
+"""Detection of non-deterministic calls in a state machine (K6).
 
-A clock, a random number, a file: none of them gives the same answer on every member. Patching
-``time.time`` would miss ``from time import time`` and cannot reach ``datetime.now``, which is
-written in C. So this module listens to the interpreter instead: ``sys.setprofile`` tells of every
-call into C, with the very function that is called, however its name was imported.
+Clocks, random numbers and files give different values on different members. Patching ``time.time``
+would miss ``from time import time``, and ``datetime.now`` cannot be patched because it is written
+in C. This module uses ``sys.setprofile`` instead, which reports every call of a C function, however
+it was imported.
 
-What the listener cannot see: calls that C code makes by itself, such as ``map(time.time, ...)`` or
-a ``default_factory`` of msgspec; and iteration over sets. Those are found by comparing processes
-(``states``). What it does not mind: imports, logging and warnings, whose files and clocks never
-come back into the state; a ``random.Random`` that was given a seed; ``time.gmtime`` and
-``strftime``, which read the clock only when they are given no time.
+The profiler cannot see iteration over sets, or calls made by C code, as in ``map(time.time, ...)``
+or a msgspec ``default_factory``. The ``determinism`` check finds those.
 
-It is slow, many times slower than the code it listens to, and meant for tests.
+Some calls are allowed: imports, logging and warnings, which do not affect the state; a seeded
+``random.Random``; and ``time.gmtime`` and ``strftime``, which read the clock only if no time is
+passed.
+
+Profiling makes code many times slower, so use this only in tests.
 """
 
 from __future__ import annotations
@@ -38,23 +39,28 @@ Result = TypeVar("Result")
 
 
 class Forbidden(StrEnum):
-    """What a state machine must not ask."""
+    """The kinds of call that a state machine must not make."""
 
     CLOCK = "a clock"
     CHANCE = "a source of random numbers"
-    OUTSIDE = "the world outside the process"
-    WAITING = "a wait"
+    OUTSIDE = "an access outside the process"
+    WAITING = "a blocking wait"
 
 
 ADVICE = {
-    Forbidden.CLOCK: "Use context.time, the replicated clock, or put the time into the change; and "
-    "name a time zone wherever one is involved: each member has its own.",
-    Forbidden.CHANCE: "Draw before submitting and put what was drawn into the change, or derive it "
-    "from context.sequence and context.index, which no two changes share.",
-    Forbidden.OUTSIDE: "Ask before submitting and put the answer into the change. What is to be "
-    "done outside is done by whoever reads the result, or on_commit.",
-    Forbidden.WAITING: "Do not wait: apply runs in the event loop, and nothing else does while it "
-    "runs.",
+    Forbidden.CLOCK: (
+        "Use context.time, the replicated clock, or put the time into the change. Always "
+        "specify the time zone, because members may have different ones."
+    ),
+    Forbidden.CHANCE: (
+        "Generate the value before submitting and put it into the change, or derive it from "
+        "context.sequence and context.index, which together are unique."
+    ),
+    Forbidden.OUTSIDE: (
+        "Read external data before submitting and put it into the change. Perform side "
+        "effects in the caller that receives the result, or in on_commit."
+    ),
+    Forbidden.WAITING: "Do not wait in apply: it blocks the event loop.",
 }
 
 
@@ -62,10 +68,10 @@ class ForbiddenCall(msgspec.Struct, frozen=True):
     """One call that a state machine must not make.
 
     Attributes:
-        kind: What was asked.
-        called: The function as the author knows it: ``time.time``, ``uuid.uuid4``.
-        where: ``file:line`` of the author's code that called it.
-        method: Which method of the state was running.
+        kind: The kind of call.
+        called: The function's public name, such as ``time.time`` or ``uuid.uuid4``.
+        where: ``file:line`` of the call in the user's code.
+        method: The state's method that was running.
     """
 
     kind: Forbidden
@@ -78,10 +84,10 @@ class ForbiddenCall(msgspec.Struct, frozen=True):
 
 
 class ForbiddenCallError(BaseException):
-    """A watched state machine asked the world; ``call`` says what and where.
+    """A monitored state machine made a forbidden call, which ``call`` describes.
 
-    Not an ``Exception``: it is no answer of ``apply``, and nobody who catches those may take it for
-    one. It is raised after the method has ended, so no handler inside the method can swallow it.
+    This is not an ``Exception``, so that it cannot be mistaken for an outcome of ``apply``. It is
+    raised after the method has ended, so the method cannot catch it.
     """
 
     def __init__(self, call: ForbiddenCall) -> None:
@@ -90,12 +96,12 @@ class ForbiddenCallError(BaseException):
 
 
 class CallDetector:
-    """Listens while functions run, and remembers what they should not have called.
+    """A profiler that records forbidden calls.
 
     Attributes:
-        calls: Each forbidden call once per place, in the order of their first time.
-        hints: Where ``hash()`` and ``id()`` were called by the author's own code: legal, and the
-            usual suspects when processes differ.
+        calls: The forbidden calls, once per location, in order of first occurrence.
+        hints: The locations at which the user's code called ``hash()`` and ``id()``. These are
+            allowed, but often explain differences between processes.
     """
 
     def __init__(self) -> None:
@@ -110,10 +116,10 @@ class CallDetector:
         *arguments: Arguments.args,
         **named: Arguments.kwargs,
     ) -> Result:
-        """Call ``function`` and listen until it ends, however it ends.
+        """Call ``function``, and record the forbidden calls that it makes.
 
-        The cyclic collector does not run meanwhile: what its callbacks and finalizers call, a clock
-        perhaps, is not what the state machine calls.
+        The garbage collector is disabled meanwhile, so that calls from its callbacks and from
+        finalizers are not blamed on the state machine.
         """
         before = sys.getprofile()
         collects = gc.isenabled()
@@ -154,7 +160,7 @@ class CallDetector:
             walker = walker.f_back
         if not frames:
             return
-        # The author's nearest frame; in a library of somebody else where there is none.
+        # Use the innermost frame of the user's code, or else of a third-party library.
         chosen = min(
             range(len(frames)), key=lambda place: _distance(frames[place].f_code.co_filename)
         )
@@ -172,7 +178,7 @@ _RUN = CallDetector.run.__code__
 
 
 class _Watched:
-    """A state whose forbidden calls raise; everything but its three methods is handed through."""
+    """A state wrapper that raises after a forbidden call, and delegates all other attributes."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -185,7 +191,7 @@ class _Watched:
         return taken if isinstance(taken, bytes) else self._pieces(taken)
 
     def _pieces(self, taken: Iterable[bytes]) -> Iterator[bytes]:
-        """Listen while each piece is made, as late as it is wanted."""
+        """Yield the chunks of a snapshot lazily, monitoring the production of each."""
         pieces = iter(taken)
 
         def snapshot() -> bytes | None:
@@ -217,19 +223,18 @@ class _Watched:
 
 
 def watched(state: State) -> State:
-    """A state that does what ``state`` does and raises where it asks the world.
+    """Wrap a state so that its methods raise after making a forbidden call.
 
-    Attributes are handed through, so that queries may read them; operators (``len(state)``,
-    ``state[key]``) are not.
+    Attributes are delegated, so queries can read them. Operators such as ``len(state)`` and
+    ``state[key]`` are not.
 
-    Raises (the methods of what is returned):
-        ForbiddenCallError: the method has called a clock, a random source, a file, ...; the change
-            is applied all the same, and the state is not to be used any more.
+    The wrapper raises ``ForbiddenCallError`` only after the change was applied, so the state must
+    not be used afterwards.
     """
     return _Watched(state)
 
 
-# -- what is forbidden
+# -- classifying calls
 
 _ID, _HASH = id, hash
 
@@ -247,8 +252,8 @@ _FILE_METHODS = frozenset(
 )
 _FILES = (io.FileIO, io.BufferedReader, io.BufferedWriter, io.BufferedRandom, io.TextIOWrapper)
 
-# The instance behind random.random() and its like. A private name, but one that all versions share,
-# and the only one that tells it from a Random of the state's own.
+# The instance that random.random() and similar functions use. This works in all Python versions,
+# and is the only way to distinguish it from the state's own Random.
 _SHARED_RANDOM = random.random.__self__  # type: ignore[attr-defined]  # a bound method in C
 
 _SEED = random.Random.seed.__code__
@@ -260,7 +265,9 @@ _PYTHON_NAMES = frozenset({"seed", "__getitem__", "__setitem__", "__delitem__", 
 
 
 def _judge(called: Any) -> Forbidden | None:
-    """Whether a function written in C is forbidden, by its module and name or by its owner."""
+    """Classify a C function by its module and name or by its owner. Return None if it is
+    allowed.
+    """
     module = getattr(called, "__module__", None)
     name = called.__name__
     if module is None:
@@ -300,7 +307,7 @@ def _judge_method(owner: Any, name: str) -> Forbidden | None:
 
 
 def _is_real_file(stream: Any) -> bool:
-    """Whether a stream is more than memory, and not what ``print`` writes to."""
+    """Return whether a stream is a real file other than the standard streams."""
     if stream in (sys.stdout, sys.stderr):
         return False
     try:
@@ -309,7 +316,7 @@ def _is_real_file(stream: Any) -> bool:
         return False
 
 
-# -- names and places
+# -- names and locations
 
 _TOLERATED_MODULES = ("warnings.py", "traceback.py", "linecache.py", "_strptime.py")
 _STANDARD_LIBRARY = tuple(sysconfig.get_path(which) + os.sep for which in ("stdlib", "platstdlib"))
@@ -325,7 +332,7 @@ def _is_tolerated(filename: str) -> bool:
 
 
 def _distance(filename: str) -> int:
-    """How far a file is from the author: 0 his own, 1 somebody's library, 2 Python's own."""
+    """Classify a file: 0 for the user's code, 1 for a third party's, 2 for the standard library."""
     if filename.startswith("<"):
         return 2
     if "site-packages" in filename or "dist-packages" in filename:
@@ -338,7 +345,7 @@ def _place(frame: FrameType) -> str:
 
 
 def place(filename: str, line: int) -> str:
-    """``file:line``, relative to the current directory where the file is below it."""
+    """Return ``file:line``, relative to the current directory if the file is inside it."""
     here = os.getcwd() + os.sep
     return f"{filename.removeprefix(here)}:{line}"
 
@@ -357,7 +364,7 @@ def _name_of(called: Any) -> str:
 
 
 def _public_name(frame: FrameType, called: str, owner: object) -> str:
-    """The library function that the author called and that called ``called`` in turn."""
+    """Return the name of the library function through which the user's code reached ``called``."""
     name = f"{frame.f_globals.get('__name__', '')}.{frame.f_code.co_qualname}"
     if owner is os.environ and frame.f_locals.get("self") is owner:
         return "os.environ"

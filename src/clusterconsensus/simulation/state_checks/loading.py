@@ -1,7 +1,7 @@
-"""From a name on a command line to the state machine it means.
+"""Loading a user's state machine and workload by name.
 
-``package.module:Name`` is imported as ``python -m`` would: the current directory comes first.
-Whatever is wrong with the name or with what it names is a ``LoadError`` that says which part.
+``package.module:Name`` is imported as with ``python -m``, searching the current directory first.
+Every problem raises a ``LoadError`` that names the faulty part.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.state import Codec, State
 
 Workload: TypeAlias = Callable[[random.Random], Any]
-"""``workload(chance)`` returns one change, drawn from ``chance`` alone."""
+"""A function that returns one change, using only the random generator that it is passed."""
 
 _METHODS = ("apply", "snapshot", "install")
 _CODEC_METHODS = ("encode_change", "decode_change", "encode_result", "decode_result")
 
 
 class LoadError(ValueError):
-    """A state or a workload cannot be had; the message names the part that is wrong."""
+    """A state or workload could not be loaded."""
 
 
 class LoadedState(msgspec.Struct, frozen=True):
-    """A user's state machine, ready to be made.
+    """A user's state factory and its codec.
 
     Attributes:
-        name: As it was given, or the factory's own name.
-        factory: Makes an empty state.
-        codec: Its codec: the attribute ``codec`` of the factory or of its module, or the default.
+        name: The name that was given, or the factory's own.
+        factory: Creates an empty state.
+        codec: The ``codec`` attribute of the factory or its module, or the default codec.
     """
 
     name: str
@@ -45,13 +45,13 @@ class LoadedState(msgspec.Struct, frozen=True):
 
 
 def load_state(name: str | Callable[[], State]) -> LoadedState:
-    """Find a state's factory, and see that what it makes is a state.
+    """Load a state factory, and verify that it creates a valid state.
 
     Arguments:
         name: ``package.module:Factory``, or the factory itself.
 
     Raises:
-        LoadError: the module or the attribute is missing, cannot be called, or makes no state.
+        LoadError: the factory is missing, cannot be called, or does not return a state.
     """
     if isinstance(name, str):
         factory = _find(name, "state", "package.module:Factory")
@@ -59,61 +59,60 @@ def load_state(name: str | Callable[[], State]) -> LoadedState:
         name, factory = getattr(name, "__qualname__", repr(name)), name
     if not callable(factory):
         raise LoadError(
-            f"{name} is of type {type(factory).__name__}, which cannot be called: give a class or "
-            "a function that makes a fresh state"
+            f"{name} is of type {type(factory).__name__}, which cannot be called: pass a class or "
+            "function that creates an empty state"
         )
     try:
         state = factory()
     except Exception as error:
         raise LoadError(
-            f"{name}() raises {type(error).__name__}: {error}; it is called without arguments"
+            f"{name}() raised {type(error).__name__}: {error}; it must work without arguments"
         ) from error
     for method in _METHODS:
         function = getattr(state, method, None)
         if not callable(function):
             raise LoadError(
-                f"{name}() makes a {type(state).__name__} without the method {method}: a state has "
-                f"{', '.join(_METHODS)}"
+                f"{name}() returned a {type(state).__name__} without the method {method}: a state "
+                f"must have {', '.join(_METHODS)}"
             )
         if inspect.iscoroutinefunction(function):
             raise LoadError(
-                f"{method} of {name}() is async: the library calls it without await, in the middle "
-                "of its turn"
+                f"{method} of {name}() is async: it must be a plain method, because the library "
+                "does not await it"
             )
     return LoadedState(name, factory, _find_codec(name, factory))
 
 
 def load_workload(name: str | Workload) -> Workload:
-    """Find a workload.
+    """Load a workload function.
 
     Arguments:
         name: ``package.module:function``, or the function itself.
 
     Raises:
-        LoadError: it is missing or cannot be called; or the name is empty, for nobody but the
-            author of a state knows its changes.
+        LoadError: the function is missing or cannot be called, or the name is empty.
     """
     if isinstance(name, str):
         if not name:
             raise LoadError(
-                "no workload is given, and there is no default one: nobody but you knows the "
-                "changes of your state. Write function(chance: random.Random) that returns a "
-                "change, and give its name as package.module:function"
+                "no workload was given, and a custom state has no default. Write a function(rng: "
+                "random.Random) that returns a change, and pass its name as "
+                "package.module:function"
             )
         found = _find(name, "workload", "package.module:function")
     else:
         found = name
     if not callable(found):
         raise LoadError(
-            f"the workload {name} is of type {type(found).__name__}, which cannot be called: give "
-            "a function(chance: random.Random) that returns a change"
+            f"the workload {name} is of type {type(found).__name__}, which cannot be called: pass "
+            "a function(rng: random.Random) that returns a change"
         )
     workload: Workload = found
     return workload
 
 
 def import_name(found: object) -> str | None:
-    """The ``module:name`` under which a fresh process finds an object; None where it has none."""
+    """Return the ``module:name`` by which a subprocess can import an object, or None."""
     module, name = getattr(found, "__module__", None), getattr(found, "__qualname__", None)
     if not isinstance(module, str) or not isinstance(name, str) or module == "__main__":
         return None
@@ -135,18 +134,17 @@ def _find(name: str, what: str, form: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name and (module_name == error.name or module_name.startswith(error.name + ".")):
             raise LoadError(
-                f"there is no module {error.name!r}, which {name!r} needs: it is looked for in "
-                f"{here} and where Python finds its packages"
+                f"module {error.name!r} for {name!r} was not found in {here} or on the Python path"
             ) from error
-        raise LoadError(f"importing {module_name!r} fails: {error}") from error
+        raise LoadError(f"importing {module_name!r} failed: {error}") from error
     except Exception as error:
         raise LoadError(
-            f"importing {module_name!r} raises {type(error).__name__}: {error}"
+            f"importing {module_name!r} raised {type(error).__name__}: {error}"
         ) from error
     path = module_name
     for part in attribute.split("."):
         if not hasattr(found, part):
-            raise LoadError(f"{path!r} has no attribute {part!r}, which {name!r} asks for")
+            raise LoadError(f"cannot load {name!r}: {path!r} has no attribute {part!r}")
         found = getattr(found, part)
         path += f".{part}"
     return found
@@ -163,8 +161,7 @@ def _find_codec(name: str, factory: Any) -> Codec:
         ]
         if missing:
             raise LoadError(
-                f"the attribute codec of {text} is taken for the state's Codec and has no "
-                f"{', '.join(missing)}"
+                f"the attribute codec of {text} must be a Codec, but has no {', '.join(missing)}"
             )
         found: Codec = codec
         return found

@@ -1,4 +1,4 @@
-"""What the check of determinism and its child processes say to each other."""
+"""The messages between the determinism check and its subprocesses."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import msgspec
 
 
 class Task(msgspec.Struct, frozen=True):
-    """What a child is to do.
+    """The work for one subprocess.
 
     Attributes:
         state: The factory, as ``module:name``.
-        workload: The workload, as ``module:name``; or "" where the changes need no repetition.
+        workload: The workload as ``module:name``, or "" to skip regenerating the changes.
         seed: The seed of the changes.
         changes: The changes, encoded.
-        clock_ahead_seconds: How much later ``time.time`` is to be than it is.
+        clock_ahead_seconds: The offset to add to ``time.time``.
     """
 
     state: str
@@ -26,14 +26,14 @@ class Task(msgspec.Struct, frozen=True):
 
 
 class ChildReply(msgspec.Struct, frozen=True):
-    """What a child says: the answer to a change, a snapshot, or the digest of its own changes.
+    """One reply of a subprocess: a result, a snapshot, or a digest of the changes it generated.
 
     Attributes:
         what: ``answer``, ``snapshot`` or ``workload``.
-        step: After how many changes.
-        digest: What is to be compared.
-        shown: The same in a message.
-        data: The last snapshot itself.
+        step: The number of changes applied so far.
+        digest: The digest of the value, for comparison.
+        shown: The value as text, for messages.
+        data: The contents of the final snapshot.
     """
 
     what: str
@@ -44,10 +44,10 @@ class ChildReply(msgspec.Struct, frozen=True):
 
 
 def digest(data: bytes) -> str:
-    """What stands for bytes that are only compared."""
+    """Return a digest of bytes, for comparison."""
     return hashlib.blake2b(data, digest_size=16).hexdigest()
 
 
 def digest_all(changes: list[bytes]) -> str:
-    """What stands for a list of changes."""
+    """Return a digest of a list of changes."""
     return digest(b"".join(digest(change).encode() for change in changes))

@@ -1,4 +1,4 @@
-"""Checks inside this process that look at what ``apply`` answers, and at whom it asks."""
+"""In-process checks of the results of ``apply`` and of the functions that it calls."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ _CANNOT_CHANGE = (type(None), bool, int, float, str, bytes)
 
 
 class Trial(msgspec.Struct, frozen=True):
-    """What the checks work on.
+    """The input of the checks.
 
     Attributes:
         loaded: The state machine.
         steps: The changes.
-        foreign: Changes of another history.
+        foreign: An unrelated sequence of changes, for building a non-empty state.
     """
 
     loaded: LoadedState
@@ -43,7 +43,7 @@ class Trial(msgspec.Struct, frozen=True):
     foreign: list[Step]
 
     def fresh(self) -> State:
-        """A new, empty state."""
+        """Create an empty state."""
         return self.loaded.factory()
 
     def run(self, state: State, steps: list[Step]) -> list[Answer]:
@@ -51,12 +51,13 @@ class Trial(msgspec.Struct, frozen=True):
         return [perform(state, self.loaded.codec, step) for step in steps]
 
     def describe(self, step: Step) -> str:
-        """A step in a message."""
+        """Describe a step for a message."""
         return step.describe(self.loaded.codec)
 
     def where(self, method: str) -> str:
-        """``file:line`` of a method of the state, or "" where it is not written in Python. That of
-        the class for a ``Machine``, which has its methods from the library."""
+        """Return ``file:line`` of a state's method, or "" if it is not written in Python. A
+        ``Machine`` inherits these methods, so its class's location is returned instead.
+        """
         state = self.fresh()
         if isinstance(state, Machine):
             return place(inspect.getfile(type(state)), inspect.getsourcelines(type(state))[1])
@@ -69,7 +70,7 @@ def run_for_reference(trial: Trial) -> list[Answer]:
     """Apply all steps to a fresh state.
 
     Raises:
-        FoundError: ``apply`` raised what stops a member.
+        FoundError: ``apply`` raised an exception that would stop a member.
     """
     state = trial.fresh()
     answers: list[Answer] = []
@@ -82,9 +83,10 @@ def run_for_reference(trial: Trial) -> list[Answer]:
             raise FoundError(
                 Finding(
                     "results",
-                    f"apply raised {type(error).__name__}, which is no answer: it stops each "
-                    "member that applies the change, and again at each start",
-                    "Raise an Exception for the submitter to get, or let the change fit.",
+                    f"apply raised {type(error).__name__}, which stops every member that applies "
+                    "the change, and again at each restart",
+                    "Raise an ordinary Exception, which the submitter receives, or make the "
+                    "change small enough.",
                     trial.where("apply"),
                     trial.describe(step),
                 )
@@ -93,20 +95,20 @@ def run_for_reference(trial: Trial) -> list[Answer]:
 
 
 def check_results(trial: Trial, answers: list[Answer]) -> list[Finding]:
-    """Every result travels, and the workload gets some."""
+    """Check that every result can be encoded, and that not every change raises."""
     found: list[Finding] = []
-    troubled = [place for place, answer in enumerate(answers) if answer.trouble]
-    if troubled:
-        step, answer = trial.steps[troubled[0]], answers[troubled[0]]
+    invalid = [place for place, answer in enumerate(answers) if answer.trouble]
+    if invalid:
+        step, answer = trial.steps[invalid[0]], answers[invalid[0]]
         found.append(
             Finding(
                 "results",
-                f"the result {answer.shown} {answer.trouble} ({len(troubled)} of {len(answers)} "
-                "results are like this). The change is applied, and its submitter gets an "
+                f"the result {answer.shown} {answer.trouble} ({len(invalid)} of {len(answers)} "
+                "results are affected). The change is applied, but its submitter gets an "
                 "ApplyError",
-                "Return less, or plain data: None, booleans, numbers, strings, bytes, lists, "
-                "dicts, dataclasses; or give a codec that knows the type, as the attribute "
-                "`codec` of the factory or of its module.",
+                "Return a smaller result or plain data (None, booleans, numbers, strings, bytes, "
+                "lists, dicts, dataclasses). Or set the attribute `codec` of the factory or its "
+                "module to a codec that supports the type.",
                 trial.where("apply"),
                 trial.describe(step),
             )
@@ -115,9 +117,9 @@ def check_results(trial: Trial, answers: list[Answer]) -> list[Finding]:
         found.append(
             Finding(
                 "workload",
-                f"apply raised at each of {len(answers)} changes, at first {answers[0].shown}: "
-                "nothing is tested by that",
-                "Let the workload make changes that the state accepts, most of the time.",
+                f"apply raised for all {len(answers)} changes, starting with {answers[0].shown}, "
+                "so the workload tests nothing",
+                "Make the workload generate mostly changes that the state accepts.",
                 trial.where("apply"),
                 trial.describe(trial.steps[0]),
                 "warning",
@@ -127,21 +129,21 @@ def check_results(trial: Trial, answers: list[Answer]) -> list[Finding]:
 
 
 def check_live_results(trial: Trial, answers: list[Answer]) -> list[Finding]:
-    """No result is changed by later changes."""
+    """Check that later changes do not mutate an earlier result."""
     encode = result_encoder(trial.loaded.codec)
 
     def is_altered(answer: Answer) -> bool:
         try:
             return answer.outcome[1:] != encode(answer.value)
         except Exception:
-            return True  # it did encode once
+            return True  # it could be encoded earlier
 
     for number, answer in enumerate(answers):
         if answer.raised or answer.trouble or isinstance(answer.value, _CANNOT_CHANGE):
             continue
         if not is_altered(answer):
             continue
-        # Once more, to see by which change.
+        # Run again to find the change that mutates it.
         state, shown_by = trial.fresh(), trial.describe(trial.steps[number])
         again = trial.run(state, trial.steps[: number + 1])[-1]
         for step in trial.steps[number + 1 :]:
@@ -154,9 +156,9 @@ def check_live_results(trial: Trial, answers: list[Answer]) -> list[Finding]:
         return [
             Finding(
                 "results",
-                f"apply returned a live part of the state: the result, then {answer.shown}, was "
-                "altered later. A submitter never notices, for results are encoded at once; code "
-                "of yours that calls apply does",
+                f"apply returned a mutable part of the state: the result {answer.shown} was "
+                "altered later. Submitters are unaffected, because results are encoded "
+                "immediately, but code that calls apply directly is not",
                 "Return a copy: list(...), dict(...).",
                 trial.where("apply"),
                 shown_by,
@@ -167,7 +169,7 @@ def check_live_results(trial: Trial, answers: list[Answer]) -> list[Finding]:
 
 
 def check_raising(trial: Trial, answers: list[Answer]) -> list[Finding]:
-    """A change whose ``apply`` raises has changed nothing."""
+    """Check that ``apply`` leaves the state unchanged when it raises."""
     raising = [place for place, answer in enumerate(answers) if answer.raised]
     state, done = trial.fresh(), 0
     for number in raising[:MAX_RAISING_STEPS]:
@@ -180,8 +182,8 @@ def check_raising(trial: Trial, answers: list[Answer]) -> list[Finding]:
                 Finding(
                     "raising",
                     f"apply altered the state and then raised {answer.shown}",
-                    "Check first and alter afterwards: whatever was altered before raising stays "
-                    "altered, on every member.",
+                    "Validate before modifying the state. Modifications made before an exception "
+                    "are kept, on every member.",
                     trial.where("apply"),
                     trial.describe(trial.steps[number]),
                     "warning",
@@ -191,7 +193,7 @@ def check_raising(trial: Trial, answers: list[Answer]) -> list[Finding]:
 
 
 def check_second_instance(trial: Trial, answers: list[Answer]) -> list[Finding]:
-    """A second instance in the same process answers like the first."""
+    """Check that a second instance in the same process returns the same results."""
     again = trial.run(trial.fresh(), trial.steps)
     place = first_difference(answers, again)
     if place is None:
@@ -199,11 +201,11 @@ def check_second_instance(trial: Trial, answers: list[Answer]) -> list[Finding]:
     return [
         Finding(
             "determinism",
-            "two fresh instances in one process, given the same changes, answered "
+            "two fresh instances in one process, given the same changes, returned "
             f"{answers[place].shown} and {again[place].shown}",
-            "Nothing may be shared by instances: look for a list or dict that is an attribute of "
-            "the class, a global of the module or the default of an argument, and make it in "
-            "__init__. If there is none: a clock, a random source or id().",
+            "Instances must not share data. Look for a list or dict in a class attribute, module "
+            "global or default argument, and create it in __init__. Otherwise look for a clock, "
+            "a random source or id().",
             trial.where("apply"),
             trial.describe(trial.steps[place]),
         )
@@ -211,18 +213,18 @@ def check_second_instance(trial: Trial, answers: list[Answer]) -> list[Finding]:
 
 
 def check_sentinels(trial: Trial, watch: CallDetector) -> list[Finding]:
-    """No method asks the world. What ``watch`` hears is left in it, for hints."""
+    """Check that no method makes a forbidden call. The detector keeps its hints for later
+    checks.
+    """
     state, codec = trial.fresh(), trial.loaded.codec
     first_seen: list[Step] = []
     for step in trial.steps:
         perform(_Listened(state, watch), codec, step)
         first_seen += [step] * (len(watch.calls) - len(first_seen))
-    with contextlib.suppress(Exception):  # the checks of snapshot and install tell of it
+    with contextlib.suppress(Exception):  # the snapshot and install checks report it
 
         def snapshot() -> bytes:
-            return whole(
-                state.snapshot()
-            )  # what is lazy asks the world only when it is gone through
+            return whole(state.snapshot())  # a lazy snapshot makes its calls only when iterated
 
         watch.run(state.install, io.BytesIO(watch.run(snapshot)))
     found: list[Finding] = []
@@ -241,7 +243,7 @@ def check_sentinels(trial: Trial, watch: CallDetector) -> list[Finding]:
 
 
 class _Listened:
-    """A state for ``perform`` whose ``apply`` is heard by a watch that goes on."""
+    """A state wrapper that runs every ``apply`` under one shared ``CallDetector``."""
 
     def __init__(self, state: State, watch: CallDetector) -> None:
         self._state, self._watch = state, watch

@@ -1,11 +1,11 @@
-"""Checks inside this process of ``snapshot`` and ``install``.
+"""In-process checks of ``snapshot`` and ``install``.
 
-The reference is a state that took all changes and was never looked at. Others are stopped at
-several points, saved, and installed into an empty state and into one with another history; from
-there on all of them must answer like the reference.
+The reference is a state that applied all changes without any snapshot. Snapshots taken at several
+points are installed into an empty state and into one with a different history. Both must then
+return the same results as the reference.
 
-As on a member, what ``snapshot`` returned may be gone through later and in another thread,
-``install`` runs in another thread, and it is given a reader that can read and nothing else.
+As on a real member, a lazy snapshot may be iterated later in another thread, and ``install`` runs
+in another thread with a reader that only has ``read``.
 """
 
 from __future__ import annotations
@@ -28,24 +28,23 @@ from clusterconsensus.state import Readable, State
 ResultT = TypeVar("ResultT")
 
 EXACTLY = (
-    "Let install set every attribute that apply reads or writes, to what snapshot saved, and let "
-    "snapshot save every one of them."
+    "snapshot must save, and install must restore, every attribute that apply reads or writes."
 )
 CLEARS = (
-    "Let install replace the state and add nothing to it: assign new collections, or clear the old "
-    "ones first, also those that the snapshot has nothing for."
+    "install must replace the state, not add to it. Assign new collections or clear the old "
+    "ones, including those that are empty in the snapshot."
 )
 
 
 OWN_COPY = (
-    "Copy in snapshot what apply changes (dict.copy(), list(...)) and let the generator go through "
-    "the copy; snapshot itself must not be a generator (no yield in it), for then nothing of it "
-    "runs before the first piece is wanted. Or return bytes."
+    "In snapshot, copy the data that apply modifies (dict.copy(), list(...)) and return a "
+    "generator over the copy, or return bytes. snapshot itself must not contain yield, because "
+    "it would then not run until the first chunk is requested."
 )
 
 
 def elsewhere(function: Callable[[], ResultT]) -> ResultT:
-    """What a function returns, or raises, in another thread."""
+    """Call a function in another thread, and return its result or raise its exception."""
     results: list[ResultT] = []
     errors: list[BaseException] = []
 
@@ -64,7 +63,7 @@ def elsewhere(function: Callable[[], ResultT]) -> ResultT:
 
 
 class _Reader:
-    """A snapshot as ``install`` gets it: can be read, once, and nothing else."""
+    """A snapshot as ``install`` receives it: a stream that only has ``read``."""
 
     def __init__(self, snapshot: bytes) -> None:
         self._content = io.BytesIO(snapshot)
@@ -74,19 +73,19 @@ class _Reader:
 
 
 def take(trial: Trial, state: State, moment: str) -> bytes:
-    """A snapshot, gone through at once.
+    """Take a snapshot, and join its chunks immediately.
 
     Raises:
-        FoundError: ``snapshot`` raises or returns something else than bytes or pieces of bytes.
+        FoundError: ``snapshot`` raised, or returned neither bytes nor chunks of bytes.
     """
     return gather(trial, begin(trial, state, moment), moment)
 
 
 def begin(trial: Trial, state: State, moment: str) -> bytes | Iterable[object]:
-    """What ``snapshot`` returns.
+    """Call ``snapshot``, and return its result without iterating over it.
 
     Raises:
-        FoundError: it raises or returns something else than bytes or an iterable.
+        FoundError: ``snapshot`` raised, or returned neither bytes nor an iterable.
     """
     try:
         snapshot: object = state.snapshot()
@@ -95,7 +94,7 @@ def begin(trial: Trial, state: State, moment: str) -> bytes | Iterable[object]:
             Finding(
                 "snapshot",
                 f"snapshot raised {type(error).__name__}: {error}",
-                "snapshot is called at any time, on an empty state too, and must not fail.",
+                "snapshot must not fail. It can be called at any time, even on an empty state.",
                 trial.where("snapshot"),
                 moment,
             )
@@ -109,7 +108,7 @@ def begin(trial: Trial, state: State, moment: str) -> bytes | Iterable[object]:
     raise FoundError(
         Finding(
             "snapshot",
-            f"snapshot returned {shown(snapshot)}, a {name}, and neither bytes nor an iterable of "
+            f"snapshot returned {shown(snapshot)}, a {name}, instead of bytes or an iterable of "
             "bytes",
             f"Return bytes: {f'the str with {how}' if how else 'bytes(...), or an encoding'}.",
             trial.where("snapshot"),
@@ -119,10 +118,10 @@ def begin(trial: Trial, state: State, moment: str) -> bytes | Iterable[object]:
 
 
 def gather(trial: Trial, snapshot: bytes | Iterable[object], moment: str) -> bytes:
-    """Go through what ``snapshot`` returned.
+    """Join the chunks of a snapshot.
 
     Raises:
-        FoundError: a piece is no bytes, or making it raises.
+        FoundError: a chunk is not bytes, or producing it raised.
     """
     if isinstance(snapshot, bytes):
         return snapshot
@@ -133,9 +132,9 @@ def gather(trial: Trial, snapshot: bytes | Iterable[object], moment: str) -> byt
                 raise FoundError(
                     Finding(
                         "snapshot",
-                        f"piece {len(pieces)} of a snapshot is {shown(piece)}, a "
-                        f"{type(piece).__name__}, and not bytes",
-                        "Let each piece be bytes; they are put together without anything between.",
+                        f"chunk {len(pieces)} of a snapshot is {shown(piece)}, a "
+                        f"{type(piece).__name__}, instead of bytes",
+                        "Each chunk must be bytes. Chunks are concatenated without separators.",
                         trial.where("snapshot"),
                         moment,
                     )
@@ -147,9 +146,9 @@ def gather(trial: Trial, snapshot: bytes | Iterable[object], moment: str) -> byt
         raise FoundError(
             Finding(
                 "snapshot",
-                f"what snapshot returned raised {type(error).__name__}: {error}, after "
-                f"{len(pieces)} pieces",
-                f"It must not fail. {OWN_COPY}",
+                f"iterating over the snapshot raised {type(error).__name__}: {error}, after "
+                f"{len(pieces)} chunks",
+                f"The iteration must not fail. {OWN_COPY}",
                 trial.where("snapshot"),
                 moment,
             )
@@ -161,7 +160,7 @@ def put(trial: Trial, state: State, snapshot: bytes, moment: str) -> None:
     """Install a snapshot, in another thread.
 
     Raises:
-        FoundError: ``install`` raises.
+        FoundError: ``install`` raised.
     """
     try:
         reader: Readable = _Reader(snapshot)
@@ -171,9 +170,9 @@ def put(trial: Trial, state: State, snapshot: bytes, moment: str) -> None:
             Finding(
                 "install",
                 f"install raised {type(error).__name__}: {error}",
-                "install must take whatever snapshot returns, that of an empty state too. It gets "
-                "a reader: snapshot.read() gives all of it, snapshot.read(1000) so many bytes. It "
-                "runs in another thread.",
+                "install must accept every snapshot, including that of an empty state. It runs "
+                "in another thread and receives a reader: snapshot.read() returns everything, "
+                "snapshot.read(1000) up to 1000 bytes.",
                 trial.where("install"),
                 moment,
             )
@@ -181,10 +180,10 @@ def put(trial: Trial, state: State, snapshot: bytes, moment: str) -> None:
 
 
 def check_snapshot(trial: Trial, answers: list[Answer]) -> list[Finding]:
-    """Taking snapshots changes nothing.
+    """Check that taking a snapshot does not change the state.
 
     Raises:
-        FoundError: no snapshot can be had.
+        FoundError: taking a snapshot failed.
     """
     state = trial.fresh()
     every = max(1, len(trial.steps) // 10)
@@ -197,7 +196,8 @@ def check_snapshot(trial: Trial, answers: list[Answer]) -> list[Finding]:
                 Finding(
                     "snapshot",
                     f"two snapshots in a row differ: {shown(first)} and {shown(second)}",
-                    "snapshot only looks: no counter, no clock, nothing taken out of a collection.",
+                    "snapshot must only read the state: it must not count calls, read a clock or "
+                    "remove items.",
                     trial.where("snapshot"),
                     moment,
                 )
@@ -209,10 +209,10 @@ def check_snapshot(trial: Trial, answers: list[Answer]) -> list[Finding]:
     return [
         Finding(
             "snapshot",
-            "a state of which snapshots were taken answered "
-            f"{after[place].shown}, one that was left alone {answers[place].shown}",
-            "snapshot must not alter the state: look for pop, clear, sort in place, or an iterator "
-            "that it uses up.",
+            f"the state returned {after[place].shown} after snapshots were taken, but "
+            f"{answers[place].shown} without them",
+            "snapshot must not alter the state: look for pop, clear, an in-place sort, or an "
+            "iterator that it consumes.",
             trial.where("snapshot"),
             trial.describe(trial.steps[place]),
         )
@@ -220,10 +220,10 @@ def check_snapshot(trial: Trial, answers: list[Answer]) -> list[Finding]:
 
 
 def check_install(trial: Trial, answers: list[Answer]) -> list[Finding]:
-    """A snapshot restores exactly what it was taken from, wherever it is installed.
+    """Check that a snapshot restores the exact state, into an empty or a used instance.
 
     Raises:
-        FoundError: ``snapshot`` or ``install`` raises.
+        FoundError: ``snapshot`` or ``install`` raised.
     """
     count = len(trial.steps)
     cuts = sorted({0, count // 4, count // 2, 3 * count // 4})
@@ -241,19 +241,21 @@ def check_install(trial: Trial, answers: list[Answer]) -> list[Finding]:
         if not into_used:
             other = f"a state with another history ({len(trial.foreign)} other changes)"
             into_used = _compare(trial, answers, snapshot, cut, used, other)
-    # What an empty state cannot take is told once; a used one has the same trouble.
+    # A failure with an empty state would repeat with a used one, so report it only once.
     return into_empty or into_used
 
 
 def check_pieces(trial: Trial, answers: list[Answer]) -> list[Finding] | None:
-    """What makes pieces is on its own: made late, in another thread, they are what the state was
-    when ``snapshot`` was called, and the state goes on as if nobody made them.
+    """Check that a lazy snapshot is isolated from the state.
+
+    Chunks produced later in another thread must reflect the state when ``snapshot`` was called, and
+    producing them must not affect later results.
 
     Returns:
-        The findings; None where all snapshots are bytes, so that there is nothing to see.
+        The findings, or None if all snapshots are plain bytes.
 
     Raises:
-        FoundError: ``snapshot`` raises.
+        FoundError: ``snapshot`` raised.
     """
     count = len(trial.steps)
     lazy = False
@@ -269,7 +271,7 @@ def check_pieces(trial: Trial, answers: list[Answer]) -> list[Finding] | None:
             lazy = True
             later = (cut + count + 1) // 2
             moment += (
-                f"; {early or 'no'} piece is made then, the others {later - cut} changes later"
+                f"; {early or 'no'} chunk is produced then, the rest {later - cut} changes later"
             )
             meanwhile = trial.steps[cut:later]
 
@@ -277,17 +279,17 @@ def check_pieces(trial: Trial, answers: list[Answer]) -> list[Finding] | None:
                 return trial.run(state, steps)
 
             late, after = _gather_late(trial, snapshot, early, go_on, moment)
-            told = before + after + trial.run(state, trial.steps[later:])
-            place = first_difference(answers, told)
+            results = before + after + trial.run(state, trial.steps[later:])
+            place = first_difference(answers, results)
             if late != at_once:
                 seen = (
-                    f"made at once the pieces of a snapshot are {shown(at_once)}, and made while "
-                    f"apply goes on {shown(late)}"
+                    f"the snapshot is {shown(at_once)} if read immediately, but {shown(late)} if "
+                    "read while apply continues"
                 )
             elif place is not None:
                 seen = (
-                    f"a state of which a snapshot was made piece by piece answered "
-                    f"{told[place].shown}, one that was left alone {answers[place].shown}"
+                    f"the state returned {results[place].shown} after a lazy snapshot, but "
+                    f"{answers[place].shown} without one"
                 )
             else:
                 continue
@@ -302,8 +304,9 @@ def _gather_late(
     go_on: Callable[[], list[Answer]],
     moment: str,
 ) -> tuple[bytes, list[Answer]]:
-    """Go through a snapshot in another thread, after some pieces waiting until ``go_on`` is done
-    in this one. Returns what came of both."""
+    """Read a snapshot in another thread, pausing after ``early`` chunks while ``go_on`` runs in
+    this thread. Return the snapshot and the result of ``go_on``.
+    """
     reached, may_end = threading.Event(), threading.Event()
 
     def halting() -> Iterable[object]:
@@ -353,8 +356,8 @@ def _compare(
         return [
             Finding(
                 "install",
-                f"after an install the state answered {after[place].shown}, the one that the "
-                f"snapshot was taken from {answers[cut + place].shown}",
+                f"the restored state returned {after[place].shown}, but the original returned "
+                f"{answers[cut + place].shown}",
                 advice,
                 trial.where("install"),
                 f"{moment}; then {trial.describe(trial.steps[cut + place])}",
@@ -366,9 +369,11 @@ def _compare(
     return [
         Finding(
             "install",
-            f"the snapshot was {shown(snapshot)}, and after it is installed {shown(again)}"
-            + (": the same bytes in another order; all answers were alike" if only_order else ""),
-            "Sort what snapshot goes through, so that equal states give equal bytes."
+            f"the snapshot was {shown(snapshot)}, but the restored state's snapshot is "
+            f"{shown(again)}"
+            + (": the same bytes in another order; all results were equal" if only_order else ""),
+            "Sort the collections that snapshot iterates over, so that equal states give equal "
+            "bytes."
             if only_order
             else advice,
             trial.where("snapshot" if only_order else "install"),

@@ -1,4 +1,4 @@
-"""All checks of a state machine, one after the other."""
+"""``check_state``, which runs all checks of a state machine."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ from clusterconsensus.simulation.state_checks.snapshots import (
 from clusterconsensus.state import State
 
 MAX_FOREIGN_CHANGES = 100
-"""Changes of another history, for states that are not empty."""
+"""The maximum number of unrelated changes used to build a non-empty state."""
 
-_ALL_ELSE = "whatever comes after: mend this first"
+_ALL_ELSE = "all remaining checks: fix this error first"
 
 
 def check_state(
@@ -44,32 +44,32 @@ def check_state(
     seed: int = 1,
     hash_seeds: Sequence[int] = (0, 1, 2),
 ) -> Findings:
-    """Run a state machine over made-up changes and look for what would go wrong on a cluster.
+    """Apply generated changes to a state machine, and report bugs that would break a cluster.
 
-    Takes a few seconds, most of them for the fresh processes. The state's code runs in this process
-    too, with whatever it does to files and the network.
+    This takes a few seconds, mostly to start subprocesses. The state's code also runs in this
+    process, including any file or network access that it makes.
 
     Arguments:
-        factory: ``package.module:Factory``, which makes an empty state; or the factory itself.
-        workload: ``package.module:function``, called with a ``random.Random`` for each change; or
-            the function itself.
-        changes: How many changes.
-        seed: The seed of the changes.
-        hash_seeds: The ``PYTHONHASHSEED`` of the processes that are compared, each from 0 to
-            4294967295; one more process has the first of them.
+        factory: A callable that creates an empty state, or its name as ``package.module:Factory``.
+        workload: A function that takes a ``random.Random`` and returns a change, or its name as
+            ``package.module:function``.
+        changes: The number of changes to generate.
+        seed: The seed for generating the changes.
+        hash_seeds: The ``PYTHONHASHSEED`` values of the processes to compare, each from 0
+            to 4294967295. The first is used for two processes.
 
     Returns:
-        What was found, what was checked, and what could not be: a factory that a fresh process
-        cannot import, such as a lambda, cannot be compared over processes.
+        The findings, and which checks ran. The comparison between processes is skipped if a
+        subprocess cannot import the factory, for example a lambda.
 
     Raises:
-        LoadError: the factory or the workload cannot be had.
-        ValueError: no changes, or no hash seeds.
+        LoadError: the factory or the workload could not be loaded.
+        ValueError: ``changes`` is below 2, or ``hash_seeds`` is empty.
     """
     if changes < 2:
-        raise ValueError(f"changes={changes}: at least 2 are needed")
+        raise ValueError(f"changes must be at least 2, got {changes}")
     if not hash_seeds:
-        raise ValueError("hash_seeds is empty: at least one process is needed")
+        raise ValueError("hash_seeds must not be empty")
     loaded = load_state(factory)
     function = load_workload(workload)
     examination = _Examination()
@@ -97,15 +97,15 @@ def _check_workload(workload: Workload, one: list[bytes], other: list[bytes]) ->
     return [
         Finding(
             "workload",
-            "the workload makes other changes when it is called again with the same seed",
-            "Draw from the random.Random that it is given and from nothing else, and keep nothing "
-            "between calls. Otherwise no failure can be repeated.",
+            "the workload generated different changes when called again with the same seed",
+            "Use only the random.Random that is passed in, and keep no state between calls. "
+            "Otherwise failures cannot be reproduced.",
         )
     ]
 
 
 class _Examination:
-    """Gathers what the checks say, and decides what may still be asked after a finding."""
+    """A run of all checks. It skips those that an earlier finding makes meaningless."""
 
     def __init__(self) -> None:
         self.found: list[Finding] = []
@@ -116,7 +116,7 @@ class _Examination:
         self.found += found
 
     def findings(self) -> Findings:
-        """All of it, errors first."""
+        """Return all findings, errors first."""
         ordered = sorted(self.found, key=lambda finding: finding.severity)
         return Findings(tuple(ordered), tuple(self.checked), tuple(self.not_checked))
 
@@ -127,15 +127,15 @@ class _Examination:
         seed: int,
         hash_seeds: Sequence[int],
     ) -> None:
-        """All checks.
+        """Run all checks.
 
         Raises:
-            FoundError: ``apply`` raised what stops a member.
+            FoundError: ``apply`` raised an exception that would stop a member.
         """
         answers = run_for_reference(trial)
         raised = sum(answer.raised for answer in answers)
         self.checked.append(
-            f"results of {len(answers)} changes of seed {seed}; apply raised at {raised} of them"
+            f"results of {len(answers)} changes of seed {seed}; apply raised for {raised} of them"
         )
         self.add(check_results(trial, answers))
         watch = CallDetector()
@@ -147,7 +147,7 @@ class _Examination:
             self.add(alone)
         if world or alone:
             self.not_checked.append(
-                "snapshot, install, raising: equal changes do not give equal answers; mend that "
+                "snapshot, install, raising: the same changes gave different results; fix that "
                 "first"
             )
             return
@@ -156,19 +156,19 @@ class _Examination:
             unsteady = check_snapshot(trial, answers)
             self.add(unsteady)
             if unsteady:
-                self.not_checked.append("install, raising: mend snapshot first")
+                self.not_checked.append("install, raising: fix snapshot first")
                 return
             self.add(check_raising(trial, answers))
             self.add(check_install(trial, answers))
             late = check_pieces(trial, answers)
         except FoundError as error:
             self.add([error.finding])
-            self.not_checked.append(f"what needs {error.finding.rule}: mend it first")
+            self.not_checked.append(f"checks that depend on {error.finding.rule}: fix it first")
             return
         self.checked.append("snapshot, install (into empty and used states), raising")
         if late is not None:
             self.add(late)
-            self.checked.append("pieces of snapshots, made in another thread while apply goes on")
+            self.checked.append("snapshot chunks, produced in another thread while apply continues")
 
     def _compare_processes(
         self,
@@ -178,18 +178,18 @@ class _Examination:
         hash_seeds: Sequence[int],
         hints: dict[str, str],
     ) -> bool:
-        """Whether equal hash seeds gave different answers."""
+        """Compare subprocesses, and return whether equal hash seeds gave different results."""
         factory, workload = names
         if factory is None:
             self.not_checked.append(
-                f"determinism over processes: a fresh process cannot import {trial.loaded.name}; "
-                "define it at the top of a module, or give its name as package.module:Factory"
+                f"determinism over processes: a subprocess cannot import {trial.loaded.name}; "
+                "define it at module level, or pass its name as package.module:Factory"
             )
             return False
         if workload is None:
             self.not_checked.append(
-                "whether the workload makes the same changes in every process: a fresh process "
-                "cannot import it; define it at the top of a module"
+                "whether the workload generates the same changes in every process: a subprocess "
+                "cannot import it; define it at module level"
             )
         comparison = compare_processes(trial, (factory, workload or ""), seed, hash_seeds, hints)
         self.add(comparison.found)

@@ -1,5 +1,6 @@
-"""What simulated machines are made of, each under the port that production fills otherwise.
+"""Simulated implementations of the interfaces through which a participant does I/O.
 
-``loop`` (virtual time, an event loop for each process) with ``guard`` (nothing leaves the
-simulation), ``disk`` with ``content``, ``network``, ``worker``. Nothing here decides what happens.
+``loop`` provides virtual time and one event loop per process, and ``guard`` blocks real I/O.
+``disk``, ``network``, ``clock`` and ``worker`` model the hardware. These modules provide the
+mechanisms for faults; the ``faults`` package decides when to use them.
 """

@@ -1,8 +1,7 @@
-"""The clock that a simulated machine measures everything with (``Environment.clock``).
+"""The monotonic clock of a simulated machine (``Environment.clock``).
 
-It follows the clock of the machine's event loop, which may run too fast or too slow and stands
-while the machine is frozen. This one can do what such clocks do beside: it may count the time for
-which the machine was frozen, as a clock of the time since the boot does, and it may jump.
+It follows the event loop's clock, which may run fast or slow and stops while the machine is frozen.
+In addition it can jump, and it can count frozen time as a boot-time clock does.
 """
 
 from __future__ import annotations
@@ -14,8 +13,8 @@ class BootClock:
     """One machine's clock.
 
     Arguments:
-        world: Whose time is the true one.
-        counts_sleep: Whether it goes on while the machine is frozen.
+        world: The source of true time.
+        counts_sleep: Whether the clock advances while the machine is frozen.
     """
 
     def __init__(self, world: World, *, counts_sleep: bool) -> None:
@@ -25,12 +24,12 @@ class BootClock:
         self._shift = 0.0
         self._asleep_since: float | None = None
         self.rate = 1.0
-        """How fast it runs; 1.0 is right."""
+        """The clock's speed relative to true time."""
         self.steady_since = 0.0
-        """The true time from which on it has run at this speed, without a stop or a jump."""
+        """The true time of the last rate change, stop or jump."""
 
     def attach(self, loop: SimulatedLoop | None) -> None:
-        """The machine's process begins (with its loop), or has ended."""
+        """Follow the loop of a new process, or no loop after the process has ended."""
         self._loop = loop
         self._asleep_since = None
         self.steady_since = self._world.now
@@ -38,7 +37,7 @@ class BootClock:
             loop.set_rate(self.rate)
 
     def time(self) -> float:
-        """Seconds; only differences matter."""
+        """Return the time in seconds. Only differences are meaningful."""
         base = self._world.now if self._loop is None else self._loop.time()
         return base + self._shift + self._slept()
 
@@ -48,7 +47,7 @@ class BootClock:
         return (self._world.now - self._asleep_since) * self.rate
 
     def set_rate(self, rate: float) -> None:
-        """Run at another speed from now on."""
+        """Change the clock's speed."""
         if self._asleep_since is not None:
             self._shift += self._slept()
             self._asleep_since = self._world.now
@@ -58,19 +57,19 @@ class BootClock:
             self._loop.set_rate(rate)
 
     def jump(self, seconds: float) -> None:
-        """Go forward by so much at once, or back."""
+        """Move the clock forward, or backward if ``seconds`` is negative."""
         self._shift += seconds
         self.steady_since = self._world.now
 
     def freeze(self) -> None:
-        """Everything stops on the machine, the clock of its event loop too."""
+        """Suspend the machine, including the clock of its event loop."""
         if self._loop is not None:
             if self._counts_sleep and self._asleep_since is None:
                 self._asleep_since = self._world.now
             self._loop.freeze()
 
     def resume(self) -> None:
-        """End a freeze, or a pause."""
+        """Resume after a freeze or pause."""
         self._shift += self._slept()
         self._asleep_since = None
         self.steady_since = self._world.now

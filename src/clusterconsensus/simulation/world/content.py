@@ -1,7 +1,7 @@
-"""What a simulated disk is made of: files, changes of names, images of the whole.
+"""The parts of a simulated disk: file contents, directory changes and disk images.
 
-A write that nobody has synced may be on the platter or not, or in part: a disk writes sectors, each
-whole or not at all, in any order.
+An unsynced write may survive completely, partly or not at all: a disk writes each sector
+atomically, but sectors in any order.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from random import Random
 import msgspec
 
 SECTOR_BYTES = 512
-"""What a disk writes whole or not at all."""
+"""The unit that a disk writes atomically."""
 
 
 class Content:
-    """A file, whatever its names: what readers see, what is durable, and the writes between."""
+    """The contents of a file: its cached bytes, its durable bytes and its unsynced writes."""
 
     __slots__ = ("cached", "durable", "writes")
 
@@ -26,8 +26,9 @@ class Content:
         self.writes: list[tuple[int, bytes]] = []
 
     def damage(self, offset: int, data: bytes) -> None:
-        """Replace bytes on the platter. Where an unsynced write lies above them, readers do not
-        see it, and the next sync repairs it."""
+        """Overwrite durable bytes. An unsynced write to the same range hides the corruption from
+        readers, and the next sync repairs it.
+        """
         data = data[: max(0, len(self.durable) - offset)]
         self.durable[offset : offset + len(data)] = data
         self.cached[offset : offset + len(data)] = data
@@ -36,14 +37,16 @@ class Content:
 
 
 class Change(msgspec.Struct, frozen=True, eq=False):
-    """A change of names: ``removed`` goes, ``added`` refers to ``content``; either may be empty."""
+    """A directory change: unlink ``removed`` and link ``added`` to ``content``. Either may be
+    "".
+    """
 
     removed: str
     added: str
     content: Content | None
 
     def apply(self, names: dict[str, Content]) -> None:
-        """Make the change, if what it removes is (still) there."""
+        """Apply the change to ``names``. A rename unlinks its source only if it is unchanged."""
         content = self.content
         if self.removed and (content is None or names.get(self.removed) is content):
             names.pop(self.removed, None)
@@ -52,22 +55,23 @@ class Change(msgspec.Struct, frozen=True, eq=False):
 
 
 class Image(msgspec.Struct, frozen=True):
-    """What stands on a platter: the directories, and each file's content by its path."""
+    """The durable contents of a disk: its directories, and its files by path."""
 
     directories: tuple[str, ...] = ("/",)
     files: dict[str, bytes] = {}
 
 
 def put(content: bytearray, offset: int, data: bytes) -> None:
-    """Write into a file's content, with zeros where it had ended before ``offset``."""
+    """Write ``data`` at ``offset``, filling any gap before it with zeros."""
     if len(content) < offset:
         content.extend(bytes(offset - len(content)))
     content[offset : offset + len(data)] = data
 
 
 def survivors(offset: int, size: int, chance: Random) -> list[tuple[int, int]]:
-    """Which parts of an unsynced write, as start and end within it, are on the platter after all:
-    all, none, or some of its sectors, of which a beginning is as likely as anything else."""
+    """Return the ranges of an unsynced write that survive a power failure: all of it, nothing, a
+    prefix of its sectors, or a random subset of them.
+    """
     fate = chance.random()
     if fate < 1 / 3:
         return []

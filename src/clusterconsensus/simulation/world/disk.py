@@ -1,21 +1,19 @@
-"""The disk of one simulated machine, under the ``Files`` port.
+"""The disk of one simulated machine: an implementation of ``Files``.
 
-What a program has written is in three places. Readers see the page cache. The platter holds what
-survives a power failure. In between stand the writes since a file's last sync and the changes of
-names since a directory's last sync: of these a power failure keeps what it likes, in any order,
-and of a write any of its sectors. So each file keeps its *cached* and its *durable* bytes and the
-list of unsynced writes that leads from the one to the other, and a sync costs what was written and
-never what the file holds.
+Readers see the page cache, but only durable data is sure to survive a power failure. Any subset of
+the unsynced writes and directory changes may survive too, and any subset of a write's sectors. Each
+file therefore keeps its *cached* bytes, its *durable* bytes and a list of unsynced writes. The cost
+of a sync depends on the bytes written, not on the file's size.
 
-A process that dies loses its locks and its open files and nothing else: what it left in the page
-cache is still read by the next one, and still not durable.
+A killed process loses only its locks and open files. The next process can read its unsynced writes
+from the page cache, but they are still not durable.
 
-The disk is also where faults come from. An operation may be made to fail, a sync to forget what it
-should have made durable while readers go on seeing it (C-5), the space to end, a bit to rot, a
-block to be overwritten, the whole disk to be replaced by an older image, or to lie.
+The disk can also inject faults: failed operations, a failed sync that drops writes which readers
+still see (C-5), a full disk, flipped bits, overwritten blocks, a rollback to an older image, and
+ignored syncs.
 
-Everything is decided by the caller and the ``random.Random`` that it passes; one disk is used by
-one thread at a time. Which disks *could* be found after a power failure is enumerated by ``power``.
+All randomness comes from the caller's ``random.Random``. A disk is not thread-safe.
+``verification.journals.crash_states`` enumerates all states that a power failure can leave.
 """
 
 from __future__ import annotations
@@ -28,18 +26,19 @@ from clusterconsensus.simulation.world.content import Change, Content, Image, pu
 from clusterconsensus.storage.files import FileLock, LockHeldError, WritableFile, parent_of
 
 HOLDER = "simulated"
-"""Who holds a lock, as ``lock_holder`` tells."""
+"""The lock owner that ``lock_holder`` reports."""
 
 UNLIMITED_BYTES = 1 << 40
 
 
 class PowerFailure(BaseException):
-    """The process has ceased to be in the middle of an operation. Nothing may catch it but the
-    simulator, so it is no ``Exception``."""
+    """The process died during a disk operation. This is not an ``Exception``, because only the
+    simulator may catch it.
+    """
 
 
 class DiskFile:
-    """A file opened for writing. Dies with the process that opened it."""
+    """A file opened for writing. It becomes unusable when its process dies."""
 
     __slots__ = ("_closed", "_content", "_disk", "_path", "_process")
 
@@ -90,7 +89,7 @@ class DiskFile:
 
 
 class DiskLock:
-    """A lock of one process. Dies with it."""
+    """A file lock, which is released when its process dies."""
 
     __slots__ = ("_disk", "_path", "_process")
 
@@ -105,28 +104,29 @@ class DiskLock:
 
 
 class Disk:
-    """``Files`` for one machine.
+    """A simulated disk that implements ``Files`` and can lose unsynced writes.
 
     Arguments:
-        image: What stands on it; nothing without it.
+        image: The initial contents; empty by default.
 
     Attributes:
-        before: Called with the operation's name and its path (the new one, for a rename) before
-            every operation that changes or syncs something. May raise ``OSError``, and the
-            operation fails, or ``PowerFailure``, and the process is dead.
-        on_durable: Called with path, offset and data for each write that a sync has just made
-            durable, in their order; the path is the one the file was opened by. What a power
-            failure happens to keep is not told.
-        dead: The process has died. Every operation raises ``PowerFailure`` until
-            ``after_process_crash`` or ``after_power_failure``.
-        capacity_bytes: The size of the disk. A write that does not fit is cut short (ENOSPC).
-        honest: Whether ``free_bytes`` knows of ``capacity_bytes``.
-        lie: Syncs succeed and do nothing. Outside of what any member can survive.
-        operations: How many operations have changed or synced something, or tried to.
-        process: How many processes have died here; open files and locks belong to one.
-        directories, names: What readers see.
-        durable_directories, durable_names: What stands on the platter.
-        changes: The unsynced changes of names, in order, by directory.
+        before: A hook called before each modifying or syncing operation, with its name and path
+            (the target, for a rename). It may raise ``OSError`` to fail the operation, or
+            ``PowerFailure`` to kill the process.
+        on_durable: A hook called with the path, offset and data of each write that a sync made
+            durable, in order. The path is the one used to open the file. Writes that happen to
+            survive a power failure are not reported.
+        dead: Whether the process has died. Every operation then raises ``PowerFailure`` until
+            ``after_process_crash`` or ``after_power_failure`` is called.
+        capacity_bytes: The size of the disk. A write that does not fit is truncated and fails with
+            ENOSPC.
+        honest: Whether ``free_bytes`` reflects ``capacity_bytes``.
+        lie: Whether syncs report success without syncing. This is outside the fault model.
+        operations: The number of modifying or syncing operations attempted.
+        process: The number of the current process, which owns the open files and locks.
+        directories, names: The directories and files that readers see.
+        durable_directories, durable_names: The directories and files that survive a power failure.
+        changes: The unsynced changes of each directory, in order.
         locks: The paths of the locks that are held.
     """
 
@@ -231,14 +231,14 @@ class Disk:
     # -- crashes
 
     def kill(self) -> None:
-        """The process dies now; nobody reads or writes until the disk is given to the next one."""
+        """Mark the process as dead. All operations fail until a new process gets the disk."""
         self.dead = True
 
     def after_process_crash(self) -> None:
-        """Give the disk to a new process, on a machine that has kept running: readers still see
-        everything, and nothing is more durable than before.
+        """Prepare the disk for a new process after a kill. Unsynced writes stay visible and
+        unsynced.
 
-        Locks and open files are gone, hooks and planned failures are cleared.
+        Locks, open files, hooks and planned failures are cleared.
         """
         self.dead = False
         self.process += 1
@@ -247,13 +247,13 @@ class Disk:
         self._failures.clear()
 
     def after_power_failure(self, chance: Random) -> None:
-        """Give the disk to a new process after the machine has lost its power.
+        """Prepare the disk for a new process after a power failure.
 
-        Each unsynced change of names happens or not, each unsynced write is kept, lost or torn,
-        all independently; what readers see from then on is what is durable.
+        Each unsynced directory change is kept or lost, and each unsynced write is kept, lost or
+        torn, all independently. Afterwards readers see only durable data.
 
         Arguments:
-            chance: Decides; the same state and seed leave the same disk.
+            chance: The random generator. The same disk state and seed give the same result.
         """
         self.after_process_crash()
         for path in sorted(self.directories - self.durable_directories):
@@ -282,22 +282,24 @@ class Disk:
     # -- faults
 
     def spare(self) -> None:
-        """Nothing that was planned with ``fail_next`` will fail any more."""
+        """Cancel all failures planned with ``fail_next``."""
         self._failures.clear()
 
     def fail_next(self, operation: str, error: OSError, drop: bool = True) -> None:
-        """Let the next operation of a kind fail; called again, the one after it too.
+        """Make the next operation of a kind fail. Each further call fails one more.
 
         Arguments:
-            operation: As told to ``before``, or ``read``.
-            error: What it raises.
-            drop: For a ``datasync``: what it should have made durable never will be, though
-                readers go on seeing it. Without it, a later sync may still do it.
+            operation: An operation name as passed to ``before``, or ``read``.
+            error: The error to raise.
+            drop: For ``datasync``: whether the pending writes never become durable, although
+                readers still see them. If False, a later sync can still persist them.
         """
         self._failures.setdefault(operation, []).append((error, drop))
 
     def flip(self, path: str, offset: int, bit: int) -> bool:
-        """Let one bit rot on the platter; False if the file is not that long there."""
+        """Flip one durable bit. Return False if ``offset`` is beyond the durable end of the
+        file.
+        """
         content = self.content(path)
         if offset >= len(content.durable):
             return False
@@ -305,13 +307,15 @@ class Disk:
         return True
 
     def overwrite(self, path: str, offset: int, data: bytes) -> None:
-        """Put other bytes on the platter: a block that was meant for another place, or an old one.
-        A file does not grow by it."""
+        """Overwrite durable bytes, as a misdirected or stale write would. The file does not
+        grow.
+        """
         self.content(path).damage(offset, data)
 
     def snapshot_image(self) -> Image:
-        """What stands on the platter now: what a power failure leaves that keeps nothing unsynced.
-        Works on a dead disk too."""
+        """Return an image of the durable contents, without any unsynced data. This also works after
+        the process has died.
+        """
         return Image(
             tuple(sorted(self.durable_directories)),
             {
@@ -322,7 +326,7 @@ class Disk:
         )
 
     def restore_image(self, image: Image) -> None:
-        """Replace all that the disk holds. Whoever had files open writes into nothing."""
+        """Replace the disk's contents. Writes to files that are already open are lost."""
         self.directories = set(image.directories)
         self.durable_directories = set(image.directories)
         self.names = {path: Content(data) for path, data in image.files.items()}
@@ -330,17 +334,17 @@ class Disk:
         self.changes = {}
 
     def wipe(self) -> None:
-        """An empty disk, as a new one."""
+        """Erase the disk."""
         self.restore_image(Image())
 
-    # -- for whoever looks at it from outside
+    # -- inspection
 
     def paths(self) -> list[str]:
-        """The paths of all files that readers see, sorted. Works on a dead disk too."""
+        """Return the sorted paths of all visible files, even after the process has died."""
         return sorted(self.names)
 
     def content(self, path: str) -> Content:
-        """A file's content, which is the disk's own and not a copy.
+        """Return a file's live ``Content``, not a copy.
 
         Raises:
             FileNotFoundError: there is no such file.
@@ -351,13 +355,13 @@ class Disk:
         return found
 
     def space_bytes(self) -> int:
-        """How much space there really is; negative on a disk that was made smaller."""
+        """Return the actual free space. It is negative if the capacity was set below the usage."""
         return self.capacity_bytes - sum(len(content.cached) for content in self.names.values())
 
-    # -- inside
+    # -- internals
 
     def begin(self, operation: str, path: str, syncs: Content | None = None) -> None:
-        """What comes before each operation that changes or syncs something."""
+        """Run the hook and planned failures before a modifying or syncing operation."""
         if self.dead:
             self._alive()
         self.operations += 1

@@ -1,7 +1,6 @@
-"""The guard: refuses what would leave a simulation, by the name of what was wanted.
+"""A guard that rejects real sockets, threads, processes and sleeps inside a simulation.
 
-It looks at one thread only, and only while a world runs in it; every other thread, and this one
-afterwards, has the real world as ever.
+The guard affects only the thread that runs the simulation, and only during the run.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import Any, NoReturn
 
 
 class RealWorldError(RuntimeError):
-    """Something in a simulation reached for the real world; the message names what."""
+    """Simulated code tried to use a real resource, which the message names."""
 
 
 _simulating = False
@@ -42,28 +41,28 @@ def _in_simulation() -> bool:
 
 
 def _guard(event: str, arguments: tuple[Any, ...]) -> None:
-    """An audit hook: does nothing unless a world runs in this very thread."""
+    """Reject forbidden audit events in the thread that runs a simulation."""
     if event in _FORBIDDEN and _in_simulation():
         _refuse(event, _FORBIDDEN[event])
 
 
 def _refuse(what: str, wanted: str) -> NoReturn:
     raise RealWorldError(
-        f"{what}: a simulated machine asked for {wanted}; it has only the ports that its "
-        "participant was given"
+        f"{what}: a simulated machine cannot use {wanted}; it must use the simulated interfaces "
+        "of its participant"
     )
 
 
 @contextmanager
 def simulated() -> Iterator[None]:
-    """Mark this thread as simulating, and refuse what would leave the simulation.
+    """Guard the current thread for the duration of a simulation.
 
-    Audit hooks see sockets and processes. Real sleeps and threads, of which not every version of
-    Python tells its hooks, are refused by stand-ins; other threads go on using the real ones.
+    Audit hooks detect sockets and processes. Not every Python version audits sleeps and threads, so
+    those functions are patched. Other threads are unaffected.
     """
     global _simulating, _thread, _guarded
     if _simulating:
-        raise RealWorldError("a world is run inside another one")
+        raise RealWorldError("a world cannot run inside another one")
     if not _guarded:
         sys.addaudithook(_guard)
         _guarded = True

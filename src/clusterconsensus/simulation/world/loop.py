@@ -1,18 +1,15 @@
 """Virtual time: one ``World``, and an asyncio event loop for each simulated machine.
 
-A ``World`` keeps one clock, one queue of what is to be run now and one heap of what is to be run
-later. Nothing else runs: no thread, no socket, no real clock. When nothing is left to do now, time
-jumps to the next thing in the heap, so two minutes of a quiet cluster take as long as their events
-take. What happens depends on the world's seed alone, and not on the machine, on ``PYTHONHASHSEED``
-or on how fast anything is.
+A ``World`` has one clock, a queue of ready callbacks and a heap of timers. It uses no threads,
+sockets or real clocks. When no callback is ready, time jumps to the next timer, so idle time costs
+nothing. A run depends only on the seed, not on the host, its speed or ``PYTHONHASHSEED``.
 
-Each machine has a ``SimulatedLoop`` of its own: coroutines written for asyncio run on it unchanged.
-Because the loop is the machine's, the machine can be *paused* (its callbacks wait while its clock
-runs, as under ``SIGSTOP``), *frozen* (its clock stands too, as in a suspended virtual machine), and
-*killed* (its callbacks are gone, and its tasks with it), and its clock can go wrong.
+Each machine has its own ``SimulatedLoop``, on which asyncio code runs unchanged. A machine can
+therefore be *paused* (callbacks wait while its clock runs, as with ``SIGSTOP``), *frozen* (its
+clock stops too, as in a suspended virtual machine) or *killed* (its callbacks and tasks are
+dropped), and its clock can drift.
 
-What would leave the simulation, such as a socket, a thread or a real sleep, is refused with a
-``RealWorldError`` that names it.
+Using a real socket, thread or sleep raises ``RealWorldError``.
 """
 
 from __future__ import annotations
@@ -32,22 +29,22 @@ from clusterconsensus.simulation.world.guard import RealWorldError, simulated
 ResultT = TypeVar("ResultT")
 
 MAX_EVENTS_IN_ONE_INSTANT = 1_000_000
-"""More callbacks than this without time going on are taken for a loop that never ends."""
+"""More callbacks than this in one instant are treated as an infinite loop."""
 
 _CLOCK_NOISE_SECONDS = 1e-6
-"""How far a converted time may be off; a clock that is further behind was changed meanwhile."""
+"""Tolerance for rounding in time conversions. A larger difference means that the clock changed."""
 
 
 class StalledError(RuntimeError):
-    """Nothing can happen any more, and what is waited for has not."""
+    """The simulation deadlocked or reached its time limit before the main coroutine finished."""
 
 
 class Killed(BaseException):
-    """Thrown into the coroutines of a machine that was killed, so that they end."""
+    """The exception that terminates the coroutines of a killed machine."""
 
 
 class Handle:
-    """A callback that waits for its turn. ``when`` is in the clock of its loop, 0 for "now"."""
+    """A scheduled callback. ``when`` is a time on its loop's clock, or 0 for "immediately"."""
 
     __slots__ = ("_args", "_callback", "_cancelled", "_context", "_when", "loop")
 
@@ -77,15 +74,15 @@ class Handle:
 
 
 class World:
-    """One simulated world.
+    """The virtual clock and scheduler that all simulated machines share.
 
     Arguments:
-        seed: Everything that is left to chance follows from it.
+        seed: The seed, which determines every random choice.
 
     Attributes:
-        now: The true time in seconds since the beginning.
-        events: How many callbacks have run.
-        outside: The loop of whoever looks on from outside: its clock is right, nothing kills it.
+        now: The true time, in seconds since the start.
+        events: The number of callbacks that have run.
+        outside: The event loop for test code. Its clock is exact, and faults do not affect it.
     """
 
     def __init__(self, seed: int = 0) -> None:
@@ -99,29 +96,29 @@ class World:
         self.outside = self.make_loop("outside")
 
     def make_loop(self, name: str) -> SimulatedLoop:
-        """An event loop for one process of a simulated machine."""
+        """Create an event loop for one simulated process."""
         return SimulatedLoop(self, name)  # type: ignore[abstract]  # the rest is refused, see _REAL
 
     def chance(self, name: str) -> random.Random:
-        """A source of chance of its own for one purpose, so that using one more or less of one does
-        not change the others."""
+        """Return a random generator derived from the seed and ``name``. Generators with different
+        names are independent of each other.
+        """
         return random.Random(f"{self.seed}/{name}")
 
     def fail(self, error: BaseException) -> None:
-        """End the simulation with an error as soon as the present callback returns; the first one
-        counts."""
+        """Fail the simulation as soon as the current callback returns. The first error wins."""
         if self._failure is None:
             self._failure = error
 
     @property
     def failure(self) -> BaseException | None:
-        """What ends, or has ended, the simulation."""
+        """The error that failed the simulation, if any."""
         return self._failure
 
     # -- scheduling
 
     def call_at(self, when: float, callback: Callable[..., object], *args: Any) -> Handle:
-        """Call something outside of every machine at a true time in seconds."""
+        """Schedule a callback on the outside loop at a true time, in seconds."""
         return self.schedule(self.outside, when, callback, args)
 
     def schedule(
@@ -131,33 +128,33 @@ class World:
         callback: Callable[..., object],
         args: tuple[Any, ...],
     ) -> Handle:
-        """Have something happen to a machine at a true time: it runs in that machine's loop."""
+        """Schedule a callback on a machine's loop at a true time, in seconds."""
         handle = Handle(loop, 0.0, callback, args, loop.context)
         self._order += 1
         heapq.heappush(self._heap, (when, self._order, handle))
         return handle
 
     def push(self, when: float, handle: Handle) -> None:
-        """Put a handle into the heap at a true time. For loops."""
+        """Add a timer at a true time. Used by ``SimulatedLoop``."""
         self._order += 1
         heapq.heappush(self._heap, (when if when > self.now else self.now, self._order, handle))
 
     def push_ready(self, handle: Handle) -> None:
-        """Put a handle at the end of what runs now. For loops."""
+        """Append a handle to the ready queue. Used by ``SimulatedLoop``."""
         self._ready.append(handle)
 
     # -- running
 
     def run(self, main: Coroutine[Any, Any, ResultT], *, until: float = math.inf) -> ResultT:
-        """Run a coroutine on the outside loop until it ends, and everything else meanwhile.
+        """Run the simulation until a coroutine finishes, and return its result.
 
         Arguments:
-            main: What to run.
-            until: The true time in seconds at which to give up.
+            main: The coroutine, which runs on the outside loop.
+            until: The time limit, in virtual seconds.
 
         Raises:
-            StalledError: nothing can happen any more (or ``until`` is reached), and ``main`` waits.
-            BaseException: what ``main`` raises, or what ``fail`` was given.
+            StalledError: no event is left, or ``until`` was reached, before ``main`` finished.
+            BaseException: the exception that ``main`` raised, or that was passed to ``fail``.
         """
         with simulated():
             task = self.outside.create_task(main)
@@ -179,13 +176,15 @@ class World:
                     when, _, handle = pop(heap)
                     if when > self.now:
                         if when > until:
-                            raise StalledError(f"not ended at {until} s of simulated time")
+                            raise StalledError(f"timed out after {until} s of simulated time")
                         self.now = when
                         instant_began = count
                     if handle._when and not handle._cancelled and not handle.loop.is_due(handle):
                         continue
                 else:
-                    raise StalledError("nothing can happen any more, and somebody still waits")
+                    raise StalledError(
+                        "deadlock: the main coroutine is waiting, but no event is left"
+                    )
                 if handle._cancelled:
                     continue
                 loop = handle.loop
@@ -207,13 +206,13 @@ class World:
                 if self._failure is not None:
                     raise self._failure
                 if count - instant_began > MAX_EVENTS_IN_ONE_INSTANT:
-                    raise StalledError(f"time does not go on behind {self.now} s")
+                    raise StalledError(f"livelock: time does not advance past {self.now} s")
         finally:
             self.events = count
             set_running(None)
 
     def close(self) -> None:
-        """End every machine's tasks. Nothing can be run afterwards."""
+        """Drop all scheduled callbacks and end the outside loop. The world cannot run again."""
         self._ready.clear()
         self._heap.clear()
         self.outside.kill()
@@ -223,8 +222,8 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     """An asyncio event loop on virtual time.
 
     Arguments:
-        world: Whose time it lives in.
-        name: For people.
+        world: The world that schedules the loop's callbacks.
+        name: A name for messages.
     """
 
     def __init__(self, world: World, name: str) -> None:
@@ -232,7 +231,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         self.name = name
         self.context = contextvars.copy_context()
         self.is_held = False
-        """Whether callbacks do not run now: paused, frozen or dead."""
+        """Whether callbacks are suspended, because the machine is busy, paused, frozen or dead."""
         self.dead = False
         self._held: list[Handle] = []
         self._stopped = False
@@ -250,20 +249,20 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     # -- the clock
 
     def time(self) -> float:
-        """This machine's clock in seconds. Never goes back."""
+        """Return this machine's monotonic time, in seconds."""
         if self._frozen_at is not None:
             return self._frozen_at
         now = max(self.world.now, self._busy_until) * self._rate + self._shift
         return now if now > self._floor else self._floor
 
     def set_rate(self, rate: float) -> None:
-        """Let this machine's clock run at another speed from now on; 1.0 is right."""
+        """Set the speed of this machine's clock relative to true time."""
         now = self.time()
         self._rate = rate
         self._shift = now - self.world.now * rate
 
     def is_due(self, handle: Handle) -> bool:
-        """Whether a timer's time has come by this machine's clock; put off otherwise."""
+        """Return whether a timer is due on this machine's clock. If not, reschedule it."""
         when = handle.when()
         behind = when - self.time()
         if behind > _CLOCK_NOISE_SECONDS and not self.is_held:
@@ -273,11 +272,12 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             self._floor = when
         return True
 
-    # -- what the fault injector does
+    # -- fault injection
 
     def spend(self, seconds: float) -> None:
-        """The callback that runs now takes so long: this machine's clock goes on at once, and
-        nothing else runs on it meanwhile."""
+        """Make the current callback take ``seconds``. The machine's clock advances immediately, and
+        its other callbacks wait until that time has passed.
+        """
         world = self.world
         if self._busy_until <= world.now:
             self._busy_until = world.now
@@ -286,7 +286,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         self._busy_until += seconds
 
     def _rest(self) -> None:
-        """What kept this machine busy is over, or not yet."""
+        """End the busy period, or wait longer if it was extended."""
         world = self.world
         if self._busy_until > world.now + _CLOCK_NOISE_SECONDS:
             world.call_at(self._busy_until, self._rest)
@@ -294,17 +294,17 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             self._go_on()
 
     def pause(self) -> None:
-        """Stop every callback while the clock runs on (``SIGSTOP``)."""
+        """Suspend all callbacks while the clock keeps running, like ``SIGSTOP``."""
         self.is_held = self._stopped = True
 
     def freeze(self) -> None:
-        """Stop every callback and the clock with them (a suspended machine)."""
+        """Suspend all callbacks and stop the clock, like a suspended virtual machine."""
         if self._frozen_at is None:
             self._frozen_at = self.time()
         self.is_held = self._stopped = True
 
     def resume(self) -> None:
-        """End ``pause`` or ``freeze``: what has waited runs now, in order."""
+        """Resume after ``pause`` or ``freeze``, and run the suspended callbacks in order."""
         if self.dead:
             return
         if self._frozen_at is not None:
@@ -325,8 +325,9 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
                 self.world.push_ready(handle)
 
     def kill(self) -> None:
-        """End everything that runs here, at once. What its coroutines do in their endings has no
-        effect any more: nothing they call runs."""
+        """Terminate all tasks immediately. Callbacks that their cleanup code schedules never
+        run.
+        """
         if self.dead:
             return
         self.dead = self.is_held = True
@@ -342,7 +343,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             events._set_running_loop(running)
 
     def hold(self, handle: Handle) -> None:
-        """Keep a callback that came up while this machine does not run; drop it if it is dead."""
+        """Keep a callback until the machine resumes, or drop it if the machine is dead."""
         if not self.dead:
             self._held.append(handle)
 
@@ -408,7 +409,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         return False
 
     def set_debug(self, enabled: bool) -> None:
-        """Ignored: a simulation is its own debugger."""
+        """Do nothing: a simulated loop has no debug mode."""
 
     def is_running(self) -> bool:
         return events._get_running_loop() is self
@@ -417,17 +418,17 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         return self.dead
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Whatever nobody handled ends the simulation, unless the machine is dead already."""
+        """Fail the simulation with an unhandled exception, unless the machine is already dead."""
         error = context.get("exception")
         if self.dead or isinstance(error, Killed):
             return
         self.world.fail(error or RuntimeError(f"{self.name}: {context.get('message')}"))
 
     async def shutdown_asyncgens(self) -> None:
-        """Nothing to do: generators end with their machine."""
+        """Do nothing: generators end with their machine."""
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
-        """Nothing to do: there is none."""
+        """Do nothing: a simulated loop has no executor."""
 
 
 _REAL = frozenset(
@@ -437,14 +438,14 @@ _REAL = frozenset(
     or name in ("run_in_executor", "set_default_executor", "sendfile", "start_tls", "run_forever")
     or name in ("run_until_complete", "stop", "close")
 ) - {"create_future", "create_task", "get_debug", "get_exception_handler", "get_task_factory"}
-"""What an event loop offers and a simulated one refuses."""
+"""The event loop methods that a simulated loop rejects."""
 
 
 def _refusing(name: str) -> Callable[..., NoReturn]:
     def refuse(self: SimulatedLoop, *args: object, **options: object) -> NoReturn:
         raise RealWorldError(
-            f"loop.{name} reaches for the real world; a simulated machine has only the ports that "
-            "its participant was given"
+            f"loop.{name} is not available in a simulation; a simulated machine must use the "
+            "simulated interfaces of its participant"
         )
 
     return refuse
@@ -455,8 +456,9 @@ for _name in sorted(_REAL):
 
 
 def _end(task: asyncio.Task[Any]) -> None:
-    """Throw ``Killed`` into a task's coroutine until it has ended, whatever it waits for in its own
-    endings; and let the task go without a word."""
+    """Throw ``Killed`` into a task's coroutine until it ends, even if its cleanup code awaits.
+    Suppress asyncio's warning about a destroyed pending task.
+    """
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # asyncio's own
     coroutine = task.get_coro()
     for _ in range(100):

@@ -1,14 +1,12 @@
-"""The network between simulated machines, under the ``Transport`` port.
+"""The network between simulated machines, and an implementation of ``Transport`` on it.
 
-A message travels as one frame of the real wire format (``transport.frames``), and is cut out of the
-stream again by the real parser at the other end. From each machine to each other there is one
-connection at a time, made when it is first needed. It keeps its order, unless the fault injector
-says otherwise; what it carries reaches the very process that it was made to, or nobody; and when it
-breaks, what was under way is lost and the sender's participants are told (E13).
+Each message is one frame of the real TCP wire format, and the receiver uses the real parser. Each
+ordered pair of machines has at most one connection, opened on first use. A connection preserves
+order unless a fault reorders it, and delivers only to the process that accepted it. When it breaks,
+frames in flight are lost and the sender's participants are notified (E13).
 
-Faults are plain attributes, which the fault injector sets: the share of frames that are lost,
-repeated, overtaken, garbled or late; the links that are cut, in one direction or both; the kinds of
-message that do not pass.
+The fault injector sets plain attributes: the fractions of frames that are lost, duplicated,
+reordered, corrupted or delayed, the links that are cut, and the message types that are dropped.
 """
 
 from __future__ import annotations
@@ -36,38 +34,38 @@ from clusterconsensus.transport.frames import (
 
 MAX_MESSAGE_BYTES = 64 * 1024 * 1024
 KEPT_FOR_REPLAY = 64
-"""How many old frames the network keeps, to repeat one of them much later."""
+"""The number of old frames kept for ``replay``."""
 
 KINDS: dict[int, str] = {
     int(kind.__struct_config__.tag or 0): kind.__name__ for kind in messages.Message.__args__
 }
-"""The name of a message by the tag on the wire."""
+"""Message type names by wire tag."""
 
 
 KEEP_EVERY = 4
-"""Of how many messages one replaces an old one that is kept."""
+"""One message in this many replaces one of those kept for ``replay``."""
 
 
 def kind_of(content: bytes) -> str:
-    """The kind of an encoded message, read off its tag; "?" if it has none that is known."""
+    """Return the type name of an encoded message, or "?" if its tag is unknown."""
     at = 2 + int.from_bytes(content[:2], "big") + 1
     return KINDS.get(content[at] if at < len(content) else -1, "?")
 
 
 class Watcher(Protocol):
-    """Who is told what the network does, for traces and diagrams."""
+    """An observer of network traffic, for traces and diagrams."""
 
     def on_sent(self, source: str, target: str, content: bytes, repeated: bool) -> int:
-        """A frame leaves; returns a number for it."""
+        """Record that a frame was sent, and return a number that identifies it."""
         ...
 
     def on_fate(self, number: int, source: str, target: str, fate: str, frame: bytes) -> None:
-        """What became of it: ``delivered`` or why not."""
+        """Record a frame's fate: ``delivered``, or the reason why it was not."""
         ...
 
 
 class SimulatedTransport:
-    """One process's end of the network. Made by ``Network.transport``."""
+    """The ``Transport`` of one simulated process. Create it with ``Network.transport``."""
 
     max_message_bytes = MAX_MESSAGE_BYTES
 
@@ -81,7 +79,7 @@ class SimulatedTransport:
 
     async def attach(self, cluster: str, member: Member, receiver: Receiver) -> None:
         if cluster in self.receivers:
-            raise TransportError(f"cluster {cluster!r} is attached already")
+            raise TransportError(f"cluster {cluster!r} is already attached")
         if member.address != self.address:
             raise TransportError(f"{member.address} is not this machine's address {self.address}")
         if not self.receivers:
@@ -117,7 +115,7 @@ class Link:
         self.target = target
         self.to = to
         self.clusters: list[str] = []
-        """Those that were sent for; the first has channel 1."""
+        """The clusters that have used this connection. The first has channel 1."""
         self.broken = target is None
         self.arrives_at = 0.0
         self.parser = FrameParser(MAX_MESSAGE_BYTES)
@@ -126,14 +124,14 @@ class Link:
         self.parser.advance(len(head))
 
     def channel(self, cluster: str) -> int:
-        """The channel of a cluster."""
+        """Return a cluster's channel number, assigning one if needed."""
         if cluster not in self.clusters:
             self.clusters.append(cluster)
         return self.clusters.index(cluster) + 1
 
 
 def _feed(parser: FrameParser, frame: bytes) -> list[Frame]:
-    """Give bytes to a parser as a socket would, and return the frames that are complete."""
+    """Feed bytes to a parser as a socket would, and return the complete frames."""
     found: list[Frame] = []
     rest = memoryview(frame)
     while rest:
@@ -146,24 +144,25 @@ def _feed(parser: FrameParser, frame: bytes) -> list[Frame]:
 
 
 class Network:
-    """All links of a world.
+    """A simulated network with configurable faults.
 
     Arguments:
-        world: Whose time it lives in.
-        chance: Delays and faults.
-        watcher: Is told of every frame.
+        world: The world that schedules deliveries.
+        chance: The random generator for delays and faults.
+        watcher: The observer of every frame.
 
     Attributes:
-        delay_seconds: How long a frame takes at least.
-        jitter_seconds: Added at random, evenly.
-        late: The share of frames that take up to ``late_seconds`` longer.
-        loss, repeat, overtake, garble: Shares of frames, 0 to 1.
-        cuts: Pairs of addresses between which nothing passes, in this direction.
-        slow: By such a pair, how many seconds longer a frame takes.
-        blocked_kinds: Kinds of message that are lost.
-        filter: If set, is asked with source, target and content whether a frame is lost.
-        check: If set, is given each message, to write it in another transport's form and to read it
-            again; what it raises ends the simulation.
+        delay_seconds: The minimum latency of a frame.
+        jitter_seconds: The maximum of a uniformly distributed extra latency.
+        late: The fraction of frames that take up to ``late_seconds`` longer.
+        loss, repeat, overtake, garble: The fractions of frames that are lost, duplicated, reordered
+            and corrupted, from 0 to 1.
+        cuts: Pairs of source and target address whose traffic is dropped.
+        slow: Extra latency in seconds, by pair of source and target address.
+        blocked_kinds: Message types that are dropped.
+        filter: An optional function of source, target and content that returns True to drop a
+            frame.
+        check: An optional round-trip check for each message. An exception fails the simulation.
     """
 
     def __init__(self, world: World, chance: Random, watcher: Watcher) -> None:
@@ -172,12 +171,12 @@ class Network:
         self._watcher = watcher
         self._listening: dict[str, SimulatedTransport] = {}
         self._old: list[tuple[Link, int, bytes]] = []
-        """Messages that left once, for ``replay``."""
+        """A sample of earlier messages, for ``replay``."""
         self._old_submits: list[tuple[Link, int, bytes]] = []
-        """Submits among them: what they could do twice matters most (I-15, X4)."""
+        """A separate sample of Submit messages, whose duplicates are most dangerous (I-15, X4)."""
         self._seen = 0
         self.machines_off: set[str] = set()
-        """Addresses of machines without power: nobody refuses a connection there."""
+        """Addresses of powered-off machines. Connections to them hang instead of being refused."""
         self.delay_seconds = 0.0002
         self.jitter_seconds = 0.0008
         self.late = 0.0
@@ -194,24 +193,25 @@ class Network:
         self.counts: Counter[str] = Counter()
 
     def transport(self, loop: SimulatedLoop, address: str) -> SimulatedTransport:
-        """A transport for one process at an address."""
+        """Create a transport for one process at an address."""
         return SimulatedTransport(self, loop, address)
 
     # -- connections
 
     def listen(self, transport: SimulatedTransport) -> None:
-        """A process takes connections from now on.
+        """Start accepting connections for a process.
 
         Raises:
-            TransportError: another one does so at the same address.
+            TransportError: the address is in use.
         """
         if transport.address in self._listening:
-            raise TransportError(f"cannot listen on {transport.address}: another process does")
+            raise TransportError(f"cannot listen on {transport.address}: address already in use")
         self._listening[transport.address] = transport
 
     def hang_up(self, transport: SimulatedTransport, *, told: bool) -> None:
-        """A process is gone, and its connections with it; ``told`` is whether its machine says so
-        (a dead process, whose kernel resets what it had) or is silent (a dead machine)."""
+        """Break all connections of a process. With ``told``, its peers get a reset, as after a
+        kill. Without it they notice nothing, as after a power failure.
+        """
         if self._listening.get(transport.address) is transport:
             del self._listening[transport.address]
         for source in list(self._listening.values()):
@@ -237,7 +237,7 @@ class Network:
         if source.links.get(link.to.address) is link:
             del source.links[link.to.address]
         if (link.to.address, source.address) in self.cuts:
-            return  # the news does not pass either
+            return  # the reset is dropped too
         delay = self.delay_seconds + self._chance.random() * self.jitter_seconds
         self._world.schedule(source.loop, self._world.now + delay, self._disconnected, (link,))
 
@@ -248,7 +248,7 @@ class Network:
     # -- frames
 
     def send(self, source: SimulatedTransport, cluster: str, to: Member, content: bytes) -> None:
-        """Carry a message, or lose it."""
+        """Send a message, subject to the current faults."""
         if self.check is not None:
             try:
                 self.check(content)
@@ -256,7 +256,7 @@ class Network:
                 self._world.fail(error)
         link = source.links.get(to.address)
         if link is not None and link.broken:
-            # It broke without a word: the machine lost power. Once it is back it says so.
+            # The peer lost power, so no reset was sent. It sends one once it is back.
             if to.address in self._listening:
                 self._tell_broken(link)
         elif link is None:
@@ -353,7 +353,7 @@ class Network:
             self._tell_broken(link)
 
     def deliver(self, link: Link, contents: Sequence[Frame]) -> None:
-        """Hand messages to whoever listens for their clusters."""
+        """Pass messages to the receivers of their clusters."""
         target = link.target
         if target is None:
             return
@@ -363,11 +363,10 @@ class Network:
             if receiver is not None:
                 receiver.receive([content for _, content in together])
 
-    # -- what the fault injector does
+    # -- fault injection
 
     def heal(self) -> None:
-        """Lose and repeat nothing any more, cut nothing, be quick; and reset what is stuck behind
-        a frame that is very late."""
+        """End all network faults, and reset connections that are blocked by a delayed frame."""
         self.loss = self.repeat = self.overtake = self.garble = self.late = 0.0
         self.delay_seconds, self.jitter_seconds = 0.0002, 0.0008
         self.blocked_kinds.clear()
@@ -380,7 +379,7 @@ class Network:
                     self._break(link)
 
     def replay(self) -> bool:
-        """Have something old arrive once more: at the process it was for, if that still runs."""
+        """Deliver an old message again to the same process. Return False if there is none."""
         alive = [
             (link, channel, content)
             for link, channel, content in (*self._old, *self._old_submits)
@@ -403,7 +402,7 @@ class Network:
         self.deliver(link, [frame])
 
     def misdeliver(self) -> bool:
-        """Have something old arrive at a machine that it was not for."""
+        """Deliver an old message to a random machine. Return False if there is none."""
         addresses = sorted(self._listening)
         if not self._old or not addresses:
             return False

@@ -1,9 +1,8 @@
-"""The forms that messages take on the way: each transport's own, through its own code.
+"""Round-trip checks of the HTTP and gRPC wire formats.
 
-The simulated network carries frames of the TCP transport. Other transports write a message in
-another form and make it again at the other end. So that they meet whatever a cluster in trouble
-sends, some seeds have one of these forms: each message is written in it, read again, and compared.
-What comes out are the same bytes, so a seed does the same with and without.
+The simulated network carries TCP frames. To test the other formats on everything that a faulty
+cluster sends, some seeds also encode and decode each message in one of them and compare the result.
+The check does not affect the run.
 """
 
 from __future__ import annotations
@@ -13,19 +12,19 @@ from collections.abc import Callable
 from clusterconsensus.transport.endpoint import Counters
 
 Form = Callable[[bytes], bytes]
-"""Writes a message and reads it again."""
+"""A function that encodes a message and decodes it again."""
 Check = Callable[[bytes], None]
-"""Raises for a message that does not come out as it went in."""
+"""A function that raises if a round trip changes a message."""
 
 MAX_BYTES = 64 * 1024 * 1024
 
 
 class FormError(AssertionError):
-    """A message has not come out of a form as it went in."""
+    """A round trip through a wire format changed a message."""
 
 
 def as_json() -> Form:
-    """The HTTP transport's."""
+    """Return a round trip through the HTTP transport's format."""
     from clusterconsensus.transport.http.bodies import Packer, Reader, written
 
     packer, reader = Packer(), Reader(MAX_BYTES, Counters())
@@ -38,7 +37,7 @@ def as_json() -> Form:
 
 
 def as_protocol_buffer() -> Form:
-    """The gRPC transport's."""
+    """Return a round trip through the gRPC transport's format."""
     from clusterconsensus.transport.grpc.batches import Packer, Reader, parcel, unpack
 
     packer, reader = Packer(), Reader(MAX_BYTES)
@@ -52,15 +51,15 @@ def as_protocol_buffer() -> Form:
 
 FORMS: dict[str, Callable[[], Form]] = {"json": as_json, "protobuf": as_protocol_buffer}
 EVERY = 4
-"""One seed of so many has a form: it makes a run a third longer."""
+"""One seed in this many checks a wire format, which makes its run a third slower."""
 
 
 def check_of(seed: int) -> Check | None:
-    """The form that a seed has, checked; None where it has none, or its extra is not installed."""
-    turn, left = divmod(seed, EVERY)
+    """Return a seed's wire format check, or None if it has none or the extra is not installed."""
+    index, left = divmod(seed, EVERY)
     if left:
         return None
-    name = list(FORMS)[turn % len(FORMS)]
+    name = list(FORMS)[index % len(FORMS)]
     try:
         return checked(name, FORMS[name]())
     except ModuleNotFoundError:
@@ -68,11 +67,11 @@ def check_of(seed: int) -> Check | None:
 
 
 def checked(name: str, form: Form) -> Check:
-    """Raises ``FormError`` for a message that this form alters."""
+    """Return a check that raises ``FormError`` if a round trip changes a message."""
 
     def check(content: bytes) -> None:
         found = form(content)
         if found != content:
-            raise FormError(f"{content!r} comes out of {name} as {found!r}")
+            raise FormError(f"a round trip through {name} changed {content!r} to {found!r}")
 
     return check

@@ -1,10 +1,8 @@
-"""The worker of a simulated machine: blocking calls that take virtual time and no thread.
+"""The worker of a simulated machine, which runs blocking calls in virtual time without a thread.
 
-A call is begun, takes as long as the machine's disk takes, and has its effects at its end, all at
-once. That is indistinguishable from a call that works all the time, as long as nobody looks; and
-whoever looks is a crash. So a crash in the middle runs the call as far as a random file operation
-and lets it die there: what it wrote until then is unsynced, and the disk decides what is left of
-it.
+A call waits for the disk's latency and then executes all at once. Only a crash could observe the
+difference from a real thread. A crash therefore runs the current call up to a random file operation
+and aborts it there. Its writes so far are unsynced, and the disk decides which survive.
 """
 
 from __future__ import annotations
@@ -23,12 +21,12 @@ Job = tuple[Callable[[], Any], Callable[[Any, Exception | None], None]]
 
 
 class SimulatedWorker:
-    """Runs blocking calls one after another, each after a while of virtual time.
+    """A worker that runs blocking calls in order, each after a delay in virtual time.
 
     Arguments:
-        loop: The machine's; what is done is told there.
-        take_seconds: Draws how long the next call takes; infinity for one that hangs.
-        died: Is told that a call met a power failure.
+        loop: The machine's loop, on which completion callbacks run.
+        take_seconds: Returns the duration of the next call, or infinity if it hangs.
+        died: Called when a call hits a power failure.
     """
 
     def __init__(
@@ -58,13 +56,13 @@ class SimulatedWorker:
             self._timer = world.call_at(world.now + seconds, self._finish)
 
     def go_on(self) -> None:
-        """A disk that hung works again."""
+        """Resume the call that a hung disk has blocked."""
         if self._hangs and self._jobs and not self._loop.dead:
             self._hangs = False
             self._begin()
 
     def hurry(self) -> None:
-        """The disk is quick again: what is under way takes as long as if it began now."""
+        """Reschedule the current call at the disk's current speed."""
         if self._timer is not None and self._jobs and not self._hangs and not self._loop.dead:
             self._timer.cancel()
             self._begin()
@@ -73,7 +71,7 @@ class SimulatedWorker:
         if self._loop.dead:
             return
         function, done = self._jobs[0]
-        result, trouble = None, None
+        result, failure = None, None
         try:
             result = function()
         except PowerFailure:
@@ -81,14 +79,14 @@ class SimulatedWorker:
             self._died()
             return
         except Exception as error:
-            trouble = error
+            failure = error
         self._jobs.popleft()
-        self._loop.call_soon(done, result, trouble)
+        self._loop.call_soon(done, result, failure)
         if self._jobs:
             self._begin()
 
     def break_off(self) -> None:
-        """The process dies: run the call that is under way until the disk refuses it."""
+        """Simulate a crash: run the current call until the disk aborts it, and drop the others."""
         if self._timer is not None:
             self._timer.cancel()
         if self._jobs and not self._hangs:
