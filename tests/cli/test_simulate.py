@@ -43,7 +43,7 @@ from tests.patience import PATIENCE
         (["--faults", ""], "--faults: no fault ''"),
         (["--workload", "chess"], "--workload: no workload 'chess'; there are map, counter"),
         (["--workload", "shop:change"], "no workload 'shop:change'"),
-        (["--state", "nowhere:State", "--workload", "x:y"], "there is no module 'nowhere'"),
+        (["--state", "nowhere:State", "--workload", "x:y"], "module 'nowhere'"),
         (["--state", "collections:Counter"], "without the method apply"),
         (["--mutant", "no-such-bug"], "--mutant: no mutant 'no-such-bug'"),
         (["--actions", "1,2"], "--actions: requires --seed"),
@@ -188,13 +188,13 @@ def test_one_seed_is_told_in_full(capsys: pytest.CaptureFixture[str], tmp_path: 
     assert text.startswith("seed 2: 3 members, workload ")
     for fault in ("kill", "loss", "cut"):
         assert f"  {fault} " in text
-    assert "trouble begins" in text
-    assert "everything is healed" in text
+    assert "fault injection begins" in text
+    assert "all faults are healed" in text
     assert "no violation: " in text
     assert "  trace " in text
     assert "No violation was found" in page.read_text()
     assert run("--seed", "2", *QUICK) == 0
-    assert "trouble begins" not in capsys.readouterr().out
+    assert "fault injection begins" not in capsys.readouterr().out
 
 
 def test_a_seed_can_be_run_with_fewer_actions(capsys: pytest.CaptureFixture[str]) -> None:

@@ -200,7 +200,7 @@ def test_a_seed_that_kills_its_process_is_a_crash(
     assert main(["simulate", "--jobs", "2", "--first-seed", "6", *QUICK, *own]) == 4
     text = capsys.readouterr().out
     assert "seed 6: crash: process\n" in text
-    assert "the process that ran it ended with exit code 3" in text
+    assert "the worker process exited with code 3" in text
     assert "--seed 6 " in first_failure(text)[0]
 
 

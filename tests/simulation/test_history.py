@@ -48,10 +48,10 @@ def test_what_was_not_applied_is_not_relevant() -> None:
 def test_an_operation_ends_once() -> None:
     history = History()
     operation = history.begin("a", ("get", "x"), 1.0)
-    with pytest.raises(ValueError, match="has not ended"):
+    with pytest.raises(ValueError, match="cannot end"):
         history.end(operation, 1.5, "waits")
     history.end(operation, 2.0, "ok", 5)
-    with pytest.raises(ValueError, match="has ended before"):
+    with pytest.raises(ValueError, match="has already ended"):
         history.end(operation, 3.0, "unknown")
     assert (operation.outcome, operation.result, operation.returned) == ("ok", 5, 2.0)
 
@@ -62,7 +62,9 @@ def test_lines_for_people() -> None:
     assert describe(put) == "#1 c1 put('x', 5) waits, since 1.250000 s"
     history.end(put, 1.5, "ok", 4)
     put.place = 17
-    assert describe(put) == "#1 c1 put('x', 5) gives 4, 1.250000 s to 1.500000 s, at 17 in the log"
+    assert (
+        describe(put) == "#1 c1 put('x', 5) returned 4, 1.250000 s to 1.500000 s, at 17 in the log"
+    )
     pop = history.begin("c2", ("pop",), 2.0)
     history.end(pop, 2.5, "unknown")
     assert describe(pop) == "#2 c2 pop() is unknown, since 2.000000 s"

@@ -273,7 +273,8 @@ def test_tells_what_was_not_tried_any_more() -> None:
     verdict = check(made((put(1), 1, 2, None), (put(2), 3, 4, 1)), MAP.model, max_steps=1)
     assert not verdict.decided
     assert verdict.explain().endswith(
-        "#2 c2 put('x', 2) gives 1, 3.000000 s to 4.000000 s: it fits, but was not tried any more"
+        "#2 c2 put('x', 2) returned 1, 3.000000 s to 4.000000 s: it matches, "
+        "but the search ended before trying it"
     )
 
 
@@ -302,12 +303,12 @@ def test_explains() -> None:
     assert verdict.unplaced == (operations[2],)
     assert verdict.maybe == (operations[3],)
     assert verdict.explain().splitlines() == [
-        "not linearizable, key 'x': no order explains what the clients were told",
+        "not linearizable, key 'x': no order explains the results that the clients saw",
         "the longest order found has 2 operations; it ends with",
-        "  #1 c1 put('x', 1) gives None, 1.000000 s to 2.000000 s",
-        "  #2 c2 put('x', 2) gives 1, 3.000000 s to 4.000000 s",
-        "and leaves the state 2. Next would have to come",
-        "  #3 c3 get('x') gives 1, 5.000000 s to 8.000000 s: here it would give 2",
+        "  #1 c1 put('x', 1) returned None, 1.000000 s to 2.000000 s",
+        "  #2 c2 put('x', 2) returned 1, 3.000000 s to 4.000000 s",
+        "and leaves the state 2. One of these must come next:",
+        "  #3 c3 get('x') returned 1, 5.000000 s to 8.000000 s: here it would return 2",
         "and these, of unknown outcome, might come before it:",
         "  #4 c4 put('x', 3) is unknown, since 6.000000 s",
     ]

@@ -141,7 +141,7 @@ def test_who_waits_for_nothing_is_told() -> None:
     async def main() -> None:
         await asyncio.get_running_loop().create_future()
 
-    with pytest.raises(StalledError, match="nothing can happen"):
+    with pytest.raises(StalledError, match="deadlock"):
         World().run(main())
 
 
@@ -160,7 +160,7 @@ def test_time_that_stands_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
         for _ in range(10_000):
             await asyncio.sleep(0)
 
-    with pytest.raises(StalledError, match="time does not go on"):
+    with pytest.raises(StalledError, match="livelock"):
         World().run(main())
 
 

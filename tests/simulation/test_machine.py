@@ -14,7 +14,7 @@ from clusterconsensus.settings import KIB, Settings
 from clusterconsensus.simulation.checkers.durable_view import DurableView
 from clusterconsensus.simulation.checkers.invariants import BrokenError
 from clusterconsensus.simulation.checkers.models import CounterState
-from clusterconsensus.simulation.checkers.snapshots import read_whole
+from clusterconsensus.simulation.checkers.snapshots import read_snapshot
 from clusterconsensus.simulation.checkers.state_invariants import ClusterChecker
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.faults.bit_rot import damage, damage_last_write
@@ -230,7 +230,9 @@ def test_a_sound_disk_must_not_be_taken_for_a_damaged_one() -> None:
         machine.start()
         await asyncio.sleep(5)
 
-    with pytest.raises(BrokenError, match="W3: c has no vote on a disk that nobody damaged"):
+    with pytest.raises(
+        BrokenError, match="W3: c entered recovery although its disk was not corrupt"
+    ):
         cluster.run(main())
 
 
@@ -298,7 +300,7 @@ def test_who_was_away_too_long_gets_a_snapshot() -> None:
     assert cluster.sometimes["log compacted"] > 5
     machine = cluster.machines["a"]
     found = [
-        read_whole(path, machine.disk.durable_names[path]) for path in machine.snapshots.paths()
+        read_snapshot(path, machine.disk.durable_names[path]) for path in machine.snapshots.paths()
     ]
     assert len(found) == 2
     assert machine.snapshots.newest() == max(each.seq for each in found if each)
@@ -483,8 +485,8 @@ def test_the_platter_is_what_the_journal_made_durable() -> None:
         )
         again = DurableView("/data", life.name.partition("@")[2])
         again.read(life.machine.disk)
-        assert again.entries == life.platter.entries
-        assert again.promised == life.platter.promised
+        assert again.entries == life.durable_view.entries
+        assert again.promised == life.durable_view.promised
 
 
 def test_a_lying_disk_is_seen_through() -> None:

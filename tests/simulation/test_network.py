@@ -210,7 +210,7 @@ def test_replays_and_misdeliveries_are_what_was_sent_once() -> None:
 def test_an_address_is_its_own_and_a_cluster_is_attached_once() -> None:
     net = Net()
     end = net.ends["a"]
-    with pytest.raises(TransportError, match="attached already"):
+    with pytest.raises(TransportError, match="already attached"):
         net.world.run(end.attach("shop", A, Box()))
     with pytest.raises(TransportError, match="not this machine's address"):
         net.world.run(end.attach("other", B, Box()))

@@ -251,7 +251,7 @@ def test_calls_are_open_until_they_return() -> None:
 
 @pytest.mark.parametrize("limits", [{"max_messages": 0}, {"max_others": 0}])
 def test_a_recorder_keeps_something(limits: dict[str, int]) -> None:
-    with pytest.raises(ValueError, match="at least one"):
+    with pytest.raises(ValueError, match="at least 1"):
         Recorder(**limits)  # type: ignore[arg-type]  # the names are in the dict
 
 
@@ -267,7 +267,7 @@ def test_every_invariant_of_the_protocol_is_explained() -> None:
 def test_rules_without_an_explanation_get_one_of_their_section() -> None:
     assert "electing a master" in explain("E5").promise
     assert "E5" in explain("E5").place
-    assert "“I-99” is checked" in explain("I-99").promise
+    assert "“I-99” is a check" in explain("I-99").promise
     assert explanation("I-4").count("\n\n") == 2
     assert "not applied" in explanation("X4")
     for rule in ("D1", "D4", "I-16", "X1", "W3", "crash", "liveness", ""):

@@ -13,14 +13,9 @@ import pytest
 from clusterconsensus.cli.main import build_parser
 from clusterconsensus.simulation.faults.plan import draw
 from clusterconsensus.simulation.runner import runner, seeds, worker_pool
+from clusterconsensus.simulation.runner.options import Options, run_seed
 from clusterconsensus.simulation.runner.patching import Hunk, StaleMutantError
-from clusterconsensus.simulation.runner.runner import (
-    REQUIRED,
-    Options,
-    Summary,
-    run_seed,
-    run_seeds,
-)
+from clusterconsensus.simulation.runner.runner import REQUIRED, Summary, run_seeds
 from clusterconsensus.simulation.runner.seeds import Result, Violation
 from clusterconsensus.simulation.runner.worker_pool import DIED, WorkerPool
 from clusterconsensus.simulation.state_checks import LoadError
@@ -137,7 +132,7 @@ def test_a_seed_that_never_ends_is_a_crash(states: str, monkeypatch: pytest.Monk
     assert [failure.seed for failure in summary.failures] == [7]
     violation = summary.failures[0].violation
     assert violation is not None
-    assert "had not ended after 1.5 s" in violation.text
+    assert "timed out after 1.5 s" in violation.text
 
 
 def test_leaving_the_crew_ends_every_process() -> None:
@@ -284,7 +279,7 @@ def test_what_there_is_not_is_an_error() -> None:
         run_seeds([1], Options(faults=("rain",)))
     with pytest.raises(ValueError, match="has no action 999; it has 1 to"):
         run_seed(1, Options(actions=(999,)))
-    with pytest.raises(LoadError, match="there is no module 'nowhere'"):
+    with pytest.raises(LoadError, match="module 'nowhere'"):
         run_seed(1, Options(state="nowhere:State", changes="nowhere:add"))
     with pytest.raises(StaleMutantError):
         run_seed(1, Options(hunks=(Hunk("nowhere.py", "gone", ("-pass",)),)))

@@ -300,9 +300,9 @@ def test_orders_that_contradict_the_log_are_found() -> None:
     assert out_of_order(operations) is None
     assert against_model(operations, MapModel(), {}) is None
     second.result = 7
-    assert "in the log's order it gives 1" in (against_model(operations, MapModel(), {}) or "")
+    assert "in log order it returns 1" in (against_model(operations, MapModel(), {}) or "")
     first.place, second.place = 1.0, 0.0
-    assert "stands before" in (out_of_order(operations) or "")
+    assert "is ordered before" in (out_of_order(operations) or "")
 
 
 def test_unknown_workloads_are_refused_by_name() -> None:

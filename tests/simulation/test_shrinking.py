@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from clusterconsensus.simulation.faults.plan import Plan, draw
-from clusterconsensus.simulation.runner.runner import Options, in_use, lost, run_seed
+from clusterconsensus.simulation.runner.options import Options, in_use, lost, run_seed
 from clusterconsensus.simulation.runner.seeds import Result, Violation
 from clusterconsensus.simulation.runner.shrinking import BUDGET_RUNS, shrink
 from clusterconsensus.verification.mutants import MUTANTS
@@ -77,7 +77,7 @@ def test_another_violation_does_not_count(plan: Plan) -> None:
 
 
 def test_a_plan_that_does_not_fail_again_is_an_error(plan: Plan) -> None:
-    with pytest.raises(ValueError, match="nothing is wrong"):
+    with pytest.raises(ValueError, match="the run passed"):
         shrink(plan, BROKEN, Pretended(plan, {99}, 0.0))
 
 

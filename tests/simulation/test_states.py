@@ -96,7 +96,7 @@ def test_order_of_a_set() -> None:
     assert (finding.rule, finding.severity) == ("determinism", "error")
     assert finding.where.endswith(line_of(wrong_states.SetOrder.apply))
     assert "PYTHONHASHSEED=4242" in finding.seen
-    assert "sort before" in finding.advice
+    assert "Sort a set before" in finding.advice
     assert finding.change.startswith("change ")
 
 
@@ -124,7 +124,7 @@ def test_an_address() -> None:
     assert finding.rule == "determinism"
     assert "another time zone" in finding.seen
     assert f"id() is called at tests/simulation/{FILE}:" in finding.advice
-    assert "mend that first" in findings.not_checked[0]
+    assert "fix that first" in findings.not_checked[0]
 
 
 @pytest.mark.parametrize("name", ["LocalDay", "HiddenClock"])
@@ -138,7 +138,7 @@ def test_snapshots_of_another_order_are_a_warning() -> None:
     findings = check_everywhere("SetSnapshot")
     assert not findings.errors, findings.describe()
     assert findings.warnings[0].rule == "snapshot"
-    assert "all answers are alike" in findings.warnings[0].seen
+    assert "all results are equal" in findings.warnings[0].seen
     assert findings.ok
 
 
@@ -150,7 +150,7 @@ def test_a_process_that_dies() -> None:
 def test_a_process_that_takes_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(determinism, "TIMEOUT_SECONDS", 0.01)
     finding = only(check_everywhere("Map", hash_seeds=(0,)))
-    assert "is not done after 0.01 seconds" in finding.seen
+    assert "timed out after 0.01 seconds" in finding.seen
 
 
 # -- the workload
@@ -195,14 +195,14 @@ ASKING = {
     "AsksTimeByAnotherName": ("time.time, a clock", "context.time"),
     "AsksDatetime": ("datetime.datetime.now, a clock", "context.time"),
     "AsksToday": ("datetime.date.today, a clock", "context.time"),
-    "AsksRandom": ("random.random, a source", "put what was drawn into the change"),
-    "AsksChoice": ("random.choice, a source", "put what was drawn into the change"),
+    "AsksRandom": ("random.random, a source", "put it into the change"),
+    "AsksChoice": ("random.choice, a source", "put it into the change"),
     "AsksUnseeded": ("random.Random() without a seed, a source", "into the change"),
     "AsksUuid": ("uuid.uuid4, a source", "into the change"),
-    "AsksFile": ("open, the world", "put the answer into the change"),
-    "AsksPath": ("pathlib", "put the answer into the change"),
-    "AsksEnvironmentItself": ("os.environ, the world", "put the answer into the change"),
-    "AsksEnvironment": ("os.getenv, the world", "put the answer into the change"),
+    "AsksFile": ("open, an access", "put it into the change"),
+    "AsksPath": ("pathlib", "put it into the change"),
+    "AsksEnvironmentItself": ("os.environ, an access", "put it into the change"),
+    "AsksEnvironment": ("os.getenv, an access", "put it into the change"),
     "Sleeps": ("time.sleep, a wait", "Do not wait"),
 }
 
@@ -295,10 +295,10 @@ def test_memory_is_no_file(tmp_path: Path) -> None:
 def test_a_forgotten_field() -> None:
     finding = only(check_here(wrong_states.ForgetsField))
     assert (finding.rule, finding.severity) == ("install", "error")
-    assert "answered 1, the one that the snapshot was taken from 21" in finding.seen
+    assert "returned 1, but the original returned 21" in finding.seen
     assert "change 20 of seed 1" in finding.change
     assert "an empty state" in finding.change
-    assert "every one of them" in finding.advice
+    assert "every attribute" in finding.advice
     assert finding.where.endswith(line_of(wrong_states.Map.install))
 
 
@@ -306,7 +306,7 @@ def test_an_install_that_merges() -> None:
     finding = only(check_here(wrong_states.Merges))
     assert (finding.rule, finding.severity) == ("install", "error")
     assert "a state with another history" in finding.change
-    assert "clear the old ones first" in finding.advice
+    assert "clear the old ones" in finding.advice
     assert finding.where.endswith(line_of(wrong_states.Merges.install))
 
 
@@ -319,9 +319,7 @@ def test_an_install_that_raises() -> None:
 def test_a_snapshot_of_text() -> None:
     findings = check_here(wrong_states.SnapshotOfText)
     finding = only(findings)
-    assert (
-        finding.seen == "snapshot returned '{}', a str, and neither bytes nor an iterable of bytes"
-    )
+    assert finding.seen == "snapshot returned '{}', a str, instead of bytes or an iterable of bytes"
     assert ".encode()" in finding.advice
     assert any("needs snapshot" in text for text in findings.not_checked)
 
@@ -365,7 +363,7 @@ def test_an_install_that_wants_bytes() -> None:
     finding = only(check_here(wrong_states.TakesBytes))
     assert finding.rule == "install"
     assert "install raised TypeError" in finding.seen
-    assert "snapshot.read() gives all of it" in finding.advice
+    assert "snapshot.read() returned all of it" in finding.advice
 
 
 def test_a_snapshot_that_raises() -> None:
@@ -429,7 +427,7 @@ def test_what_instances_share(monkeypatch: pytest.MonkeyPatch) -> None:
     finding = only(check_here(wrong_states.Shared))
     assert finding.rule == "determinism"
     assert "in one process" in finding.seen
-    assert "an attribute of the class" in finding.advice
+    assert "a class attribute" in finding.advice
 
 
 # -- loading
@@ -439,13 +437,13 @@ def test_what_instances_share(monkeypatch: pytest.MonkeyPatch) -> None:
     ("name", "says"),
     [
         ("nothing", "write package.module:Factory"),
-        ("no.such.module:Factory", "there is no module 'no'"),
-        (f"{MODULE}s:Map", f"there is no module '{MODULE}s'"),
+        ("no.such.module:Factory", "module 'no'"),
+        (f"{MODULE}s:Map", f"module '{MODULE}s'"),
         (f"{MODULE}:Mapp", "has no attribute 'Mapp'"),
         (f"{MODULE}:NOT_CALLABLE", "is of type int, which cannot be called"),
         (f"{MODULE}:NoInstall", "without the method install"),
         (f"{MODULE}:Waits", "is async"),
-        (f"{MODULE}:NeedsArgument", "called without arguments"),
+        (f"{MODULE}:NeedsArgument", "must work without arguments"),
         (f"{MODULE}:BadCodec", "has no encode_change"),
     ],
 )
@@ -456,7 +454,7 @@ def test_what_is_no_state(name: str, says: str) -> None:
 
 
 def test_what_is_no_workload() -> None:
-    with pytest.raises(LoadError, match="there is no default one"):
+    with pytest.raises(LoadError, match="has no default"):
         load_workload("")
     with pytest.raises(LoadError, match="cannot be called"):
         load_workload(f"{MODULE}:NOT_CALLABLE")

@@ -14,7 +14,8 @@ import msgspec
 import pytest
 
 from clusterconsensus.simulation.faults.plan import FAULTS, draw
-from clusterconsensus.simulation.runner.runner import Options, run_seeds
+from clusterconsensus.simulation.runner.options import Options
+from clusterconsensus.simulation.runner.runner import run_seeds
 from clusterconsensus.simulation.workloads import BUILT_IN
 from clusterconsensus.verification.explorer import Bounds, explore
 from tests.patience import BUSY

@@ -13,7 +13,7 @@ from clusterconsensus.simulation.faults.plan import BY_NAME, Plan
 from clusterconsensus.simulation.report.explanations import explain
 from clusterconsensus.simulation.report.recording import Recorder, Recording
 from clusterconsensus.simulation.report.report import render
-from clusterconsensus.simulation.runner.runner import Options, run_seed
+from clusterconsensus.simulation.runner.options import Options, run_seed
 from clusterconsensus.simulation.runner.seeds import Result, Violation
 from clusterconsensus.simulation.runner.shrinking import BUDGET_RUNS, shrink
 from clusterconsensus.simulation.runner.worker_pool import DIED

@@ -93,16 +93,16 @@ class BootstrapScenario:
 
     async def _move(self, machines: list[Machine]) -> None:
         """Restart all members at new addresses."""
-        cluster, chance = self.cluster, self.chance
-        way = chance.choice(("swapped", "at once", "one after the other"))
+        cluster, rng = self.cluster, self.chance
+        way = rng.choice(("swapped", "at once", "one after the other"))
         addresses = "bca" if way == "swapped" else "xyz"
         cluster.members = dict(zip(NAMES, addresses, strict=True))
         groups = [machines]
         if way == "one after the other":
-            groups = [[machine] for machine in chance.sample(machines, len(machines))]
+            groups = [[machine] for machine in rng.sample(machines, len(machines))]
         for leaving in groups:
             for machine in leaving:
-                chance.choice((machine.kill, machine.crash))()
+                rng.choice((machine.kill, machine.crash))()
                 machine.member = Member(machine.id, cluster.members[machine.id])
             for machine in leaving:
                 machine.start()
@@ -125,13 +125,13 @@ class BootstrapScenario:
 
     async def _live(self, machine: Machine) -> None:
         """Start a machine, and crash and restart it at random until the fault period ends."""
-        chance = self.chance
+        rng = self.chance
         while self.cluster.world.now < TROUBLE_SECONDS:
-            await asyncio.sleep(chance.random())
+            await asyncio.sleep(rng.random())
             machine.start()
-            await asyncio.sleep(chance.expovariate(1.0))
-            if machine.runs and chance.random() < 0.7:
-                chance.choice((machine.kill, machine.crash))()
+            await asyncio.sleep(rng.expovariate(1.0))
+            if machine.runs and rng.random() < 0.7:
+                rng.choice((machine.kill, machine.crash))()
         machine.start()
 
     async def _first_acknowledged(self) -> Machine:

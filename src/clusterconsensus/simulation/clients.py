@@ -57,8 +57,8 @@ class ClientProfile:
 
     pause_seconds: float = 0.2
     patience_seconds: float = 5.0
-    wanders: float = 0.3
-    asks_again: float = 0.5
+    switches_member: float = 0.3
+    retries: float = 0.5
     burst: int = 1
 
 
@@ -68,25 +68,25 @@ class Clients:
     Arguments:
         cluster: The cluster to call.
         workload: The source of calls.
-        habits: The clients' behaviour.
-        chance: The random generator.
+        profile: The clients' behaviour.
+        rng: The random generator.
     """
 
     def __init__(
-        self, cluster: Cluster, workload: Workload, habits: ClientProfile, chance: Random
+        self, cluster: Cluster, workload: Workload, profile: ClientProfile, rng: Random
     ) -> None:
         self.cluster = cluster
         self.workload = workload
-        self.habits = habits
+        self.profile = profile
         self.history = History()
-        self._chance = chance
+        self._rng = rng
         self._stopped = False
         self._tasks: list[asyncio.Task[None]] = []
         self._lives = 0
         self._shown: dict[int, int] = {}
         self._acknowledged: list[tuple[float, int]] = []
         """Each increase in the number of acknowledged changes, as time and count."""
-        self.clocks_stand = False
+        self.clocks_may_stop = False
         """Whether clocks may stop, in which case members cannot bound their staleness."""
 
         self.outlive = False
@@ -97,12 +97,12 @@ class Clients:
     def start(self, count: int, outside: int = 0) -> None:
         """Start ``count`` clients, ``outside`` of which are external."""
         for number in range(count):
-            chance = Random(f"{self.cluster.world.seed}/client {number}")
+            rng = Random(f"{self.cluster.world.seed}/client {number}")
             if number < outside:
-                generation = self._live_outside(f"o{number + 1}", chance)
+                client = self._live_outside(f"o{number + 1}", rng)
             else:
-                generation = self._live(f"c{number + 1}", chance)
-            self._tasks.append(asyncio.get_running_loop().create_task(generation))
+                client = self._live(f"c{number + 1}", rng)
+            self._tasks.append(asyncio.get_running_loop().create_task(client))
 
     def stop(self) -> None:
         """Stop making new calls."""
@@ -113,145 +113,145 @@ class Clients:
         for task in self._tasks:
             await task
 
-    async def _live(self, name: str, chance: Random) -> None:
-        habits, generation = self.habits, 1
+    async def _live(self, name: str, rng: Random) -> None:
+        profile, generation = self.profile, 1
         home = None
-        await asyncio.sleep(chance.random() * habits.pause_seconds)
+        await asyncio.sleep(rng.random() * profile.pause_seconds)
         while not self._stopped:
             machines = list(self.cluster.machines.values())
-            if home is None or chance.random() < habits.wanders:
-                home = machines[chance.randrange(len(machines))]
-            count = 1 if chance.random() < 0.7 else habits.burst
+            if home is None or rng.random() < profile.switches_member:
+                home = machines[rng.randrange(len(machines))]
+            count = 1 if rng.random() < 0.7 else profile.burst
             calls = [
-                self.call(f"{name}.{generation}" if generation > 1 else name, home, chance, place)
-                for place in range(count)
+                self.call(f"{name}.{generation}" if generation > 1 else name, home, rng, index)
+                for index in range(count)
             ]
             outcomes = list(await asyncio.gather(*calls))
             for operation in tuple(outcomes):
-                if operation.outcome == "unknown" and chance.random() < self.cluster.insists:
+                if operation.outcome == "unknown" and rng.random() < self.cluster.insists:
                     # Resend it as a new call, as applications do. It may take effect twice.
-                    machine = machines[chance.randrange(len(machines))]
+                    machine = machines[rng.randrange(len(machines))]
                     call = operation.call
-                    again = self.call(f"{name}.{generation}'", machine, chance, 0, call)
+                    again = self.call(f"{name}.{generation}'", machine, rng, 0, call)
                     outcomes.append(await again)
                     self.cluster.sometimes["asked somebody else, too"] += 1
             if any(operation.outcome == "unknown" for operation in outcomes):
                 generation += 1
                 home = None
-            await asyncio.sleep(chance.random() * 2 * habits.pause_seconds)
+            await asyncio.sleep(rng.random() * 2 * profile.pause_seconds)
 
-    async def _live_outside(self, name: str, chance: Random) -> None:
+    async def _live_outside(self, name: str, rng: Random) -> None:
         """Run an external program, which occasionally restarts with a new client."""
-        habits, generation = self.habits, 1
-        client = ExternalClient(self.cluster, name, chance)
-        await asyncio.sleep(chance.random() * habits.pause_seconds)
+        profile, generation = self.profile, 1
+        client = ExternalClient(self.cluster, name, rng)
+        await asyncio.sleep(rng.random() * profile.pause_seconds)
         while not self._stopped:
-            count = 1 if chance.random() < 0.7 else min(habits.burst, OUTSIDE_BURST)
+            count = 1 if rng.random() < 0.7 else min(profile.burst, OUTSIDE_BURST)
             shown = f"{name}.{generation}" if generation > 1 else name
-            calls = [self.call_outside(shown, client, chance, place) for place in range(count)]
+            calls = [self.call_outside(shown, client, rng, index) for index in range(count)]
             await asyncio.gather(*calls)
-            if chance.random() < 0.1:
+            if rng.random() < 0.1:
                 generation += 1
-                if chance.random() < 0.5:
+                if rng.random() < 0.5:
                     await client.aclose()
-                client = ExternalClient(self.cluster, name, chance)
-            await asyncio.sleep(chance.random() * 2 * habits.pause_seconds)
+                client = ExternalClient(self.cluster, name, rng)
+            await asyncio.sleep(rng.random() * 2 * profile.pause_seconds)
         if self.outlive:
             self.left.append(client)
         else:
             await client.aclose()
 
     async def call_outside(
-        self, name: str, client: ExternalClient, chance: Random, place: int = 0
+        self, name: str, client: ExternalClient, rng: Random, index: int = 0
     ) -> Operation:
         """Make one call through an external client, and record the outcome."""
-        call = self.workload.next(chance)
-        patience = self.habits.patience_seconds * (0.2 + 1.6 * chance.random())
-        asks_again = chance.random() < self.habits.asks_again
-        lease = chance.random() < 0.5 and self.cluster.uses_leases
-        shown = name if place == 0 else f"{name}/{place}"
+        call = self.workload.next(rng)
+        timeout_seconds = self.profile.patience_seconds * (0.2 + 1.6 * rng.random())
+        retries = rng.random() < self.profile.retries
+        lease = rng.random() < 0.5 and self.cluster.uses_leases
+        shown = name if index == 0 else f"{name}/{index}"
         operation = self.begin(shown, self.cluster.machines[client.failover.address], call)
         if self.workload.is_read(call):
             consistency: Mode = "lease" if lease else "linearizable"
-            answer = client.read(call, consistency=consistency, timeout=patience)
+            answer = client.read(call, consistency=consistency, timeout=timeout_seconds)
         else:
-            answer = self._submit_outside(operation, client, patience, asks_again)
+            answer = self._submit_outside(operation, client, timeout_seconds, retries)
         await self.settle(operation, answer)
         self.cluster.sometimes[f"call from outside {operation.outcome}"] += 1
         return operation
 
     async def _submit_outside(
-        self, operation: Operation, client: ExternalClient, patience: float, asks_again: bool
+        self, operation: Operation, client: ExternalClient, timeout_seconds: float, retries: bool
     ) -> Any:
         operation_asked.set(operation.number)
         try:
-            return await client.submit(operation.call, timeout=patience)
+            return await client.submit(operation.call, timeout=timeout_seconds)
         except OutcomeUnknownError as error:
             client.unknown = (operation, error)
-            if error.request is None or not asks_again:
+            if error.request is None or not retries:
                 raise
-            result = await client.ask_again(error, 2 * patience)
+            result = await client.ask_again(error, 2 * timeout_seconds)
             self.cluster.sometimes["unknown outcome learnt from outside"] += 1
             return result
 
     async def call(
-        self, name: str, machine: Machine, chance: Random, place: int = 0, again: Any = None
+        self, name: str, machine: Machine, rng: Random, index: int = 0, again: Any = None
     ) -> Operation:
         """Make one call on a member, and record the outcome. ``again`` is a call to repeat instead
         of a random one.
         """
         workload = self.workload
-        call = workload.next(chance) if again is None else again
+        call = workload.next(rng) if again is None else again
         reads = workload.is_read(call)
-        mode = self._mode(chance) if reads else "linearizable"
-        patience = self.habits.patience_seconds * (0.2 + 1.6 * chance.random())
-        asks_again = chance.random() < self.habits.asks_again
-        client = name if place == 0 else f"{name}/{place}"
+        mode = self._mode(rng) if reads else "linearizable"
+        timeout_seconds = self.profile.patience_seconds * (0.2 + 1.6 * rng.random())
+        retries = rng.random() < self.profile.retries
+        client = name if index == 0 else f"{name}/{index}"
         if mode == "local":
-            return await self._read_locally(client, machine, call, patience, chance)
+            return await self._read_locally(client, machine, call, timeout_seconds, rng)
         operation = self.begin(client, machine, call)
         if reads:
             await self.settle(
-                operation, machine.ask(self._read(operation, machine, patience, mode))
+                operation, machine.ask(self._read(operation, machine, timeout_seconds, mode))
             )
         else:
-            submit = self.submit(operation, machine, patience, asks_again)
+            submit = self.submit(operation, machine, timeout_seconds, retries)
             await self.settle(operation, machine.ask(submit))
         return operation
 
-    def _mode(self, chance: Random) -> Mode:
+    def _mode(self, rng: Random) -> Mode:
         """Pick the consistency level of a read."""
-        draw = chance.random()
+        draw = rng.random()
         if draw < 0.15:
             return "local"
         return "lease" if draw < 0.6 and self.cluster.uses_leases else "linearizable"
 
     async def _read_locally(
-        self, client: str, machine: Machine, call: Any, patience: float, chance: Random
+        self, client: str, machine: Machine, call: Any, timeout_seconds: float, rng: Random
     ) -> Operation:
         """Make a local read with bounded staleness. It is not linearizable, so it is checked here
         and left out of the history.
         """
         cluster, workload = self.cluster, self.workload
         timeout = cluster.settings.election_timeout_seconds
-        stale = chance.choice((0.2, 1.0, 3.0)) * timeout
+        stale = rng.choice((0.2, 1.0, 3.0)) * timeout
         operation = Operation(0, client, call, cluster.world.now, 0)
         # The member measures staleness on its own clock, which may be slow or have stopped.
         slowest = min(0.7, machine.clock.rate)
         until = cluster.world.now - stale / slowest - 0.1 * timeout
-        place = bisect_left(self._acknowledged, (until, 0)) - 1
-        floor = self._acknowledged[place][1] if place >= 0 else 0
-        checked = not self.clocks_stand or cluster.uses_leases
+        index = bisect_left(self._acknowledged, (until, 0)) - 1
+        floor = self._acknowledged[index][1] if index >= 0 else 0
+        checked = not self.clocks_may_stop or cluster.uses_leases
         seen: list[int] = []
 
         async def read(participant: Participant[Any]) -> Any:
-            def query(witness: InstrumentedState) -> Any:
-                seen.append(witness.applied)
-                self._judge_age(machine, participant, witness)
-                return workload.query(witness.state, call)
+            def query(instrumented: InstrumentedState) -> Any:
+                seen.append(instrumented.applied)
+                self._check_staleness(machine, participant, instrumented)
+                return workload.query(instrumented.state, call)
 
             return await participant.read(
-                query, consistency="local", max_staleness_seconds=stale, timeout=patience
+                query, consistency="local", max_staleness_seconds=stale, timeout=timeout_seconds
             )
 
         try:
@@ -269,8 +269,8 @@ class Clients:
             )
         return operation
 
-    def _judge_age(
-        self, machine: Machine, participant: Participant[Any], witness: InstrumentedState
+    def _check_staleness(
+        self, machine: Machine, participant: Participant[Any], instrumented: InstrumentedState
     ) -> None:
         """Check that a member is no staler than its status reports."""
         age, clock = participant.status().staleness_seconds, machine.clock
@@ -279,12 +279,12 @@ class Clients:
         since = self.cluster.world.now - age / clock.rate
         if since < clock.steady_since:
             return
-        place = bisect_left(self._acknowledged, (since - CLOCK_NOISE_SECONDS, 0)) - 1
-        if place >= 0 and witness.applied < self._acknowledged[place][1]:
+        index = bisect_left(self._acknowledged, (since - CLOCK_NOISE_SECONDS, 0)) - 1
+        if index >= 0 and instrumented.applied < self._acknowledged[index][1]:
             self.cluster.ghost.fail(
                 "L4",
-                f"{machine} reports {age:g} s of staleness with {witness.applied} changes, but "
-                f"{self._acknowledged[place][1]} were acknowledged before then",
+                f"{machine} reports {age:g} s staleness at {instrumented.applied} changes, but "
+                f"{self._acknowledged[index][1]} were acknowledged before then",
             )
 
     def begin(self, client: str, machine: Machine, call: Any) -> Operation:
@@ -292,7 +292,9 @@ class Clients:
         operation = self.history.begin(client, call, now)
         recorder = self.cluster.recorder
         if recorder is not None:
-            self._shown[operation.number] = recorder.invoked(now, client, machine.id, _said(call))
+            self._shown[operation.number] = recorder.invoked(
+                now, client, machine.id, _describe_call(call)
+            )
         return operation
 
     def _end(self, operation: Operation, outcome: Any, result: Any = None) -> None:
@@ -313,7 +315,7 @@ class Clients:
 
     async def settle(self, operation: Operation, answer: Awaitable[Any]) -> None:
         """Wait for a call's response, then record and check the outcome."""
-        ghost = self.cluster.ghost
+        checker = self.cluster.ghost
         reads = self.workload.is_read(operation.call)
         try:
             result = await answer
@@ -321,7 +323,7 @@ class Clients:
             # The process was down or died. A change that it received may still commit.
             self._end(operation, "unknown" if error.asked and not reads else "not applied")
         except ApplyError as error:
-            ghost.on_answer(operation.number, None)
+            checker.on_answer(operation.number, None)
             self._end(operation, "ok", ("raises", error.kind))
         except OutcomeUnknownError:
             self._end(operation, "unknown")
@@ -334,15 +336,15 @@ class Clients:
                 self._end(operation, "unknown")
         else:
             if not reads:
-                ghost.on_answer(operation.number, self.encoded(result))
+                checker.on_answer(operation.number, self.encoded(result))
             self._end(operation, "ok", result)
             if not reads:
-                self._acknowledge(ghost.places[operation.number] + 1)
+                self._acknowledge(checker.places[operation.number] + 1)
         if not reads:
             if operation.outcome == "not applied":
-                ghost.on_refusal(operation.number)
-            place = ghost.places.get(operation.number)
-            operation.place = None if place is None else float(place)
+                checker.on_refusal(operation.number)
+            index = checker.places.get(operation.number)
+            operation.place = None if index is None else float(index)
 
     def _acknowledge(self, count: int) -> None:
         """Record that the first ``count`` changes have been acknowledged."""
@@ -357,19 +359,21 @@ class Clients:
         except Exception:
             return None
 
-    def _read(self, operation: Operation, machine: Machine, patience: float, mode: Mode) -> Asking:
+    def _read(
+        self, operation: Operation, machine: Machine, timeout_seconds: float, mode: Mode
+    ) -> Asking:
         """Return a function that performs a read, for ``Machine.ask``."""
         workload, cluster = self.workload, self.cluster
 
         async def read(participant: Participant[Any]) -> Any:
             began = cluster.world.now
 
-            def query(witness: InstrumentedState) -> Any:
-                operation.place = witness.applied - 0.5
-                self._judge_age(machine, participant, witness)
-                return workload.query(witness.state, operation.call)
+            def query(instrumented: InstrumentedState) -> Any:
+                operation.place = instrumented.applied - 0.5
+                self._check_staleness(machine, participant, instrumented)
+                return workload.query(instrumented.state, operation.call)
 
-            result = await participant.read(query, consistency=mode, timeout=patience)
+            result = await participant.read(query, consistency=mode, timeout=timeout_seconds)
             if mode == "lease":
                 cluster.sometimes["lease read"] += 1
                 # Virtual time passes only if the read needed a message.
@@ -380,34 +384,34 @@ class Clients:
         return read
 
     def submit(
-        self, operation: Operation, machine: Machine, patience: float, asks_again: bool
+        self, operation: Operation, machine: Machine, timeout_seconds: float, retries: bool
     ) -> Asking:
-        """Return a function that submits a change, for ``Machine.ask``. With ``asks_again`` it
+        """Return a function that submits a change, for ``Machine.ask``. With ``retries`` it
         retries an unknown outcome once, in the same session.
         """
-        sometimes, witness = self.cluster.sometimes, machine.witness
+        sometimes, instrumented = self.cluster.sometimes, machine.witness
         retry_seconds = self.cluster.settings.retry_seconds
 
         async def submit(participant: Participant[Any]) -> Any:
-            if witness is not None:
-                witness.call(operation.number)
+            if instrumented is not None:
+                instrumented.call(operation.number)
             try:
-                return await participant.submit(operation.call, timeout=patience)
+                return await participant.submit(operation.call, timeout=timeout_seconds)
             except OutcomeUnknownError as error:
                 sometimes["outcome unknown"] += 1
-                if error.request is None or not asks_again:
+                if error.request is None or not retries:
                     raise
                 if operation.number % 3 == 0:
                     # Wait, so that the member's short-lived records of the request expire.
                     await asyncio.sleep(1.5 * retry_seconds)
-                result = await participant.retry(error, timeout=2 * patience)
+                result = await participant.retry(error, timeout=2 * timeout_seconds)
                 sometimes["unknown outcome learnt by asking again"] += 1
                 return result
 
         return submit
 
 
-def _said(call: Any) -> str:
+def _describe_call(call: Any) -> str:
     if isinstance(call, tuple) and call and isinstance(call[0], str):
         return f"{call[0]}({', '.join(map(repr, call[1:]))})"
     return repr(call)

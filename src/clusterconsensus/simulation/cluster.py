@@ -208,9 +208,9 @@ class Cluster:
         self.network.machines_off.discard(machine.member.address)
         if self.recorder is not None:
             self.recorder.span_ends(self.world.now, machine.id, "down")
-        life = machine.life
-        if life is not None and life.is_up:
-            local = life.local
+        incarnation = machine.life
+        if incarnation is not None and incarnation.is_up:
+            local = incarnation.local
             self.tell(
                 machine.id, "note", f"started: promised {local.promised}, last {local.log.last}"
             )
@@ -270,8 +270,8 @@ class Cluster:
     @staticmethod
     def leads(machine: Machine) -> bool:
         """Return whether a machine is master, even if its participant is closing."""
-        life = machine.life
-        return life is not None and life.is_up and life.local.leads
+        incarnation = machine.life
+        return incarnation is not None and incarnation.is_up and incarnation.local.leads
 
     def voters(self) -> list[Incarnation]:
         """Return the voters of the latest committed configuration."""
@@ -285,10 +285,10 @@ class Cluster:
 
     def is_sound(self, name: Incarnation) -> bool:
         """Return whether a member's disk is known to hold everything that it acknowledged."""
-        life = self.lives.get(name)
-        if life is None or life.machine.life is not life:
+        incarnation = self.lives.get(name)
+        if incarnation is None or incarnation.machine.life is not incarnation:
             return False
-        return not life.machine.is_lost and not life.machine.in_doubt
+        return not incarnation.machine.is_lost and not incarnation.machine.in_doubt
 
     def sound_voters(self) -> list[Machine]:
         """Return the running voters of the latest committed configuration with intact disks."""
@@ -303,9 +303,9 @@ class Cluster:
         may still take effect.
         """
         found = [self.ghost.configuration]
-        for life in self.lives.values():
-            if life.machine.life is life:
-                found.append(life.configuration())
+        for incarnation in self.lives.values():
+            if incarnation.machine.life is incarnation:
+                found.append(incarnation.configuration())
         return [configuration for configuration in found if configuration.seats]
 
     def may_lose_another(self) -> bool:

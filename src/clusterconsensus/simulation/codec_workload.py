@@ -76,52 +76,52 @@ def shown(value: Any) -> str:
     return repr(value)
 
 
-def _nested(chance: Random, levels: int) -> Any:
+def _nested(rng: Random, levels: int) -> Any:
     value: Any = None
     for _ in range(levels):
-        value = {"in": value} if chance.random() < 0.5 else [value]
+        value = {"in": value} if rng.random() < 0.5 else [value]
     return value
 
 
 _ZONE = timezone(timedelta(hours=5, minutes=30))
 
 LEAVES: tuple[Callable[[Random], Any], ...] = (
-    lambda chance: None,
-    lambda chance: chance.random() < 0.5,
-    lambda chance: chance.choice((0, -1, 127, 128, 2**31, 2**53 + 1, -(2**63), 2**64 - 1)),
-    lambda chance: chance.choice((0.0, -0.0, 0.1, 5e-324, 1.7e308, 2.0**70)),
-    lambda chance: chance.choice((float("inf"), float("-inf"), float("nan"), -float("nan"))),
-    lambda chance: chance.choice(("", "a", "\0", "ü\u202e", "\U0001f980", "x" * 300)),
-    lambda chance: chance.randbytes(chance.choice((0, 1, 40, 300))),
-    lambda chance: bytearray(chance.randbytes(3)),
-    lambda chance: datetime(2026, 1, 1, 12, 30, 1, chance.randrange(10**6), tzinfo=_ZONE),
-    lambda chance: date(1 + chance.randrange(9999), 2, 28),
-    lambda chance: time(23, 59, chance.randrange(60)),
-    lambda chance: Decimal(chance.choice(("0.10", "-0", "1E+400", "3.14159265358979323846"))),
-    lambda chance: UUID(int=chance.getrandbits(128)),
-    lambda chance: chance.choice(tuple(Colour)),
+    lambda rng: None,
+    lambda rng: rng.random() < 0.5,
+    lambda rng: rng.choice((0, -1, 127, 128, 2**31, 2**53 + 1, -(2**63), 2**64 - 1)),
+    lambda rng: rng.choice((0.0, -0.0, 0.1, 5e-324, 1.7e308, 2.0**70)),
+    lambda rng: rng.choice((float("inf"), float("-inf"), float("nan"), -float("nan"))),
+    lambda rng: rng.choice(("", "a", "\0", "ü\u202e", "\U0001f980", "x" * 300)),
+    lambda rng: rng.randbytes(rng.choice((0, 1, 40, 300))),
+    lambda rng: bytearray(rng.randbytes(3)),
+    lambda rng: datetime(2026, 1, 1, 12, 30, 1, rng.randrange(10**6), tzinfo=_ZONE),
+    lambda rng: date(1 + rng.randrange(9999), 2, 28),
+    lambda rng: time(23, 59, rng.randrange(60)),
+    lambda rng: Decimal(rng.choice(("0.10", "-0", "1E+400", "3.14159265358979323846"))),
+    lambda rng: UUID(int=rng.getrandbits(128)),
+    lambda rng: rng.choice(tuple(Colour)),
 )
 """Generators of scalar values."""
 
 REFUSED: tuple[Callable[[Random], Any], ...] = (
-    lambda chance: 2**64,
-    lambda chance: -(2**63) - 1,
-    lambda chance: "\ud800",
-    lambda chance: ...,
-    lambda chance: 1j,
-    lambda chance: _nested(chance, MAX_NESTING + chance.choice((1, 200))),
+    lambda rng: 2**64,
+    lambda rng: -(2**63) - 1,
+    lambda rng: "\ud800",
+    lambda rng: ...,
+    lambda rng: 1j,
+    lambda rng: _nested(rng, MAX_NESTING + rng.choice((1, 200))),
 )
 """Generators of values that the codec must reject."""
 
 
-def draw_value(chance: Random, levels: int = 3) -> Any:
+def draw_value(rng: Random, levels: int = 3) -> Any:
     """Return a random value that the codec accepts."""
-    if levels == 0 or chance.random() < 0.4:
-        return chance.choice(LEAVES)(chance)
-    if chance.random() < 0.05:
-        return _nested(chance, MAX_NESTING - 10)
-    parts = [draw_value(chance, levels - 1) for _ in range(chance.choice((0, 1, 2, 5)))]
-    kind = chance.randrange(7)
+    if levels == 0 or rng.random() < 0.4:
+        return rng.choice(LEAVES)(rng)
+    if rng.random() < 0.05:
+        return _nested(rng, MAX_NESTING - 10)
+    parts = [draw_value(rng, levels - 1) for _ in range(rng.choice((0, 1, 2, 5)))]
+    kind = rng.randrange(7)
     if kind == 0:
         return tuple(parts)
     if kind == 1:
@@ -129,21 +129,21 @@ def draw_value(chance: Random, levels: int = 3) -> Any:
     if kind == 2:
         return {number * 1000: part for number, part in enumerate(parts)}
     if kind == 3:
-        return Point(parts, chance.random())
+        return Point(parts, rng.random())
     if kind == 4:
         return Pair(parts)
     if kind == 5:
-        return {chance.randrange(1000) for _ in range(chance.choice((0, 3, 20)))}
+        return {rng.randrange(1000) for _ in range(rng.choice((0, 3, 20)))}
     return parts
 
 
-def draw(chance: Random, count: int) -> Any:
+def draw(rng: Random, count: int) -> Any:
     """Return a random client call."""
-    key = f"k{chance.randrange(4)}"
-    if chance.random() < 0.2:
+    key = f"k{rng.randrange(4)}"
+    if rng.random() < 0.2:
         return ("get", key)
-    value = chance.choice(REFUSED)(chance) if chance.random() < 0.05 else draw_value(chance)
-    return ("keep", key, chance.randrange(TAGS) * 64, value)
+    value = rng.choice(REFUSED)(rng) if rng.random() < 0.05 else draw_value(rng)
+    return ("keep", key, rng.randrange(TAGS) * 64, value)
 
 
 class ShapesModel:

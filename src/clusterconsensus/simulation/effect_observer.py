@@ -13,7 +13,7 @@ from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.effects import Effect
 from clusterconsensus.consensus.types import ZERO, Ballot, EntryKind, Incarnation, Role
 from clusterconsensus.simulation.checkers.invariants import rule_of
-from clusterconsensus.simulation.checkers.snapshots import read_whole
+from clusterconsensus.simulation.checkers.snapshots import read_snapshot
 from clusterconsensus.simulation.incarnation import DIRECTORY, MemberIncarnation
 from clusterconsensus.simulation.report.recording import Recorder, SpanKind
 
@@ -34,52 +34,56 @@ class EffectObserver:
         """The start time and member id of each mastership."""
         self._bases: dict[Incarnation, int] = {}
         self._snapshots: dict[Incarnation, int] = {}
-        self._pieces: dict[tuple[Incarnation, str], tuple[Ballot, float]] = {}
+        self._chunks: dict[tuple[Incarnation, str], tuple[Ballot, float]] = {}
         self._transfers: dict[Ballot, None] = {}
 
-    def on_effects(self, life: MemberIncarnation, found: Sequence[Effect]) -> None:
+    def on_effects(self, incarnation: MemberIncarnation, found: Sequence[Effect]) -> None:
         """Handle the effects of one driver iteration, before they are performed."""
-        cluster, ghost = self.cluster, self.cluster.ghost
+        cluster, checker = self.cluster, self.cluster.ghost
         if cluster.recorder is not None:
-            self._mark(cluster.recorder, life, found)
+            self._mark(cluster.recorder, incarnation, found)
         for effect in found:
             if isinstance(effect, effects.Send):
-                ghost.on_send(life, effect.message)
-                self._on_message(life, effect)
+                checker.messages.on_send(incarnation, effect.message)
+                self._on_message(incarnation, effect)
             elif isinstance(effect, effects.Persist):
-                self._on_persist(life, effect)
-                ghost.on_persist(life, effect)
+                self._on_persist(incarnation, effect)
+                checker.on_persist(incarnation, effect)
             elif isinstance(effect, effects.RoleChanged):
-                self._on_role(life, effect)
+                self._on_role(incarnation, effect)
             elif isinstance(effect, effects.Install):
                 cluster.sometimes["snapshot installed"] += 1
-                cluster.tell(life.machine.id, "note", f"installs the snapshot {effect.snapshot}")
+                cluster.tell(
+                    incarnation.machine.id, "note", f"installs the snapshot {effect.snapshot}"
+                )
                 if cluster.on_install is not None:
-                    cluster.on_install(life.machine)
+                    cluster.on_install(incarnation.machine)
             elif isinstance(effect, effects.Compact):
-                if effect.seq > self._bases.get(life.name, 0):
-                    self._bases[life.name] = effect.seq
+                if effect.seq > self._bases.get(incarnation.name, 0):
+                    self._bases[incarnation.name] = effect.seq
                     cluster.sometimes["log compacted"] += 1
             elif isinstance(effect, effects.Recovered):
-                cluster.sometimes["recovering left"] += not life.machine.in_doubt
-                cluster.tell(life.machine.id, "note", f"has recovered up to {effect.seq}")
+                cluster.sometimes["recovering left"] += not incarnation.machine.in_doubt
+                cluster.tell(incarnation.machine.id, "note", f"has recovered up to {effect.seq}")
             elif isinstance(effect, effects.Load):
                 cluster.sometimes["entries read back from the journal"] += 1
             elif isinstance(effect, effects.Diverged):
-                ghost.fail("I-13", f"{life} was notified that it has diverged")
+                checker.fail("I-13", f"{incarnation} was notified that it has diverged")
             elif isinstance(effect, effects.Halt):
                 rule, text = rule_of(effect.reason)
-                ghost.fail("I-13" if effect.diverged else rule, f"{life} halted: {text}")
+                checker.fail("I-13" if effect.diverged else rule, f"{incarnation} halted: {text}")
 
-    def _mark(self, recorder: Recorder, life: MemberIncarnation, found: Sequence[Effect]) -> None:
+    def _mark(
+        self, recorder: Recorder, incarnation: MemberIncarnation, found: Sequence[Effect]
+    ) -> None:
         """Record the log changes of one driver iteration for the report."""
-        now, machine_id = self.cluster.world.now, life.machine.id
+        now, machine_id = self.cluster.world.now, incarnation.machine.id
         for effect in found:
             if isinstance(effect, effects.Apply):
                 recorder.mark(now, machine_id, "commit", f"{effect.seq} is committed")
             elif isinstance(effect, effects.ConfigurationChanged):
                 state = "chosen" if effect.committed else "not yet committed"
-                seats = life.local.log.configuration.seats
+                seats = incarnation.local.log.configuration.seats
                 names = " ".join(f"{seat.id} ({seat.standing})" for seat in seats)
                 recorder.mark(now, machine_id, "config", f"members {names}, {state}")
             elif isinstance(effect, effects.Persist):
@@ -89,14 +93,14 @@ class EffectObserver:
                     text = f"the log is truncated from {effect.truncate_from}"
                     recorder.mark(now, machine_id, "cut_log", text)
 
-    def _on_message(self, life: MemberIncarnation, effect: effects.Send) -> None:
+    def _on_message(self, incarnation: MemberIncarnation, effect: effects.Send) -> None:
         sometimes, message = self.cluster.sometimes, effect.message
         if isinstance(message, messages.Accept):
             if message.entries and self.cluster.on_accepts is not None:
-                self.cluster.on_accepts(life.machine)
+                self.cluster.on_accepts(incarnation.machine)
         elif isinstance(message, messages.Accepted):
-            if not life.belongs:
-                self._check_identity(life)
+            if not incarnation.belongs:
+                self._check_identity(incarnation)
         elif isinstance(message, messages.Reject):
             sometimes[f"accept refused: {message.refusal.name.lower()}"] += 1
         elif isinstance(message, messages.Promise):
@@ -107,78 +111,82 @@ class EffectObserver:
             if message.transfer_from != ZERO:
                 self._transfers[message.ballot] = None
         elif isinstance(message, messages.StartParticipation):
-            self._on_piece(effect.to[0], message)
+            self._on_chunk(effect.to[0], message)
 
-    def _on_piece(self, to: Incarnation, message: messages.StartParticipation) -> None:
+    def _on_chunk(self, to: Incarnation, message: messages.StartParticipation) -> None:
         """Count a snapshot chunk that resumes a transfer after a failover or a long pause."""
         key = (to, str(message.snapshot))
-        ballot, at = self._pieces.get(key, (message.ballot, self.cluster.world.now))
+        ballot, at = self._chunks.get(key, (message.ballot, self.cluster.world.now))
         late = self.cluster.world.now - at > self.cluster.settings.election_timeout_seconds
         if message.offset and (ballot != message.ballot or late):
             self.cluster.sometimes["transfer resumed after a cut"] += 1
-        self._pieces[key] = (message.ballot, self.cluster.world.now)
+        self._chunks[key] = (message.ballot, self.cluster.world.now)
 
     def on_snapshot(
-        self, life: MemberIncarnation, event: events.SnapshotTaken | events.SnapshotStored
+        self, incarnation: MemberIncarnation, event: events.SnapshotTaken | events.SnapshotStored
     ) -> None:
         """Check a snapshot that a member reports as durable."""
         taken = isinstance(event, events.SnapshotTaken)
-        if event.snapshot.seq <= self._snapshots.get(life.name, 0):
+        if event.snapshot.seq <= self._snapshots.get(incarnation.name, 0):
             return  # already reported
-        self._snapshots[life.name] = event.snapshot.seq
+        self._snapshots[incarnation.name] = event.snapshot.seq
         self.cluster.sometimes["snapshot taken" if taken else "snapshot received"] += 1
         name = f"snapshot {event.snapshot}"
-        self.cluster.tell(life.machine.id, "note", f"{'took' if taken else 'received'} the {name}")
-        machine = life.machine
+        self.cluster.tell(
+            incarnation.machine.id, "note", f"{'took' if taken else 'received'} the {name}"
+        )
+        machine = incarnation.machine
         path = f"{DIRECTORY}/snapshot-{event.snapshot.seq:020}.snap"
         content = machine.disk.durable_names.get(path)
-        found = None if content is None else read_whole(path, content)
+        found = None if content is None else read_snapshot(path, content)
         if found is None and machine.was_damaged:
             return  # a fault corrupted the file before the process reported it
         if found is None:
-            self.cluster.ghost.fail("D7", f"the {name} of {life} is incomplete or corrupt on disk")
+            self.cluster.ghost.fail(
+                "D7", f"the {name} of {incarnation} is incomplete or corrupt on disk"
+            )
         if found.head.position != event.snapshot.position:
             self.cluster.ghost.fail(
-                "S5", f"the {name} of {life} has the position {found.head.position} on disk"
+                "S5", f"the {name} of {incarnation} has the position {found.head.position} on disk"
             )
         self.cluster.ghost.on_snapshot(machine.id, found)
 
-    def _check_identity(self, life: MemberIncarnation) -> None:
+    def _check_identity(self, incarnation: MemberIncarnation) -> None:
         """Check that a member's cluster id is durable before its first acknowledgement (D9)."""
-        life.belongs = True
-        identity = bytes(life.machine.disk.content(f"{DIRECTORY}/identity").durable)
-        if life.local.cluster_id.encode() not in identity:
+        incarnation.belongs = True
+        identity = bytes(incarnation.machine.disk.content(f"{DIRECTORY}/identity").durable)
+        if incarnation.local.cluster_id.encode() not in identity:
             self.cluster.ghost.fail(
-                "D9", f"{life} acknowledged entries before its identity was durable"
+                "D9", f"{incarnation} acknowledged entries before its identity was durable"
             )
 
-    def _on_persist(self, life: MemberIncarnation, batch: effects.Persist) -> None:
+    def _on_persist(self, incarnation: MemberIncarnation, batch: effects.Persist) -> None:
         if batch.truncate_from is not None:
             self.cluster.sometimes["log cut off"] += 1
         if not batch.entries:
             return
-        local = life.local
+        local = incarnation.local
         changes_members = any(entry.kind == EntryKind.CONFIG for entry in batch.entries)
         # A candidate may adopt entries and win in one iteration. Adopted entries have older
         # ballots.
-        own = batch.entries[0].ballot == life.running.master.ballot
+        own = batch.entries[0].ballot == incarnation.running.master.ballot
         if local.role is Role.CANDIDATE or (local.leads and not own):
             self.cluster.sometimes["adoption"] += 1
             self.cluster.sometimes["adoption of a configuration"] += changes_members
         elif changes_members and local.leads and self.cluster.on_configuration is not None:
-            self.cluster.on_configuration(life.machine)
+            self.cluster.on_configuration(incarnation.machine)
 
-    def _on_role(self, life: MemberIncarnation, effect: effects.RoleChanged) -> None:
+    def _on_role(self, incarnation: MemberIncarnation, effect: effects.RoleChanged) -> None:
         self.cluster.sometimes[f"role {effect.role}"] += 1
         now = self.cluster.world.now
-        self.cluster.trace.note(now, f"{life} {effect.role} {effect.ballot} {effect.reason}")
+        self.cluster.trace.note(now, f"{incarnation} {effect.role} {effect.ballot} {effect.reason}")
         if effect.role is Role.MASTER:
             self.cluster.sometimes["mastership"] += 1
-            self.masterships.append((now, life.machine.id))
+            self.masterships.append((now, incarnation.machine.id))
             if effect.ballot in self._transfers:
                 self.cluster.sometimes["handed over"] += 1
-        if effect.role is Role.REMOVED and life.name not in self.cluster.ghost.removed:
-            self.cluster.ghost.fail("M8", f"{life} considers itself removed, but was not")
+        if effect.role is Role.REMOVED and incarnation.name not in self.cluster.ghost.removed:
+            self.cluster.ghost.fail("M8", f"{incarnation} considers itself removed, but was not")
         if effect.reason.startswith("no majority answered within"):
             self.cluster.sometimes["stepped down without a majority"] += 1
         elif effect.reason.startswith("the disk finished no sync"):
@@ -186,7 +194,7 @@ class EffectObserver:
         recorder = self.cluster.recorder
         if recorder is None:
             return
-        machine_id = life.machine.id
+        machine_id = incarnation.machine.id
         leads = effect.role in (Role.MASTER, Role.PENDING_MASTER)
         recorder.say(
             f"{now:11.6f}  {machine_id}  {effect.role} in {effect.ballot}: {effect.reason}"

@@ -43,7 +43,7 @@ class MemberIncarnation:
         self.machine = machine
         self.name = name
         self.replica: Replica | None = None
-        self.platter = DurableView(DIRECTORY, name.partition("@")[2])
+        self.durable_view = DurableView(DIRECTORY, name.partition("@")[2])
         self.belongs = False
         """Whether it has acknowledged an entry, so that its cluster id must be durable (D9)."""
 
@@ -65,15 +65,15 @@ class MemberIncarnation:
 
     @property
     def durable_promise(self) -> Ballot:
-        return self.platter.promised
+        return self.durable_view.promised
 
     @property
     def durable_base(self) -> Position:
-        return self.platter.base
+        return self.durable_view.base
 
     @property
     def durable_last(self) -> int:
-        return self.platter.last_seq
+        return self.durable_view.last_seq
 
     @property
     def durable_snapshot(self) -> int:
@@ -81,19 +81,19 @@ class MemberIncarnation:
 
     @property
     def recovering(self) -> bool:
-        return self.platter.recovering
+        return self.durable_view.recovering
 
     def durable_ballot(self, seq: int) -> Ballot | None:
-        return self.platter.ballot_at(seq)
+        return self.durable_view.ballot_at(seq)
 
     def durable_entry(self, seq: int) -> Entry:
-        return self.platter.entry(seq)
+        return self.durable_view.entry(seq)
 
     def configuration(self) -> Configuration:
         """Return the latest configuration in the log, committed or not, or an empty one."""
         if self.replica is not None:
             return self.replica.local.log.configuration
-        for entry in reversed(self.platter.entries):
+        for entry in reversed(self.durable_view.entries):
             if entry.kind == EntryKind.CONFIG:
                 return decode_configuration(entry.payload)
         return Configuration()

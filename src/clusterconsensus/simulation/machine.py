@@ -75,8 +75,6 @@ class Machine:
         self.clock = BootClock(cluster.world, counts_sleep=cluster.uses_leases)
         self.settings = cluster.settings
         """The settings for the next process."""
-        self.is_lost = False
-        """Whether the whole machine is gone, and starts nothing any more."""
         self.life: MemberIncarnation | None = None
         self.participant: Participant[Any] | None = None
         """The running participant, or None while the process is down, starting or closing."""
@@ -133,30 +131,30 @@ class Machine:
         self.clock.attach(loop)
         self._transport = cluster.network.transport(loop, self.member.address)
         self._workers = []
-        chance = cluster.world.chance(f"{self.id} {self.starts}")
+        rng = cluster.world.chance(f"{self.id} {self.starts}")
         environment = Environment(
             files=self.disk,
             make_worker=lambda name: self._make_worker(loop, name),
             clock=self.clock.time,
             wall_seconds=lambda: WALL_START + self.wall_skew + cluster.world.now,
-            chance=chance,
+            chance=rng,
             watch=self._watch,
             pause=lambda seconds: None,  # simulated workers need not yield the CPU
         )
         state, codec = cluster.make_state(), cluster.codec
-        witness = InstrumentedState(cluster.ghost, self.id, state, codec, loop.spend)
-        witness.apply_seconds = self.apply_seconds
-        self.witness = witness
+        instrumented = InstrumentedState(cluster.ghost, self.id, state, codec, loop.spend)
+        instrumented.apply_seconds = self.apply_seconds
+        self.witness = instrumented
         self.listener = Listener(cluster.ghost, self.id)
         participant: Participant[Any] = Participant(
             cluster="simulated",
             member=self.member,
             members=cluster.members,
-            state=witness,
+            state=instrumented,
             directory=DIRECTORY,
             transport=self._transport,
             settings=msgspec.structs.replace(self.settings, paranoid=self.is_paranoid),
-            codec=witness,
+            codec=instrumented,
             event_handler=self.listener,
             environment=environment,
         )
@@ -184,9 +182,9 @@ class Machine:
     def _stopped(self, reason: str, *, lost: bool) -> None:
         """Handle a process that exited with an error."""
         self.reason = reason
-        self.cluster.world.call_at(self.cluster.world.now, self._bury, reason, lost)
+        self.cluster.world.call_at(self.cluster.world.now, self._reap, reason, lost)
 
-    def _bury(self, reason: str, lost: bool) -> None:
+    def _reap(self, reason: str, lost: bool) -> None:
         if self.runs:
             self.cluster.tell(self.id, "halt", reason)
             self.kill()
@@ -220,12 +218,12 @@ class Machine:
 
     def judge_lease(self) -> None:
         """Report the member's current read lease to the checker (I-18)."""
-        life, now = self.life, self.cluster.world.now
-        if life is not None and life.is_up:
-            reads = life.running.master.reads
+        incarnation, now = self.life, self.cluster.world.now
+        if incarnation is not None and incarnation.is_up:
+            reads = incarnation.running.master.reads
             left = (reads.lease_ends - self.clock.time()) / self.clock.rate
-            until = now + left if life.local.role is Role.MASTER else now
-            self.cluster.ghost.on_lease(life, now, until)
+            until = now + left if incarnation.local.role is Role.MASTER else now
+            self.cluster.ghost.history.on_lease(incarnation, now, until)
 
     def set_clock(self, *, rate: float | None = None, jump: float = 0.0) -> None:
         """Set the clock's speed relative to true time, or move it by ``jump`` seconds."""
@@ -248,13 +246,13 @@ class Machine:
     @property
     def in_doubt(self) -> bool:
         """Whether data that the member acknowledged may have become unreadable."""
-        life = self.life
-        if life is not None and life.is_up and life.local.recovering:
+        incarnation = self.life
+        if incarnation is not None and incarnation.is_up and incarnation.local.recovering:
             return True
         damage = self.damage
         if damage is None:
             return False
-        if self.participant is None or life is None or not life.is_up:
+        if self.participant is None or incarnation is None or not incarnation.is_up:
             return True
         # A start reads all files, so it has either detected the corruption or not needed the data.
         gone = not any(path in self.disk.names for path in damage.paths)
@@ -271,21 +269,21 @@ class Machine:
     def _watch(self, replica: Replica) -> None:
         cluster = self.cluster
         name = replica.local.name
-        life = cluster.lives.get(name)
-        if life is None:
-            life = cluster.lives[name] = MemberIncarnation(self, name)
-        self.life = life
-        life.replica = replica
+        incarnation = cluster.lives.get(name)
+        if incarnation is None:
+            incarnation = cluster.lives[name] = MemberIncarnation(self, name)
+        self.life = incarnation
+        incarnation.replica = replica
         self.snapshots.forget()
-        ghost = cluster.ghost
-        ghost.on_start(life)
-        life.platter.read(self.disk)
-        self.disk.on_durable = life.platter.on_durable
+        checker = cluster.ghost
+        checker.on_start(incarnation)
+        incarnation.durable_view.read(self.disk)
+        self.disk.on_durable = incarnation.durable_view.on_durable
         if replica.local.commit:
-            ghost.on_applied(life, replica.local.commit, replica.local.checksum)
+            checker.history.on_applied(incarnation, replica.local.commit, replica.local.checksum)
         gathered: list[effects.Effect] = []
         inner = replica.step
-        on_turn, on_effects = ghost.on_turn, cluster.watch.on_effects
+        on_turn, on_effects = checker.on_turn, cluster.watch.on_effects
         leases = cluster.uses_leases
 
         def step(event: events.Event, now: float, chance: float) -> list[effects.Effect]:
@@ -293,23 +291,23 @@ class Machine:
             if found:
                 gathered.extend(found)
             if isinstance(event, events.EndOfTurn) or (found and replica.settled):
-                on_turn(life, gathered)
+                on_turn(incarnation, gathered)
                 if gathered:
-                    on_effects(life, gathered)
+                    on_effects(incarnation, gathered)
                     gathered.clear()
                 if leases:
                     self.judge_lease()
             elif isinstance(event, events.Applied):
-                ghost.on_applied(life, event.seq, event.checksum)
+                checker.history.on_applied(incarnation, event.seq, event.checksum)
             elif isinstance(event, events.SnapshotTaken | events.SnapshotStored):
-                cluster.watch.on_snapshot(life, event)
+                cluster.watch.on_snapshot(incarnation, event)
             return found
 
         begin = replica.start
 
         def start(now: float, chance: float) -> None:
             begin(now, chance)
-            ghost.on_running(life)
+            checker.on_running(incarnation)
 
         replica.start = start  # type: ignore[method-assign]  # the participant's calls come by here
         replica.step = step  # type: ignore[method-assign]
@@ -388,8 +386,8 @@ class Machine:
         if loop is None or transport is None:
             return
         cluster = self.cluster
-        disk, chance = self.disk, self.disk_chance
-        left = chance.choice((0, 0, 1, 1, 2, 3, 5))
+        disk, rng = self.disk, self.disk_chance
+        left = rng.choice((0, 0, 1, 1, 2, 3, 5))
 
         def dies(operation: str, path: str) -> None:
             nonlocal left
@@ -409,7 +407,7 @@ class Machine:
         self.loop = self._transport = self.participant = self.witness = None
         self.clock.attach(None)
         if power:
-            disk.after_power_failure(chance)
+            disk.after_power_failure(rng)
         else:
             disk.after_process_crash()
         waiting, self._waiting = self._waiting, {}

@@ -75,8 +75,8 @@ class Operators:
             ``ok``, ``refused``, ``unknown``, ``not asked`` if the member was down, or ``no`` if the
             change would endanger the majority.
         """
-        cluster, ghost = self.cluster, self.cluster.ghost
-        began, first = cluster.world.now, len(ghost.configurations)
+        cluster, checker = self.cluster, self.cluster.ghost
+        began, first = cluster.world.now, len(checker.configurations)
         seat = self.configuration().seat_of_id(target.id)
         leaves = seat is not None and (
             action in LEAVING or (action is Action.PRIORITY and not priority)
@@ -99,15 +99,15 @@ class Operators:
             return outcome
         if action is Action.TRANSFER:
             if not led and not cluster.has_led(target.id, began):
-                ghost.fail(
+                checker.fail(
                     "E11",
                     f"the handover requested at {began:.6f} s succeeded, but {target} never led",
                 )
             return "ok"
         holds = self._goal(action, target, priority, joins=joins)
-        since = [each for _, each in ghost.configurations[max(0, first - 1) :]]
+        since = [each for _, each in checker.configurations[max(0, first - 1) :]]
         if not any(map(holds, since)):
-            ghost.fail(
+            checker.fail(
                 "M6",
                 f"{action.name} {target} succeeded, but no configuration committed since then "
                 f"reflects it: {since[-1]}",
@@ -182,23 +182,27 @@ class Operators:
                 return not seat.is_voter and not seat.promoting
             if action is Action.PRIORITY:
                 return seat.priority == priority
-            life = target.life
-            return life is not None and seat.incarnation == life.name and not seat.promoting
+            incarnation = target.life
+            return (
+                incarnation is not None
+                and seat.incarnation == incarnation.name
+                and not seat.promoting
+            )
 
         return holds
 
     # -- machines
 
-    async def make_fresh(self, machine: Machine) -> bool:
+    async def prepare_to_join(self, machine: Machine) -> bool:
         """Prepare a non-member for joining, wiping it if it was removed. Return whether it is
         ready.
         """
-        life = machine.life
-        if life is not None and life.name not in self.cluster.ghost.removed:
+        incarnation = machine.life
+        if incarnation is not None and incarnation.name not in self.cluster.ghost.removed:
             if machine.participant is None:
                 return False
-            return life.is_up and life.local.role is Role.UNJOINED
-        if life is not None:
+            return incarnation.is_up and incarnation.local.role is Role.UNJOINED
+        if incarnation is not None:
             if self.cluster.has_stranger:
                 return False
             self.wiped = True
@@ -208,7 +212,7 @@ class Operators:
         machine.start()
         return await self.cluster.until(lambda: machine.participant is not None, 2.0)
 
-    def outsiders(self) -> list[Machine]:
+    def non_members(self) -> list[Machine]:
         """Return the usable machines that are not in the configuration."""
         seats = self.configuration()
         return [
@@ -217,7 +221,7 @@ class Operators:
             if seats.seat_of_id(machine.id) is None and not machine.is_lost
         ]
 
-    def seated(self, *, voters: bool | None = None) -> list[Machine]:
+    def in_configuration(self, *, voters: bool | None = None) -> list[Machine]:
         """Return the machines in the configuration, optionally only voters or only learners."""
         return [
             self.cluster.machines[seat.id]
@@ -225,64 +229,64 @@ class Operators:
             if voters is None or seat.is_voter is voters
         ]
 
-    def somebody(self, chance: Random) -> Machine | None:
+    def pick_member(self, rng: Random) -> Machine | None:
         """Pick a running machine to send a request to, usually a current member."""
-        up = [machine for machine in self.seated() if machine.participant is not None]
-        if not up or chance.random() < 0.05:
+        up = [machine for machine in self.in_configuration() if machine.participant is not None]
+        if not up or rng.random() < 0.05:
             up = self.cluster.up
-        return up[chance.randrange(len(up))] if up else None
+        return up[rng.randrange(len(up))] if up else None
 
     def absent(self) -> list[Machine]:
         """Return the members whose disk was wiped or is unusable."""
         found = []
         for seat in self.configuration().seats:
-            life = self.cluster.lives.get(seat.incarnation)
+            incarnation = self.cluster.lives.get(seat.incarnation)
             machine = self.cluster.machines[seat.id]
-            if life is not None and (machine.life is not life or machine.is_lost):
+            if incarnation is not None and (machine.life is not incarnation or machine.is_lost):
                 found.append(machine)
         return found
 
     # -- continuous changes
 
-    async def run(self, chance: Random) -> None:
+    async def run(self, rng: Random) -> None:
         """Make random membership changes until ``stopped`` is set."""
         while True:
-            await asyncio.sleep(chance.random() * 0.6)
+            await asyncio.sleep(rng.random() * 0.6)
             if self.stopped:
                 return
-            via = self.somebody(chance)
+            via = self.pick_member(rng)
             if via is None:
                 continue
-            draw = chance.random()
+            draw = rng.random()
             if draw < 0.5:
-                await self._grow_or_shrink(via, chance)
+                await self._grow_or_shrink(via, rng)
             else:
-                await self._anything(via, chance)
+                await self._random_change(via, rng)
 
-    async def _grow_or_shrink(self, via: Machine, chance: Random) -> None:
-        outsiders, voters = self.outsiders(), self.seated(voters=True)
-        if not outsiders:
+    async def _grow_or_shrink(self, via: Machine, rng: Random) -> None:
+        non_members, voters = self.non_members(), self.in_configuration(voters=True)
+        if not non_members:
             self.cluster.sometimes["everybody belongs"] += self._grows
             self._grows = False
         elif len(voters) <= 1:
             self.cluster.sometimes["one voter is left"] += not self._grows
             self._grows = True
         if self._grows:
-            target = outsiders[chance.randrange(len(outsiders))]
-            if await self.make_fresh(target):
-                action = Action.ADD_LEARNER if chance.random() < 0.3 else Action.ADD
-                await self.ask(via, action, target, joins=chance.random() < 0.3)
+            target = non_members[rng.randrange(len(non_members))]
+            if await self.prepare_to_join(target):
+                action = Action.ADD_LEARNER if rng.random() < 0.3 else Action.ADD
+                await self.ask(via, action, target, joins=rng.random() < 0.3)
         elif len(voters) > 1:
-            await self.ask(via, Action.REMOVE, voters[chance.randrange(len(voters))])
+            await self.ask(via, Action.REMOVE, voters[rng.randrange(len(voters))])
 
-    async def _anything(self, via: Machine, chance: Random) -> None:
-        absent, seated = self.absent(), self.seated()
-        if absent and chance.random() < 0.5:
-            await self.replace(via, absent[chance.randrange(len(absent))])
+    async def _random_change(self, via: Machine, rng: Random) -> None:
+        absent, in_configuration = self.absent(), self.in_configuration()
+        if absent and rng.random() < 0.5:
+            await self.replace(via, absent[rng.randrange(len(absent))])
             return
-        if not seated:
+        if not in_configuration:
             return
-        action = chance.choice(
+        action = rng.choice(
             (
                 Action.PROMOTE,
                 Action.PROMOTE,
@@ -295,12 +299,12 @@ class Operators:
             )
         )
         masters = self.cluster.masters
-        if masters and action in LEAVING and chance.random() < 0.4:
-            seated = masters
+        if masters and action in LEAVING and rng.random() < 0.4:
+            in_configuration = masters
         if action is Action.PROMOTE:
-            seated = self.seated(voters=False) or seated
-        target = seated[chance.randrange(len(seated))]
-        await self.ask(via, action, target, priority=chance.choice((0, 1, 1, 2, 5)))
+            in_configuration = self.in_configuration(voters=False) or in_configuration
+        target = in_configuration[rng.randrange(len(in_configuration))]
+        await self.ask(via, action, target, priority=rng.choice((0, 1, 1, 2, 5)))
 
     async def replace(self, via: Machine, machine: Machine) -> str:
         """Readmit a member that lost its disk."""

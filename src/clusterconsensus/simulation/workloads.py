@@ -84,36 +84,36 @@ class _Built:
         return state.query(call)
 
 
-def _map(chance: Random, count: int) -> Any:
-    key = f"k{int(chance.random() ** 2 * 8)}"
-    draw = chance.random()
+def _map(rng: Random, count: int) -> Any:
+    key = f"k{int(rng.random() ** 2 * 8)}"
+    draw = rng.random()
     if draw < 0.35:
         return ("get", key)
     if draw < 0.75:
         return ("put", key, count)
     if draw < 0.9:
-        return ("cas", key, chance.randrange(max(1, count - 10), count + 1), count)
+        return ("cas", key, rng.randrange(max(1, count - 10), count + 1), count)
     if draw < 0.95:
         return ("delete", key)
     if draw < 0.98:
         return ("refuse", key)
-    return ("put", key, "long" * chance.choice((300, 8_000)))
+    return ("put", key, "long" * rng.choice((300, 8_000)))
 
 
-def _counter(chance: Random, count: int) -> Any:
-    return ("get",) if chance.random() < 0.3 else ("add", 1 + chance.randrange(3))
+def _counter(rng: Random, count: int) -> Any:
+    return ("get",) if rng.random() < 0.3 else ("add", 1 + rng.randrange(3))
 
 
-def _bank(chance: Random, count: int) -> Any:
-    if chance.random() < 0.25:
+def _bank(rng: Random, count: int) -> Any:
+    if rng.random() < 0.25:
         return ("balances",)
-    source = chance.randrange(5)
-    target = (source + 1 + chance.randrange(4)) % 5
-    return ("transfer", source, target, 1 + chance.randrange(60))
+    source = rng.randrange(5)
+    target = (source + 1 + rng.randrange(4)) % 5
+    return ("transfer", source, target, 1 + rng.randrange(60))
 
 
-def _queue(chance: Random, count: int) -> Any:
-    return ("push", count) if chance.random() < 0.55 else ("pop",)
+def _queue(rng: Random, count: int) -> Any:
+    return ("push", count) if rng.random() < 0.55 else ("pop",)
 
 
 def built_in(name: str) -> Workload:

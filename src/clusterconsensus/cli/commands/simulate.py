@@ -25,15 +25,9 @@ from clusterconsensus.cli.progress import progress
 from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.simulation.faults.plan import BY_NAME, FAULTS
 from clusterconsensus.simulation.recipes.workload import RECIPES
+from clusterconsensus.simulation.runner.options import Options, run_seed
 from clusterconsensus.simulation.runner.patching import Hunk
-from clusterconsensus.simulation.runner.runner import (
-    BEYOND,
-    Options,
-    Summary,
-    default_jobs,
-    run_seed,
-    run_seeds,
-)
+from clusterconsensus.simulation.runner.runner import BEYOND, Summary, default_jobs, run_seeds
 from clusterconsensus.simulation.runner.seeds import Result
 from clusterconsensus.simulation.workloads import BUILT_IN
 

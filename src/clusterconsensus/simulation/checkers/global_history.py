@@ -6,7 +6,7 @@ and read leases.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NoReturn
 
 from clusterconsensus.consensus.replicated_time import SLOWEST_TIME
@@ -22,11 +22,9 @@ from clusterconsensus.consensus.types import (
 )
 from clusterconsensus.simulation.checkers.member_view import (
     Observed,
-    Seen,
     Voters,
     decode_configuration,
 )
-from clusterconsensus.simulation.checkers.rules import Rules, fail
 
 
 class GlobalHistory:
@@ -34,12 +32,14 @@ class GlobalHistory:
 
     Arguments:
         members: The cluster's live table of members, by incarnation. It may grow.
+        fail: Called with a violated rule and a description. It must raise.
     """
 
-    def __init__(self, members: Mapping[Incarnation, Observed]) -> None:
-        self.rules = Rules(self.fail)
-        self._members = members
-        self._seen: dict[Incarnation, Seen] = {}
+    def __init__(
+        self, members: Mapping[Incarnation, Observed], fail: Callable[[str, str], NoReturn]
+    ) -> None:
+        self.fail = fail
+        self.members = members
         self.masters: dict[Ballot, Incarnation] = {}
         self.entries: dict[tuple[int, Ballot], tuple[int, Ballot, float]] = {}
         """The checksum, preceding ballot and time of every entry ever written."""
@@ -63,13 +63,11 @@ class GlobalHistory:
         """The members that promised each ballot."""
         self.acknowledged: dict[Incarnation, dict[Ballot, Position]] = {}
         """The highest position that each member acknowledged in each ballot (W5)."""
-        self.whole: set[tuple[Incarnation, Ballot]] = set()
+        self.intact: set[tuple[Incarnation, Ballot]] = set()
         """Pairs of member and ballot in which the member acknowledged while not recovering."""
         self.asked: dict[Ballot, Position] = {}
         """For each ballot, the last log position that its candidate announced."""
-        self._accepting: set[Ballot] = set()
-        """Ballots in which an Accept has been sent."""
-        self._leases: dict[Incarnation, float] = {}
+        self.leases: dict[Incarnation, float] = {}
         self.slowest_time = SLOWEST_TIME
         """The minimum rate of replicated time while it is ahead of the wall clocks (R10)."""
 
@@ -81,14 +79,6 @@ class GlobalHistory:
         self.chosen_in.append((entry.ballot, entry.seq))
         if entry.kind == EntryKind.CONFIG:
             self.configurations.append((entry.seq, decode_configuration(entry.payload)))
-
-    def fail(self, rule: str, text: str) -> NoReturn:
-        """Report that a rule was violated.
-
-        Raises:
-            BrokenError: always.
-        """
-        fail(rule, text)
 
     def is_chosen(self, position: Position) -> bool:
         """Return whether the entry at a position is committed. Sequence 0 always is."""
@@ -104,7 +94,7 @@ class GlobalHistory:
                 return at, configuration
         return 0, Configuration()
 
-    def _chosen_voters(self, seq: int) -> Voters:
+    def chosen_voters(self, seq: int) -> Voters:
         at, configuration = self.configuration_at(seq)
         return at, configuration.voters
 
@@ -114,19 +104,19 @@ class GlobalHistory:
         Voters that acknowledged and then lost the entry count too, because they cannot vote until
         they have recovered it (W4).
         """
-        members = self._members
+        members = self.members
         return [
             name
             for name in voters
             if name in members
-            and (self._holds(members[name], seq, ballot) or self._had(members[name], seq, ballot))
+            and (self.holds(members[name], seq, ballot) or self._had(members[name], seq, ballot))
         ]
 
     def _had(self, member: Observed, seq: int, ballot: Ballot) -> bool:
         acknowledged = self.acknowledged.get(member.name, {}).get(ballot)
         return member.recovering and acknowledged is not None and acknowledged.seq >= seq
 
-    def _holds(self, member: Observed, seq: int, ballot: Ballot) -> bool:
+    def holds(self, member: Observed, seq: int, ballot: Ballot) -> bool:
         if seq <= member.durable_snapshot and self.is_chosen(Position(ballot, seq)):
             return True
         return member.durable_ballot(seq) == ballot
@@ -161,15 +151,15 @@ class GlobalHistory:
                 ``now`` if it has no lease.
         """
         if until <= now:
-            self._leases.pop(member.name, None)
+            self.leases.pop(member.name, None)
             if member.local.role is not Role.MASTER:
                 return
-        for name, end in self._leases.items():
-            other = self._members[name]
+        for name, end in self.leases.items():
+            other = self.members[name]
             if name == member.name or end <= now or not other.is_up:
                 continue
             if until <= now and member.running.master.ballot < other.running.master.ballot:
                 continue  # a deposed master without a lease cannot confirm any read
             self.fail("I-18", f"{member} serves while {other} has a lease")
         if until > now:
-            self._leases[member.name] = until
+            self.leases[member.name] = until

@@ -17,7 +17,8 @@ so that a bug in the members' quorum code cannot mislead it.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import NoReturn
 
 from clusterconsensus.consensus.effects import Effect, Persist
 from clusterconsensus.consensus.types import (
@@ -29,6 +30,7 @@ from clusterconsensus.consensus.types import (
     Incarnation,
     Position,
 )
+from clusterconsensus.simulation.checkers.global_history import GlobalHistory
 from clusterconsensus.simulation.checkers.member_view import (
     BrokenError,
     Observed,
@@ -38,6 +40,7 @@ from clusterconsensus.simulation.checkers.member_view import (
     rule_of,
 )
 from clusterconsensus.simulation.checkers.message_invariants import MessageChecker
+from clusterconsensus.simulation.checkers.rules import Rules, fail
 
 __all__ = ["BrokenError", "InvariantChecker", "Observed", "Seen", "decode_configuration", "rule_of"]
 
@@ -45,12 +48,31 @@ TIME_NOISE_SECONDS = 1e-3
 """Tolerance for rounding errors in sums of Unix timestamps."""
 
 
-class InvariantChecker(MessageChecker):
+class InvariantChecker:
     """The checker for the consensus cores of one cluster.
 
     Arguments:
         members: The cluster's live table of members, by incarnation. It may grow.
     """
+
+    def __init__(self, members: Mapping[Incarnation, Observed]) -> None:
+        self.rules = Rules(self.fail)
+        self.history = GlobalHistory(members, self.fail)
+        self.messages = MessageChecker(self.history, self.rules)
+        self._seen: dict[Incarnation, Seen] = {}
+        # Shortcuts to the most used tables of the history.
+        self.chosen = self.history.chosen
+        self.configurations = self.history.configurations
+        self.removed = self.history.removed
+        self.masters = self.history.masters
+
+    def fail(self, rule: str, text: str) -> NoReturn:
+        """Report that a rule was violated.
+
+        Raises:
+            BrokenError: always.
+        """
+        fail(rule, text)
 
     # -- effects
 
@@ -62,7 +84,7 @@ class InvariantChecker(MessageChecker):
             self.rules.may_cut(member, cut, max(seen.commit_before, seen.base.seq))
             if cut <= seen.last_seq:
                 first = Position(seen.ballot_at(cut), cut)
-                self.rules.gives_up(member, first, chosen=self.is_chosen(first))
+                self.rules.gives_up(member, first, chosen=self.history.is_chosen(first))
             del seen.written[cut - seen.base.seq - 1 :]
             seen.cuts.append((batch.ticket, cut))
             seen.cut_off(cut - 1)
@@ -72,7 +94,7 @@ class InvariantChecker(MessageChecker):
             self.rules.continues(member, entry, seen.last_seq)
             before = seen.ballot_at(entry.seq - 1)
             held = entry.crc, before, entry.time
-            found = self.entries.setdefault((entry.seq, entry.ballot), held)
+            found = self.history.entries.setdefault((entry.seq, entry.ballot), held)
             self.rules.is_same_entry(member, entry, before, found)
             if entry.kind == EntryKind.CONFIG and entry.ballot.owner == member.name:
                 self._on_new_configuration(member, entry)
@@ -89,7 +111,7 @@ class InvariantChecker(MessageChecker):
         has been the last. Transient values while the log's tail is replaced are ignored.
         """
         seq = seen.last_seq
-        known = self.entries.get((seq, seen.ballot_at(seq)))
+        known = self.history.entries.get((seq, seen.ballot_at(seq)))
         if known is not None:
             stamp = known[2]
         else:  # an entry written by bootstrap or by a restore
@@ -108,7 +130,7 @@ class InvariantChecker(MessageChecker):
         """
         local = member.local
         gone = local.now - seen.stamp_since
-        soonest = max(local.wall_seconds, seen.stamp + self.slowest_time * gone)
+        soonest = max(local.wall_seconds, seen.stamp + self.history.slowest_time * gone)
         latest = max(local.wall_seconds, seen.stamp + gone)
         if not soonest - TIME_NOISE_SECONDS <= entry.time <= latest + TIME_NOISE_SECONDS:
             self.fail(
@@ -120,10 +142,10 @@ class InvariantChecker(MessageChecker):
     def _on_new_base(self, member: Observed, seen: Seen, base: Position) -> None:
         """Check that a snapshot may replace the log (S3, S4)."""
         self.rules.may_begin_behind(member, base, seen.commit_before, member.durable_snapshot)
-        self.rules.is_of_the_cluster("S5", member, base, chosen=self.is_chosen(base))
+        self.rules.is_of_the_cluster("S5", member, base, chosen=self.history.is_chosen(base))
         for seq in range(base.seq + 1, seen.last_seq + 1):
             position = Position(seen.ballot_at(seq), seq)
-            self.rules.gives_up(member, position, chosen=self.is_chosen(position))
+            self.rules.gives_up(member, position, chosen=self.history.is_chosen(position))
         seen.base = base
         seen.written.clear()
 
@@ -132,7 +154,7 @@ class InvariantChecker(MessageChecker):
         if entry.seq == 1 or (chosen is not None and chosen.ballot == entry.ballot):
             return
         if member.local.leads and member.local.log.last_seq >= entry.seq:
-            own = [seq for ballot, seq in self.chosen_in if ballot == entry.ballot]
+            own = [seq for ballot, seq in self.history.chosen_in if ballot == entry.ballot]
             if not own:
                 self.fail(
                     "I-11",
@@ -149,7 +171,7 @@ class InvariantChecker(MessageChecker):
         """Check that each new voter has caught up (M4). It must have acknowledged the entry that
         began its promotion, and everything that the master held two election timeouts ago.
         """
-        _, before = self.configuration_at(previous)
+        _, before = self.history.configuration_at(previous)
         for name in decode_configuration(entry.payload).voters:
             if name in before.voters or not before.voters:
                 continue
@@ -160,20 +182,20 @@ class InvariantChecker(MessageChecker):
                     break
                 since = seq
             due = max(since, self._seen[member.name].end_before(member.local))
-            held = self.acknowledged.get(name, {}).get(entry.ballot)
+            held = self.history.acknowledged.get(name, {}).get(entry.ballot)
             if not since or held is None or held.seq < due:
                 self.fail("M4", f"{member} promoted {name}, which holds {held} but needs {due}")
-            if (name, entry.ballot) not in self.whole:
+            if (name, entry.ballot) not in self.history.intact:
                 self.fail("M4", f"{member} promoted {name}, which never reported an intact log")
 
     def _on_recovered(self, member: Observed) -> None:
         """Check that a member leaving recovery has every committed entry it acknowledged (W5)."""
-        for last in self.acknowledged.get(member.name, {}).values():
+        for last in self.history.acknowledged.get(member.name, {}).values():
             seq, ballot = last.seq, last.ballot
-            while seq and not self.is_chosen(Position(ballot, seq)):
-                found = self.entries.get((seq, ballot))
+            while seq and not self.history.is_chosen(Position(ballot, seq)):
+                found = self.history.entries.get((seq, ballot))
                 seq, ballot = (seq - 1, found[1]) if found is not None else (0, ZERO)
-            held = not seq or self._holds(member, seq, ballot)
+            held = not seq or self.history.holds(member, seq, ballot)
             self.rules.has_again(member, Position(ballot, seq), held=held)
 
     # -- driver iterations
@@ -183,8 +205,8 @@ class InvariantChecker(MessageChecker):
         local = member.local
         earlier = self._seen.get(member.name)
         self._seen[member.name] = Seen(member)
-        self._leases.pop(member.name, None)
-        promised = max(self.promises.get(member.name, ZERO), member.durable_promise)
+        self.history.leases.pop(member.name, None)
+        promised = max(self.history.promises.get(member.name, ZERO), member.durable_promise)
         self.rules.remembers_promise(member, local.promised, promised)
         is_chosen = not local.commit or local.commit in self.chosen
         self.rules.starts_with(member, local.commit, chosen=is_chosen)
@@ -195,7 +217,7 @@ class InvariantChecker(MessageChecker):
                 f"{member.durable_snapshot}",
             )
         base = local.log.base
-        if base.seq > member.durable_snapshot or not self.is_chosen(base):
+        if base.seq > member.durable_snapshot or not self.history.is_chosen(base):
             self.fail(
                 "S6",
                 f"the log of {member} starts after {base}, which its snapshot "
@@ -218,7 +240,7 @@ class InvariantChecker(MessageChecker):
         """
         found = member.local.log.committed_configuration(member.local.commit)
         if member.local.commit and plain(found) != plain(
-            self.configuration_at(member.local.commit)
+            self.history.configuration_at(member.local.commit)
         ):
             self.fail("S4", f"{member} wrongly treats the configuration {found} as committed")
 
@@ -251,7 +273,7 @@ class InvariantChecker(MessageChecker):
         seen = self._seen[member.name]
         for effect in effects:
             if isinstance(effect, Persist):
-                seen.follow(effect, self._chosen_voters)
+                seen.follow(effect, self.history.chosen_voters)
                 if local.leads and effect.entries:
                     self._on_appended(member, seen, effect.entries)
         seen.held_back = local.leads and member.running.master.holding
@@ -271,7 +293,7 @@ class InvariantChecker(MessageChecker):
         if begins_anew:
             seen.log_base = local.log.base
             self.rules.may_forget(member, seen.log_base, member.durable_snapshot)
-            is_chosen = self.is_chosen(seen.log_base)
+            is_chosen = self.history.is_chosen(seen.log_base)
             self.rules.is_of_the_cluster("S6", member, seen.log_base, chosen=is_chosen)
         if local.log.promoting and local.leads:
             seen.follow_end(local)
@@ -306,7 +328,7 @@ class InvariantChecker(MessageChecker):
         """Check that the entry a member considers durable really is. Acknowledgements, a master's
         own vote and applying all depend on it (D3 to D5).
         """
-        if seq and (ballot is None or not self._holds(member, seq, ballot)):
+        if seq and (ballot is None or not self.history.holds(member, seq, ballot)):
             held = f"{seq}@{member.durable_ballot(seq)}"
             self.fail("D3", f"{member} considers {seq}@{ballot} durable, but its disk holds {held}")
 
@@ -317,7 +339,7 @@ class InvariantChecker(MessageChecker):
         seen.snapshot = snapshot
         if before is not None and snapshot.seq < before.seq:
             self.fail("I-6", f"{member} went back from snapshot {before} to {snapshot}")
-        if not self.is_chosen(snapshot.position):
+        if not self.history.is_chosen(snapshot.position):
             self.fail("S5", f"{member} has a snapshot at {snapshot}, which is not committed")
         self.rules.may_count_on(member, snapshot.seq, member.durable_snapshot)
 
@@ -329,11 +351,13 @@ class InvariantChecker(MessageChecker):
         voters = self._seen[member.name].voters_in_force
         if member.name not in voters:
             self.fail("E6", f"{member} leads in {ballot}, but is not among the voters {voters}")
-        granted = self.granted.get(ballot, set()) | {member.name}
+        granted = self.history.granted.get(ballot, set()) | {member.name}
         promised = [name for name in voters if name in granted and not self._is_gone(name, ballot)]
         self.rules.is_elected(member, member.name, ballot, promised, len(voters))
         log = member.local.log
-        lower = max((seq for chosen_in, seq in self.chosen_in if chosen_in < ballot), default=0)
+        lower = max(
+            (seq for chosen_in, seq in self.history.chosen_in if chosen_in < ballot), default=0
+        )
         if lower > log.base.seq:
             chosen = Position(self.chosen[lower].ballot, lower)
             self.rules.leads_with(member, ballot, chosen, log.ballot_at(lower))
@@ -347,7 +371,7 @@ class InvariantChecker(MessageChecker):
         local = member.local
         log = local.log
         ballot = log.ballot_at(commit)
-        if log.base.seq > before and not self.is_chosen(log.base):
+        if log.base.seq > before and not self.history.is_chosen(log.base):
             self.fail("S5", f"{member} installed a snapshot at {log.base}, which is not committed")
         for seq in range(max(before, log.base.seq) + 1, commit + 1):
             chosen = self.chosen.get(seq)
@@ -369,17 +393,17 @@ class InvariantChecker(MessageChecker):
                 if chosen is not entry:
                     held = log.ballot_at(seq), entry.crc
                     self.rules.agrees(member, seq, held, (chosen.ballot, chosen.crc))
-        if self.chosen_in and commit <= self.chosen_in[-1][1]:
+        if self.history.chosen_in and commit <= self.history.chosen_in[-1][1]:
             return
         ballot = ballot or ZERO
         leads = local.leads and ballot == member.running.master.ballot
         voters = self._seen[member.name].voters_in_force  # not the member's own view (M5)
         if len(set(voters)) != len(voters):
             self.fail("I-12", f"a voter counts twice in {voters}")
-        holders = self.holders(voters, commit, ballot)
+        holders = self.history.holders(voters, commit, ballot)
         position = Position(ballot, commit)
         self.rules.may_commit(member, position, holders, len(voters), leads=leads)
-        self.chosen_in.append((ballot, commit))
+        self.history.chosen_in.append((ballot, commit))
 
     def on_chosen(self, entry: Entry) -> None:
         """Handle an entry's first commit on any member. A hook for subclasses, called in order."""

@@ -223,7 +223,7 @@ class _Search:
         self._results = [_frozen(operation.result) for operation in self.operations]
         self._reads = [model.is_read(operation.call) for operation in self.operations]
         self._hinted = [places[operation.number] is not None for operation in self.operations]
-        self._twins = self._find_twins()
+        self._duplicates = self._find_duplicates()
 
     def run(self, max_run: int, max_steps: int) -> bool:
         """Return whether an order exists with at most ``max_run`` unknown operations in a row.
@@ -294,7 +294,7 @@ class _Search:
 
     def _candidates(self, linearized: int) -> list[int]:
         """Return the operations that may come next: those invoked before any remaining return."""
-        following, duplicates = self._following, self._twins
+        following, duplicates = self._following, self._duplicates
         found: list[int] = []
         node = following[0]
         while node & 1:
@@ -306,7 +306,7 @@ class _Search:
         found.sort()
         return found
 
-    def _find_twins(self) -> list[int]:
+    def _find_duplicates(self) -> list[int]:
         """Return for each unknown operation the index of the previous equal call, or -1."""
         duplicates = [-1] * len(self.operations)
         last: dict[Any, int] = {}

@@ -97,7 +97,7 @@ KEPT = frozenset(
 GAUGE = re.compile(r"bytes|count$|installs|pending")
 """Matches the names of counters of in-flight work."""
 
-UNDER_WAY = frozenset(
+IN_PROGRESS = frozenset(
     (
         "_asked_for",
         "_busy",
@@ -127,7 +127,7 @@ def left_over(root: object) -> str:
     return next(leftovers(root), "")
 
 
-def behind(master: Replica, up: Container[Incarnation]) -> str:
+def lagging_follower(master: Replica, up: Container[Incarnation]) -> str:
     """Describe the first running follower that the master considers behind or still has data in
     flight to, or return "" if there is none (R3).
     """
@@ -154,8 +154,8 @@ def leftovers(root: object) -> Iterator[str]:
         holder = waiting.pop()
         kind = type(holder).__name__
         for name, value in _attributes(holder):
-            if _goes_on(name, value) and f"{kind}.{name}" not in KEPT:
-                yield f"{kind}.{name} is {_told(value)}"
+            if _is_pending(name, value) and f"{kind}.{name}" not in KEPT:
+                yield f"{kind}.{name} is {_describe(value)}"
             parts = value.values() if isinstance(value, dict) else value
             if not isinstance(value, CONTAINERS):
                 parts = (value,)
@@ -165,14 +165,14 @@ def leftovers(root: object) -> Iterator[str]:
                     waiting.append(part)
 
 
-def _goes_on(name: str, value: Any) -> bool:
+def _is_pending(name: str, value: Any) -> bool:
     if value is None or value is False or value == 0:
         return False
     if isinstance(value, CONTAINERS):
         return not isinstance(value, tuple) and bool(value)
     if isinstance(value, asyncio.Future):
         return not value.done()
-    return name in UNDER_WAY or (type(value) in (int, float) and GAUGE.search(name) is not None)
+    return name in IN_PROGRESS or (type(value) in (int, float) and GAUGE.search(name) is not None)
 
 
 def _attributes(holder: object) -> Iterator[tuple[str, Any]]:
@@ -200,7 +200,7 @@ def _is_made_of(kind: type) -> bool:
     )
 
 
-def _told(value: Any) -> str:
+def _describe(value: Any) -> str:
     if isinstance(value, dict | list | set | deque):
         return f"not empty: {len(value)} items, such as {next(iter(value))!r:.80}"
     return f"{value!r:.80}"

@@ -60,21 +60,25 @@ class Replay:
         self._known: dict[int, tuple[Memory, int, tuple[int, int]]] = {}
         """Cached results of ``at``, by sequence."""
 
-    def at(self, ghost: ClusterChecker, seq: int) -> tuple[Memory, int, tuple[int, int]]:
+    def at(self, checker: ClusterChecker, seq: int) -> tuple[Memory, int, tuple[int, int]]:
         """Return the metadata, the number of applied changes and the state digest at a sequence."""
         known = self._known.get(seq)
         if known is None:
-            known = self._known[seq] = self._apply(ghost, seq)
+            known = self._known[seq] = self._apply(checker, seq)
         return known
 
-    def _apply(self, ghost: ClusterChecker, seq: int) -> tuple[Memory, int, tuple[int, int]]:
+    def _apply(self, checker: ClusterChecker, seq: int) -> tuple[Memory, int, tuple[int, int]]:
         applier = self._applier
         if applier is None or applier.applied > seq:
             copy = InstrumentedState(
-                _Quiet(ghost), "the reference copy", self._make_state(), self._codec, _rest
+                _OrderObserver(checker),
+                "the reference copy",
+                self._make_state(),
+                self._codec,
+                _rest,
             )
-            applier = self._applier = Applier(copy, copy, _Nobody(), lambda: 0.0, 1.0)
-        applier.run(ghost.chosen.__getitem__, seq)
+            applier = self._applier = Applier(copy, copy, _NullListener(), lambda: 0.0, 1.0)
+        applier.run(checker.chosen.__getitem__, seq)
         taken = applier.capture()
         state = whole(taken.state)
         applied = int.from_bytes(state[:APPLIED_BYTES], "big")
@@ -86,20 +90,20 @@ def _rest(seconds: float) -> None:
     pass
 
 
-class _Quiet:
+class _OrderObserver:
     """An observer that checks the order of applied changes and ignores their results."""
 
-    def __init__(self, ghost: ClusterChecker) -> None:
-        self.on_apply = ghost.on_apply
+    def __init__(self, checker: ClusterChecker) -> None:
+        self.on_apply = checker.on_apply
 
-    def on_result(self, member: str, place: int, result: bytes) -> None:
+    def on_result(self, member: str, ordinal: int, result: bytes) -> None:
         pass
 
     def on_content(self, member: str, applied: int, content: bytes) -> None:
         pass
 
 
-class _Nobody:
+class _NullListener:
     """An apply listener that ignores all events."""
 
     def on_group(self, *told: Any) -> None:

@@ -39,20 +39,20 @@ class Rules:
 
     # -- promises
 
-    def remembers_promise(self, who: Who, promised: Ballot, said: Ballot) -> None:
+    def remembers_promise(self, who: Who, promised: Ballot, previous: Ballot) -> None:
         """Check that a restarted member remembers the highest ballot it promised or acted in."""
-        if promised < said:
-            self.fail("I-5", f"{who} forgot its promise {said}")
+        if promised < previous:
+            self.fail("I-5", f"{who} forgot its promise {previous}")
 
     def keeps_promise(self, who: Who, promised: Ballot, before: Ballot) -> None:
         """Check that a promise never decreases."""
         if promised < before:
             self.fail("I-5", f"{who} lowered its promise to {promised}")
 
-    def acts_upwards(self, who: Who, ballot: Ballot, said: Ballot) -> None:
+    def acts_upwards(self, who: Who, ballot: Ballot, previous: Ballot) -> None:
         """Check that a member never acts in a lower ballot than before."""
-        if ballot < said:
-            self.fail("I-5", f"{who} acted in {ballot} after acting in {said}")
+        if ballot < previous:
+            self.fail("I-5", f"{who} acted in {ballot} after acting in {previous}")
 
     def has_promised(
         self, who: Who, message: Prepare | Promise | Accepted, durable: Ballot

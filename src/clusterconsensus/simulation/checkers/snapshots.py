@@ -34,7 +34,7 @@ class ValidSnapshot(NamedTuple):
         return self.head.position.seq
 
 
-class _Platter(RealFiles):
+class _DurableFile(RealFiles):
     """A ``Files`` implementation that reads the durable bytes of one file."""
 
     def __init__(self, content: Content) -> None:
@@ -44,17 +44,17 @@ class _Platter(RealFiles):
         return bytes(self._content.durable[offset : None if size is None else offset + size])
 
 
-def read_whole(path: str, content: Content) -> ValidSnapshot | None:
+def read_snapshot(path: str, content: Content) -> ValidSnapshot | None:
     """Parse the durable bytes of a snapshot file. Return None if it is incomplete or corrupt."""
-    pieces: dict[SnapshotRecordKind, list[bytes]] = {kind: [] for kind in SnapshotRecordKind}
+    chunks: dict[SnapshotRecordKind, list[bytes]] = {kind: [] for kind in SnapshotRecordKind}
     try:
-        file = SnapshotFile(_Platter(content), path)
-        for kind, piece in file.items():
-            pieces[kind].append(piece)
+        file = SnapshotFile(_DurableFile(content), path)
+        for kind, chunk in file.items():
+            chunks[kind].append(chunk)
     except DamagedError:
         return None
-    head, state = file.head, b"".join(pieces[SnapshotRecordKind.STATE])
-    sessions = digest(b"".join(pieces[SnapshotRecordKind.SESSION]))
+    head, state = file.head, b"".join(chunks[SnapshotRecordKind.STATE])
+    sessions = digest(b"".join(chunks[SnapshotRecordKind.SESSION]))
     held = Memory(head.position.seq, head.checksum, head.time, sessions)
     applied = int.from_bytes(state[:APPLIED_BYTES], "big")
     return ValidSnapshot(head, held, applied, state[APPLIED_BYTES:])
@@ -102,7 +102,7 @@ class SnapshotsOnDisk:
             return known[1]
         if content.writes:
             return 0  # not synced yet
-        snapshot = read_whole(path, content)
+        snapshot = read_snapshot(path, content)
         seq = 0 if snapshot is None else snapshot.seq
         self._known[path] = (content, seq)
         return seq

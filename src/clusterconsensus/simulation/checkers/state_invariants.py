@@ -198,17 +198,20 @@ class ClusterChecker(InvariantChecker):
         """Return the number of changes that take effect up to a sequence."""
         return bisect_left(self.order, (seq + 1,))
 
-    def change(self, place: int) -> tuple[bytes, Context]:
+    def change(self, ordinal: int) -> tuple[bytes, Context]:
         """Return the encoded change at an index of ``order``, and its context."""
-        return self.order[place][2], self._contexts[place]
+        return self.order[ordinal][2], self._contexts[ordinal]
 
     def on_snapshot(self, member: str, found: ValidSnapshot) -> None:
         """Check that the contents of a durable snapshot match its header (I-14, S5)."""
         head = found.head
         seq = head.position.seq
-        if not self.is_chosen(head.position):
+        if not self.history.is_chosen(head.position):
             self.fail("S5", f"a snapshot of {member} is at {head.position}, which is not committed")
-        named, right = (head.configuration_seq, head.configuration), self.configuration_at(seq)
+        named, right = (
+            (head.configuration_seq, head.configuration),
+            self.history.configuration_at(seq),
+        )
         if named != plain(right):
             self.fail(
                 "S5",
@@ -256,13 +259,13 @@ class ClusterChecker(InvariantChecker):
 
     # -- reports from members and clients
 
-    def on_apply(self, member: str, place: int, data: bytes, context: Context) -> None:
+    def on_apply(self, member: str, ordinal: int, data: bytes, context: Context) -> None:
         """Check the order and context of a change that a member is about to apply."""
         found = context.sequence, context.index, data
-        if place >= len(self.order):
+        if ordinal >= len(self.order):
             self.fail("I-10", f"{member} applied sequence {found[0]} before it was committed")
-        logged = self._contexts[place]
-        expected = logged.sequence, logged.index, self.order[place][2]
+        logged = self._contexts[ordinal]
+        expected = logged.sequence, logged.index, self.order[ordinal][2]
         if found != expected:
             self.fail(
                 "I-15",
@@ -279,13 +282,13 @@ class ClusterChecker(InvariantChecker):
         if context.token != logged.token:
             self.fail("R11", f"{member} issued token {context.token}, not {logged.token}")
 
-    def on_result(self, member: str, place: int, result: bytes) -> None:
+    def on_result(self, member: str, ordinal: int, result: bytes) -> None:
         """Check that a change has the same result on every member."""
-        known = self.results[place]
+        known = self.results[ordinal]
         if known is None:
-            self.results[place] = result
+            self.results[ordinal] = result
         elif known != result:
-            seq, index, data = self.order[place]
+            seq, index, data = self.order[ordinal]
             self.fail(
                 "I-13",
                 f"the state machine is not deterministic: change {index} of sequence {seq} "
@@ -297,14 +300,14 @@ class ClusterChecker(InvariantChecker):
         """Check an operation that was acknowledged to a client (I-17). ``result`` is its encoded
         result, if it was a single change.
         """
-        place = self.places.get(operation)
-        if place is None:
+        ordinal = self.places.get(operation)
+        if ordinal is None:
             self.fail("I-17", f"operation {operation} was acknowledged but is not committed")
-        self.floor = max(self.floor, self.order[place][0])
-        if result is not None and self.results[place] not in (None, result):
+        self.history.floor = max(self.history.floor, self.order[ordinal][0])
+        if result is not None and self.results[ordinal] not in (None, result):
             self.fail(
                 "I-13",
-                f"operation {operation} returned {self.results[place]!r}, but its client "
+                f"operation {operation} returned {self.results[ordinal]!r}, but its client "
                 f"received {result!r}",
             )
 
@@ -321,9 +324,9 @@ class ClusterChecker(InvariantChecker):
 class ApplyObserver(Protocol):
     """An observer of the changes, results and snapshots of one state machine."""
 
-    def on_apply(self, member: str, place: int, data: bytes, context: Context) -> None: ...
+    def on_apply(self, member: str, ordinal: int, data: bytes, context: Context) -> None: ...
 
-    def on_result(self, member: str, place: int, result: bytes) -> None: ...
+    def on_result(self, member: str, ordinal: int, result: bytes) -> None: ...
 
     def on_content(self, member: str, applied: int, content: bytes) -> None: ...
 
@@ -332,7 +335,7 @@ class InstrumentedState:
     """A wrapper around the state and codec of one process that reports to an observer.
 
     Arguments:
-        ghost: The observer.
+        checker: The observer.
         member: The member's id.
         state, codec: The wrapped state machine and codec.
         spend: Keeps the machine busy for the given number of seconds.
@@ -340,13 +343,13 @@ class InstrumentedState:
 
     def __init__(
         self,
-        ghost: ApplyObserver,
+        checker: ApplyObserver,
         member: str,
         state: State,
         codec: Codec,
         spend: Callable[[float], None],
     ) -> None:
-        self._ghost = ghost
+        self._checker = checker
         self._member = member
         self.state = state
         self.codec = codec
@@ -380,15 +383,15 @@ class InstrumentedState:
         return self.codec.decode_change(data[HEAD_BYTES:])
 
     def encode_result(self, result: Any) -> bytes:
-        return self._told(self.codec.encode_result(result))
+        return self._report_result(self.codec.encode_result(result))
 
     def encode_canonical_result(self, result: Any) -> bytes:
-        return self._told(self._encode_canonical(result))
+        return self._report_result(self._encode_canonical(result))
 
-    def _told(self, data: bytes) -> bytes:
-        place, self._place = self._place, -1
-        if place >= 0:
-            self._ghost.on_result(self._member, place, data)
+    def _report_result(self, data: bytes) -> bytes:
+        ordinal, self._place = self._place, -1
+        if ordinal >= 0:
+            self._checker.on_result(self._member, ordinal, data)
         return data
 
     def decode_result(self, data: bytes) -> Any:
@@ -399,17 +402,17 @@ class InstrumentedState:
     def apply(self, change: Any, context: Context) -> Any:
         if self.apply_seconds:
             self._spend(self.apply_seconds)
-        place = self.applied
-        self._ghost.on_apply(self._member, place, self._data, context)
-        self.applied = place + 1
+        ordinal = self.applied
+        self._checker.on_apply(self._member, ordinal, self._data, context)
+        self.applied = ordinal + 1
         self._place = -1
         try:
             result = self.state.apply(change, context)
         except Exception as error:
             name = type(error).__name__.encode("utf-8", "backslashreplace")
-            self._ghost.on_result(self._member, place, b"raises " + name)
+            self._checker.on_result(self._member, ordinal, b"raises " + name)
             raise
-        self._place = place
+        self._place = ordinal
         return result
 
     def query(self, question: Any) -> Any:
@@ -427,26 +430,26 @@ class InstrumentedState:
         self.state.install(snapshot)
         self.applied = applied
         self._place = -1
-        self._ghost.on_content(self._member, applied, whole(self.state.snapshot()))
+        self._checker.on_content(self._member, applied, whole(self.state.snapshot()))
 
 
 class Listener(EventHandler):
     """An event handler that checks that gaining and losing mastership alternate."""
 
-    def __init__(self, ghost: ClusterChecker, member: str) -> None:
-        self._ghost = ghost
+    def __init__(self, checker: ClusterChecker, member: str) -> None:
+        self._checker = checker
         self._member = member
         self.leads = False
         """Whether the application was last notified that it is master."""
 
     def on_become_master(self) -> None:
         if self.leads:
-            self._ghost.fail("E8", f"{self._member} was notified twice that it became master")
+            self._checker.fail("E8", f"{self._member} was notified twice that it became master")
         self.leads = True
 
     def on_lose_master(self) -> None:
         if not self.leads:
-            self._ghost.fail(
+            self._checker.fail(
                 "E9", f"{self._member} was notified that it lost a mastership it never had"
             )
         self.leads = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
@@ -31,6 +32,10 @@ class FaultContext:
         self.operators = Operators(cluster, plan.patience_seconds * 2)
         self.spare = [f"s{number}" for number in range(1, plan.spare + 1)]
         """Ids of spare machines that have not been created yet."""
+        self.target_settings = plan.settings
+        """The settings that the latest rolling restart is deploying."""
+        self.clock_jumped_at = -math.inf
+        """The true time at which a monotonic clock last jumped."""
         self.armed: list[Callable[[Machine], None]] = []
         """Faults to inject into the next master that writes a configuration."""
         self.armed_accepts: list[Callable[[Machine], None]] = []
@@ -52,32 +57,30 @@ class FaultContext:
         world = self.cluster.world
         world.call_at(world.now + seconds, act)
 
-    def any_machine(
-        self, chance: Random, machines: Sequence[Machine] | None = None
-    ) -> Machine | None:
+    def any_machine(self, rng: Random, machines: Sequence[Machine] | None = None) -> Machine | None:
         """Pick one of ``machines`` (default: all) at random, or return None if there are none."""
         choice = list(self.cluster.machines.values() if machines is None else machines)
-        return choice[chance.randrange(len(choice))] if choice else None
+        return choice[rng.randrange(len(choice))] if choice else None
 
-    def any_running(self, chance: Random) -> Machine | None:
+    def any_running(self, rng: Random) -> Machine | None:
         """Pick a running machine at random."""
-        return self.any_machine(chance, [m for m in self.cluster.machines.values() if m.runs])
+        return self.any_machine(rng, [m for m in self.cluster.machines.values() if m.runs])
 
     @property
     def wiped(self) -> bool:
         """Whether any machine's disk has been wiped."""
         return self.operators.wiped
 
-    def restart_later(self, chance: Random, machine: Machine) -> None:
+    def restart_later(self, rng: Random, machine: Machine) -> None:
         """Restart a machine after a random delay."""
-        seconds = chance.choice((0.0, 0.05, 0.5, 2.0, 5.0)) * (0.5 + chance.random())
+        seconds = rng.choice((0.0, 0.05, 0.5, 2.0, 5.0)) * (0.5 + rng.random())
         self.later(seconds, self.start_machine, machine)
 
-    def kill_all(self, chance: Random) -> None:
+    def kill_all(self, rng: Random) -> None:
         """Kill every process, and restart each after a random delay."""
         for machine in self.cluster.machines.values():
             machine.kill()
-            self.restart_later(chance, machine)
+            self.restart_later(rng, machine)
 
     def start_machine(self, machine: Machine) -> None:
         """Start a machine, unless its disk is permanently lost."""
@@ -99,46 +102,52 @@ class FaultContext:
         if cluster.recorder is not None:
             cluster.recorder.healed(cluster.world.now, source, target)
 
-    def part(self, one: Machine, other: Machine, seconds: float) -> None:
+    def cut_both_ways(self, one: Machine, other: Machine, seconds: float) -> None:
         """Cut both directions of a link for ``seconds``."""
         self.cut_link(one.id, other.id, seconds)
         self.cut_link(other.id, one.id, seconds)
 
-    def cut_off(self, machine: Machine, seconds: float, how: str = "both") -> None:
+    def isolate(self, machine: Machine, seconds: float, how: str = "both") -> None:
         """Isolate a machine. ``how`` is the direction: ``both``, ``inbound`` or ``outbound``."""
         for other in self.cluster.machines:
             if other != machine.id:
-                if how != "deaf":
+                if how != "inbound":
                     self.cut_link(machine.id, other, seconds)
-                if how != "mute":
+                if how != "outbound":
                     self.cut_link(other, machine.id, seconds)
 
-    def a_while(self, chance: Random) -> float:
+    def random_duration(self, rng: Random) -> float:
         """Return a random duration of up to nine election timeouts, in seconds."""
         timeout = self.plan.settings.election_timeout_seconds
-        return timeout * chance.choice((0.1, 0.5, 1.5, 3.0, 6.0)) * (0.5 + chance.random())
+        return timeout * rng.choice((0.1, 0.5, 1.5, 3.0, 6.0)) * (0.5 + rng.random())
 
-    def two_ids(self, chance: Random) -> tuple[str, str] | None:
+    def two_ids(self, rng: Random) -> tuple[str, str] | None:
         """Pick the ids of two different machines, or return None if there is only one."""
         ids = list(self.cluster.machines)
         if len(ids) < 2:
             return None
-        one, other = chance.sample(ids, 2)
+        one, other = rng.sample(ids, 2)
         return one, other
 
-    def band(self, machine: Machine, kind: SpanKind) -> None:
+    def record_span(self, machine: Machine, kind: SpanKind) -> None:
         """Record that a machine has entered a state such as ``paused``."""
         recorder = self.cluster.recorder
         if recorder is not None:
             recorder.span_begins(self.cluster.world.now, machine.id, kind)
 
-    def go_on(self, machine: Machine) -> None:
+    def resume(self, machine: Machine) -> None:
         """Resume a paused or frozen machine."""
         machine.clock.resume()
         recorder = self.cluster.recorder
         if recorder is not None:
             recorder.span_ends(self.cluster.world.now, machine.id, "paused")
             recorder.span_ends(self.cluster.world.now, machine.id, "frozen")
+
+
+def reraise(task: asyncio.Task[Any]) -> None:
+    """Re-raise the exception of a background task, which fails the simulation."""
+    if not task.cancelled() and (error := task.exception()) is not None:
+        raise error
 
 
 def ignore(future: asyncio.Future[Any]) -> None:

@@ -9,47 +9,50 @@ from clusterconsensus.simulation.world.content import SECTOR_BYTES
 from clusterconsensus.storage.records import HEADER_BYTES
 
 
-def damage(machine: Machine, chance: Random, *, bits: bool = False) -> str:
+def damage(machine: Machine, rng: Random, *, bits: bool = False) -> str:
     """Corrupt journal data that precedes the last write; with ``bits``, flip only one bit.
 
     Return a description, or "" if there is no such data.
     """
-    disk, life = machine.disk, machine.life
-    if life is None:
+    disk, incarnation = machine.disk, machine.life
+    if incarnation is None:
         return ""
     places: list[tuple[str, int]] = []
     for path in disk.paths():
         if path.endswith(".log") and "/journal-" in path:
             end = len(bytes(disk.content(path).durable).rstrip(b"\0"))
-            if path == life.platter.path:
-                end = min(end, life.platter.last_write)
+            if path == incarnation.durable_view.path:
+                end = min(end, incarnation.durable_view.last_write)
             if end > HEADER_BYTES:
                 places.append((path, end))
     if not places:
         return ""
-    path, end = places[chance.randrange(len(places))]
-    offset = HEADER_BYTES + chance.randrange(end - HEADER_BYTES)
+    path, end = places[rng.randrange(len(places))]
+    offset = HEADER_BYTES + rng.randrange(end - HEADER_BYTES)
     length = min(SECTOR_BYTES, end - offset)
-    how = "a bit flips" if bits else chance.choice(("a bit flips", "zeros", "a misdirected block"))
+    how = "a bit flips" if bits else rng.choice(("a bit flips", "zeros", "a misdirected block"))
     if how == "a bit flips":
-        disk.flip(path, offset, chance.randrange(8))
+        disk.flip(path, offset, rng.randrange(8))
     elif how == "zeros":
         disk.overwrite(path, offset, bytes(length))
     else:
-        other = HEADER_BYTES + chance.randrange(end - HEADER_BYTES)
+        other = HEADER_BYTES + rng.randrange(end - HEADER_BYTES)
         disk.overwrite(path, offset, bytes(disk.content(path).durable[other : other + length]))
     machine.note_damage(path)
     return f"{how} at {path}:{offset}"
 
 
-def damage_last_write(machine: Machine, chance: Random) -> bool:
+def damage_last_write(machine: Machine, rng: Random) -> bool:
     """Flip a bit in the last durable write. Return False if there is none."""
-    life, disk = machine.life, machine.disk
-    if life is None or life.platter.path not in disk.paths():
+    incarnation, disk = machine.life, machine.disk
+    if incarnation is None or incarnation.durable_view.path not in disk.paths():
         return False
-    begins, data = life.platter.last_write, disk.content(life.platter.path).durable
+    begins, data = (
+        incarnation.durable_view.last_write,
+        disk.content(incarnation.durable_view.path).durable,
+    )
     ends = len(bytes(data).rstrip(b"\0"))
     if ends <= begins:
         return False
-    machine.note_damage(life.platter.path)
-    return disk.flip(life.platter.path, begins + chance.randrange(ends - begins), 0)
+    machine.note_damage(incarnation.durable_view.path)
+    return disk.flip(incarnation.durable_view.path, begins + rng.randrange(ends - begins), 0)

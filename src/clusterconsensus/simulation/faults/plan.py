@@ -136,7 +136,7 @@ FAULTS: tuple[Fault, ...] = (
 )
 BY_NAME = {fault.name: fault for fault in FAULTS}
 
-NEED_OUTSIDERS = {"outside", "restart-relay", "lost-answer"}
+NEED_EXTERNAL_CLIENTS = {"outside", "restart-relay", "lost-answer"}
 """Faults that need external clients."""
 
 
@@ -173,7 +173,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def outside(self) -> int:
         """The number of external clients."""
-        return self.clients - 1 if NEED_OUTSIDERS & set(self.faults) else 0
+        return self.clients - 1 if NEED_EXTERNAL_CLIENTS & set(self.faults) else 0
 
     def without(self, faults: frozenset[str]) -> Plan:
         """Return a copy of the plan without the named faults."""
@@ -210,11 +210,11 @@ def draw(
     Raises:
         ValueError: a fault name is unknown.
     """
-    chance = Random(f"{seed}/plan")
-    count = chance.choice((1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5))
-    drawn_seconds = chance.choice((10.0, 10.0, 15.0, 20.0, 30.0))
-    strength = chance.choice((0.5, 1.0, 1.0, 2.0, 4.0))
-    share = chance.choice((0.3, 0.7, 1.0, 1.5))
+    rng = Random(f"{seed}/plan")
+    count = rng.choice((1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5))
+    drawn_seconds = rng.choice((10.0, 10.0, 15.0, 20.0, 30.0))
+    strength = rng.choice((0.5, 1.0, 1.0, 2.0, 4.0))
+    share = rng.choice((0.3, 0.7, 1.0, 1.5))
     drawn = tuple(
         fault.name
         for fault in FAULTS
@@ -227,13 +227,13 @@ def draw(
             raise ValueError(f"unknown fault {name!r}; choose from {', '.join(sorted(BY_NAME))}")
     names = drawn if faults is None else tuple(f.name for f in FAULTS if f.name in faults)
     lasts = drawn_seconds if seconds is None else seconds
-    small = chance.random() < 0.6
-    times = chance.choice((0.5, 1.0, 1.0))
+    small = rng.random() < 0.6
+    times = rng.choice((0.5, 1.0, 1.0))
     settings = Settings(
         election_timeout_seconds=times,
-        heartbeat_seconds=times * chance.choice((0.1, 0.2, 0.2)),
+        heartbeat_seconds=times * rng.choice((0.1, 0.2, 0.2)),
         disk_timeout_seconds=times,
-        retry_seconds=chance.choice((0.3, 1.0)),
+        retry_seconds=rng.choice((0.3, 1.0)),
         segment_bytes=64 * KIB,
         max_batch_bytes=2 * KIB if small else 64 * KIB,
         max_change_bytes=64 * KIB,
@@ -244,45 +244,45 @@ def draw(
         max_staged_bytes=64 * KIB if small else 1024 * KIB,
         max_pending_bytes=1024 * KIB,
         log_cache_bytes=6 * KIB if small else 256 * KIB,
-        session_expiry_seconds=chance.choice((5.0, 60.0, 3600.0)),
-        max_sessions=chance.choice((2, 10, 1000)),
+        session_expiry_seconds=rng.choice((5.0, 60.0, 3600.0)),
+        max_sessions=rng.choice((2, 10, 1000)),
         apply_slice_seconds=0.01,
     )
     settings = _with_snapshots(seed, names, settings)
-    kind = workload or chance.choice(PLAIN)
-    if workload is None and faults is None and not {*NEED_OUTSIDERS, "restore"} & set(names):
+    kind = workload or rng.choice(PLAIN)
+    if workload is None and faults is None and not {*NEED_EXTERNAL_CLIENTS, "restore"} & set(names):
         kind = SHAPES if Random(f"{seed}/what changes hold").random() < 0.4 else kind
     adds = "members" in names or "configuration-then-cut" in names
     return Plan(
         seed=seed,
         members=count if members is None else members,
-        spare=chance.choice((1, 2)) if adds else 0,
+        spare=rng.choice((1, 2)) if adds else 0,
         machines=max(count, 7) if "membership" in names else 0,
         seconds=lasts,
         faults=names,
         actions=_actions(seed, names, lasts, strength),
         workload=kind,
-        clients=chance.choice((2, 3, 4, 5)),
-        pause_seconds=chance.choice((0.1, 0.3, 0.5)),
-        patience_seconds=chance.choice((0.3, 1.0, 3.0)),
-        burst=chance.choice((1, 2, 5, 20)),
+        clients=rng.choice((2, 3, 4, 5)),
+        pause_seconds=rng.choice((0.1, 0.3, 0.5)),
+        patience_seconds=rng.choice((0.3, 1.0, 3.0)),
+        burst=rng.choice((1, 2, 5, 20)),
         settings=settings,
     )
 
 
 def _with_snapshots(seed: int, names: tuple[str, ...], settings: Settings) -> Settings:
     """Return settings that make a short run take and send snapshots. Some enable lease reads."""
-    chance = Random(f"{seed}/snapshots")
-    keep = chance.choice((1, 1, 5, 50, 1_000))
+    rng = Random(f"{seed}/snapshots")
+    keep = rng.choice((1, 1, 5, 50, 1_000))
     settings = msgspec.structs.replace(
         settings,
-        snapshot_entries=chance.choice((10, 40, 40, 150, 1_000_000)),
-        snapshot_log_bytes=chance.choice((4 * KIB, 32 * KIB, 1024 * KIB)),
-        snapshot_on_close=chance.random() < 0.5,
+        snapshot_entries=rng.choice((10, 40, 40, 150, 1_000_000)),
+        snapshot_log_bytes=rng.choice((4 * KIB, 32 * KIB, 1024 * KIB)),
+        snapshot_on_close=rng.random() < 0.5,
         keep_log_entries=keep,
-        max_kept_log_entries=max(keep, chance.choice((20, 10_000))),
-        chunk_bytes=chance.choice((128, 1 * KIB, 16 * KIB)),
-        catch_up_bytes_per_second=chance.choice((16 * KIB, 1024 * KIB)),
+        max_kept_log_entries=max(keep, rng.choice((20, 10_000))),
+        chunk_bytes=rng.choice((128, 1 * KIB, 16 * KIB)),
+        catch_up_bytes_per_second=rng.choice((16 * KIB, 1024 * KIB)),
         read_timeout_seconds=5.0,
     )
     aimed = "lease-clock" in names or "lease-edge" in names
@@ -298,14 +298,14 @@ def _actions(
     """Schedule the faults. Each has its own generator, so omitting one does not move the others."""
     times: list[tuple[float, str]] = []
     for name in names:
-        chance = Random(f"{seed}/{name}")
+        rng = Random(f"{seed}/{name}")
         every = BY_NAME[name].every_seconds / strength
         if every <= 0:
             times.append((0.0, name))
             continue
-        at = chance.random() * min(every, seconds)  # at least once
+        at = rng.random() * min(every, seconds)  # at least once
         while at < seconds:
             times.append((at, name))
-            at += every * (0.3 + 1.4 * chance.random())
+            at += every * (0.3 + 1.4 * rng.random())
     times.sort()
     return tuple(Action(number, at, name) for number, (at, name) in enumerate(times, 1))

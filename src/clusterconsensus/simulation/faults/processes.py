@@ -7,75 +7,80 @@ from random import Random
 from clusterconsensus.simulation.faults.base import FaultContext
 
 
-class Processes(FaultContext):
-    """Faults of processes and of the power."""
+def kill(context: FaultContext, rng: Random) -> str:
+    machine = context.any_running(rng)
+    if machine is None:
+        return ""
+    machine.kill()
+    context.restart_later(rng, machine)
+    return f"{machine} is killed"
 
-    def kill(self, chance: Random) -> str:
-        machine = self.any_running(chance)
-        if machine is None:
-            return ""
-        machine.kill()
-        self.restart_later(chance, machine)
-        return f"{machine} is killed"
 
-    def close(self, chance: Random) -> str:
-        machine = self.any_machine(chance, self.cluster.up)
-        if machine is None:
-            return ""
-        machine.close()  # the cluster restarts every process that exits by itself
-        return f"{machine} shuts down cleanly"
+def close(context: FaultContext, rng: Random) -> str:
+    machine = context.any_machine(rng, context.cluster.up)
+    if machine is None:
+        return ""
+    machine.close()  # the cluster restarts every process that exits by itself
+    return f"{machine} shuts down cleanly"
 
-    def kill_master(self, chance: Random) -> str:
-        machine = self.any_machine(chance, self.cluster.masters)
-        if machine is None:
-            return ""
-        machine.kill()
-        self.restart_later(chance, machine)
-        return f"the master {machine} is killed"
 
-    def power(self, chance: Random) -> str:
-        machine = self.any_running(chance)
-        if machine is None:
-            return ""
+def kill_master(context: FaultContext, rng: Random) -> str:
+    machine = context.any_machine(rng, context.cluster.masters)
+    if machine is None:
+        return ""
+    machine.kill()
+    context.restart_later(rng, machine)
+    return f"the master {machine} is killed"
+
+
+def power(context: FaultContext, rng: Random) -> str:
+    machine = context.any_running(rng)
+    if machine is None:
+        return ""
+    machine.crash()
+    context.restart_later(rng, machine)
+    return f"{machine} loses power"
+
+
+def power_in_operation(context: FaultContext, rng: Random) -> str:
+    machine = context.any_running(rng)
+    if machine is None:
+        return ""
+    machine.lose_power_at(1 + rng.randrange(6))
+    machine_restarts = 0.5 + rng.random() * 3.0
+    context.later(machine_restarts, context.start_machine, machine)
+    return f"{machine} will lose power in the middle of a write"
+
+
+def restart_all(context: FaultContext, rng: Random) -> str:
+    context.kill_all(rng)
+    return "all processes are killed"
+
+
+def power_all(context: FaultContext, rng: Random) -> str:
+    for machine in context.cluster.machines.values():
         machine.crash()
-        self.restart_later(chance, machine)
-        return f"{machine} loses power"
+        context.restart_later(rng, machine)
+    return "all machines lose power"
 
-    def power_in_operation(self, chance: Random) -> str:
-        machine = self.any_running(chance)
-        if machine is None:
-            return ""
-        machine.lose_power_at(1 + chance.randrange(6))
-        machine_restarts = 0.5 + chance.random() * 3.0
-        self.later(machine_restarts, self.start_machine, machine)
-        return f"{machine} will lose power in the middle of a write"
 
-    def restart_all(self, chance: Random) -> str:
-        self.kill_all(chance)
-        return "all processes are killed"
+def pause(context: FaultContext, rng: Random) -> str:
+    machine = context.any_running(rng)
+    if machine is None or machine.loop is None or machine.loop.is_held:
+        return ""
+    seconds = context.random_duration(rng)
+    machine.loop.pause()
+    context.record_span(machine, "paused")
+    context.later(seconds, context.resume, machine)
+    return f"{machine} is paused for {seconds:.2f} s"
 
-    def power_all(self, chance: Random) -> str:
-        for machine in self.cluster.machines.values():
-            machine.crash()
-            self.restart_later(chance, machine)
-        return "all machines lose power"
 
-    def pause(self, chance: Random) -> str:
-        machine = self.any_running(chance)
-        if machine is None or machine.loop is None or machine.loop.is_held:
-            return ""
-        seconds = self.a_while(chance)
-        machine.loop.pause()
-        self.band(machine, "paused")
-        self.later(seconds, self.go_on, machine)
-        return f"{machine} is paused for {seconds:.2f} s"
-
-    def freeze(self, chance: Random) -> str:
-        machine = self.any_running(chance)
-        if machine is None or machine.loop is None or machine.loop.is_held:
-            return ""
-        seconds = self.a_while(chance)
-        machine.clock.freeze()
-        self.band(machine, "frozen")
-        self.later(seconds, self.go_on, machine)
-        return f"{machine} and its clock are frozen for {seconds:.2f} s"
+def freeze(context: FaultContext, rng: Random) -> str:
+    machine = context.any_running(rng)
+    if machine is None or machine.loop is None or machine.loop.is_held:
+        return ""
+    seconds = context.random_duration(rng)
+    machine.clock.freeze()
+    context.record_span(machine, "frozen")
+    context.later(seconds, context.resume, machine)
+    return f"{machine} and its clock are frozen for {seconds:.2f} s"

@@ -106,5 +106,5 @@ def render(recording: Recording) -> str:
     segments = _part("report.html").split("@@")
     # Every second part is a placeholder. Inserted text is never scanned for placeholders.
     return "".join(
-        parts[segment] if place % 2 else segment for place, segment in enumerate(segments)
+        parts[segment] if index % 2 else segment for index, segment in enumerate(segments)
     )

@@ -14,7 +14,7 @@ from clusterconsensus.simulation.checkers.invariants import BrokenError
 from clusterconsensus.simulation.checkers.linearizability import check
 from clusterconsensus.simulation.checkers.models import Model
 from clusterconsensus.simulation.checkers.replay import memory_of
-from clusterconsensus.simulation.checkers.snapshots import read_whole
+from clusterconsensus.simulation.checkers.snapshots import read_snapshot
 from clusterconsensus.simulation.clients import Clients
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.incarnation import MemberIncarnation
@@ -26,7 +26,7 @@ instead.
 """
 
 
-class Verdicts:
+class FinalChecks:
     """The final checks of one run.
 
     Arguments:
@@ -44,37 +44,37 @@ class Verdicts:
         Raises:
             BrokenError: a rule was violated.
         """
-        cluster, ghost = self.cluster, self.cluster.ghost
-        place_all(self.clients.history, ghost.places)
-        for life in cluster.lives.values():
-            if life.is_up:
-                ghost.check_deeply(life)
+        cluster, checker = self.cluster, self.cluster.ghost
+        place_all(self.clients.history, checker.places)
+        for incarnation in cluster.lives.values():
+            if incarnation.is_up:
+                checker.check_deeply(incarnation)
         if cluster.has_majority():
             self._check_durable()
-        self._check_told()
+        self._check_notified()
         self._check_states()
         self._check_snapshots()
         self._check_history()
 
     def _check_durable(self) -> None:
         """Check that every acknowledged change is on a majority of disks (I-21)."""
-        cluster, ghost = self.cluster, self.cluster.ghost
+        cluster, checker = self.cluster, self.cluster.ghost
         voters = cluster.voters()
         for operation in self.clients.history.operations:
             if operation.outcome == "ok" and not self.clients.workload.is_read(operation.call):
-                place = ghost.places.get(operation.number)
+                place = checker.places.get(operation.number)
                 if place is None:
                     raise BrokenError("I-21", f"{describe(operation)} is not in the log")
-        floor = ghost.floor
+        floor = checker.history.floor
         if floor:
-            held = ghost.holders(voters, floor, ghost.chosen[floor].ballot)
+            held = checker.history.holders(voters, floor, checker.chosen[floor].ballot)
             lost = [name for name in voters if _is_lost(cluster.lives.get(name))]
             if len(held) + len(lost) < len(voters) // 2 + 1:
                 raise BrokenError(
                     "I-21", f"{floor} was acknowledged, but is durable only on {held}"
                 )
 
-    def _check_told(self) -> None:
+    def _check_notified(self) -> None:
         """Check that each application was notified of its current role."""
         for machine in self.cluster.up:
             participant, notified = machine.participant, machine.listener.leads
@@ -90,16 +90,16 @@ class Verdicts:
         cluster = self.cluster
         by_applied: dict[int, tuple[str, bytes]] = {}
         for machine in cluster.up:
-            witness = machine.witness
-            if witness is None or machine.is_lost:
+            instrumented = machine.witness
+            if instrumented is None or machine.is_lost:
                 continue
-            snapshot = whole(witness.state.snapshot())
-            cluster.ghost.on_content(machine.id, witness.applied, snapshot)
-            other, known = by_applied.setdefault(witness.applied, (machine.id, snapshot))
+            snapshot = whole(instrumented.state.snapshot())
+            cluster.ghost.on_content(machine.id, instrumented.applied, snapshot)
+            other, known = by_applied.setdefault(instrumented.applied, (machine.id, snapshot))
             if known != snapshot:
                 raise BrokenError(
                     "I-13",
-                    f"after the same {witness.applied} changes the snapshots of {other} and "
+                    f"after the same {instrumented.applied} changes the snapshots of {other} and "
                     f"{machine} differ",
                 )
             if machine.participant is not None:
@@ -116,14 +116,14 @@ class Verdicts:
 
     def _check_snapshots(self) -> None:
         """Check that the contents of every snapshot on disk match its header (I-14)."""
-        ghost = self.cluster.ghost
+        checker = self.cluster.ghost
         for machine in self.cluster.machines.values():
             if machine.life is None:
                 continue
             for path in machine.snapshots.paths():
-                found = read_whole(path, machine.disk.durable_names[path])
+                found = read_snapshot(path, machine.disk.durable_names[path])
                 if found is not None:
-                    ghost.on_snapshot(machine.id, found)
+                    checker.on_snapshot(machine.id, found)
 
     def _check_history(self) -> None:
         operations = self.clients.history.operations
@@ -142,8 +142,12 @@ class Verdicts:
             raise BrokenError("I-16", wrong)
 
 
-def _is_lost(life: MemberIncarnation | None) -> bool:
-    return life is None or life.machine.is_lost or life.machine.life is not life
+def _is_lost(incarnation: MemberIncarnation | None) -> bool:
+    return (
+        incarnation is None
+        or incarnation.machine.is_lost
+        or incarnation.machine.life is not incarnation
+    )
 
 
 def place_all(history: History, places: dict[int, int]) -> None:

@@ -66,19 +66,19 @@ class Hunk:
             raise StaleMutantError(
                 f"{self.where}: expected one match, found {len(matches)}, for\n{text}"
             )
-        (place,) = matches
-        shift = _indent(source[place]) - _indent(old[0])
+        (index,) = matches
+        shift = _indent(source[index]) - _indent(old[0])
         new = [" " * shift + line[1:] for line in self.lines if line[0] != "-"]
-        return source[:place] + new + source[place + len(old) :]
+        return source[:index] + new + source[index + len(old) :]
 
 
 def find(lines: list[str], source: list[str]) -> Iterator[int]:
     """Yield each index at which ``lines`` occur in ``source``, at any indentation."""
     wanted = _flush(lines)
     first = lines[0].strip()
-    for place, line in enumerate(source):
-        if line.strip() == first and _flush(source[place : place + len(lines)]) == wanted:
-            yield place
+    for index, line in enumerate(source):
+        if line.strip() == first and _flush(source[index : index + len(lines)]) == wanted:
+            yield index
 
 
 def _flush(lines: list[str]) -> list[str]:
@@ -137,8 +137,8 @@ def changed(hunks: tuple[Hunk, ...]) -> dict[tuple[str, str], list[str]]:
         module = source(hunk.path)
         if hunk.function not in module.functions:
             raise StaleMutantError(f"{hunk.path} has no function {hunk.function}")
-        place = hunk.path, hunk.function
-        found[place] = hunk.change(found.get(place) or module.function(hunk.function))
+        index = hunk.path, hunk.function
+        found[index] = hunk.change(found.get(index) or module.function(hunk.function))
     return found
 
 

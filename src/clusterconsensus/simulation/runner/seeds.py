@@ -23,7 +23,7 @@ from clusterconsensus.consensus.types import Incarnation, Role
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.simulation.checkers.history import Operation
 from clusterconsensus.simulation.checkers.invariants import BrokenError
-from clusterconsensus.simulation.checkers.quiescence import behind, left_over
+from clusterconsensus.simulation.checkers.quiescence import lagging_follower, left_over
 from clusterconsensus.simulation.clients import ClientProfile, Clients
 from clusterconsensus.simulation.cluster import Cluster, LivenessError
 from clusterconsensus.simulation.faults.injector import Injector
@@ -32,7 +32,7 @@ from clusterconsensus.simulation.machine import GoneError, Machine
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.recipes.workload import RECIPES, StoreWorkload
 from clusterconsensus.simulation.report.recording import Recorder, Recording
-from clusterconsensus.simulation.runner.final_checks import Verdicts
+from clusterconsensus.simulation.runner.final_checks import FinalChecks
 from clusterconsensus.simulation.runner.restore_scenario import Restoring
 from clusterconsensus.simulation.workloads import PLAIN, Workload, built_in
 from clusterconsensus.simulation.world.loop import StalledError, World
@@ -128,7 +128,7 @@ def run(
         except StalledError as error:
             violation = Violation("liveness", "I-22", str(error), world.now)
         except Exception as error:
-            violation = Violation("crash", type(error).__name__, _told(error), world.now)
+            violation = Violation("crash", type(error).__name__, _describe(error), world.now)
     seconds = time.perf_counter() - began
     if recorder is not None and violation is not None:
         recorder.violated(violation.at, violation.rule, violation.kind, violation.text)
@@ -151,7 +151,7 @@ def run(
     )
 
 
-def _told(error: BaseException) -> str:
+def _describe(error: BaseException) -> str:
     place = ""
     frame = error.__traceback__
     while frame is not None and frame.tb_next is not None:
@@ -171,13 +171,13 @@ class Trial:
         self.plan = plan
         self.workload = workload
         self.injector = Injector(cluster, plan)
-        habits = ClientProfile(
+        profile = ClientProfile(
             pause_seconds=plan.pause_seconds,
             patience_seconds=plan.patience_seconds,
             burst=plan.burst,
         )
-        self.clients = Clients(cluster, workload, habits, world.chance("clients"))
-        self.clients.clocks_stand = "freeze" in plan.faults
+        self.clients = Clients(cluster, workload, profile, world.chance("clients"))
+        self.clients.clocks_may_stop = "freeze" in plan.faults
         self.clients.outlive = "restore" in plan.faults
         company = getattr(workload, "company", None)
         clocks_agree = not {"drift", "lease-clock", "freeze"} & set(plan.faults)
@@ -200,15 +200,15 @@ class Trial:
         await asyncio.sleep(plan.seconds)
         self.injector.heal()
         if cluster.has_majority():
-            await self._comes_back()
+            await self._check_recovery()
             if "clock-ahead" in plan.faults:
-                await self._time_goes_on()
+                await self._check_time_advances()
         await self._ends()
-        Verdicts(cluster, self.clients).check()
+        FinalChecks(cluster, self.clients).check()
         if "restore" in plan.faults and self.workload.name in PLAIN and cluster.has_majority():
             await Restoring(cluster, self.clients).run()
 
-    async def _comes_back(self) -> None:
+    async def _check_recovery(self) -> None:
         """Check that a change is applied and read soon after healing (I-22)."""
         cluster, world = self.cluster, self.world
         timeout = self._election_timeout()
@@ -216,12 +216,12 @@ class Trial:
         masters = len(cluster.ghost.masters)
         ends = healed_at + HEALED_WITHIN_TIMEOUTS * timeout
         is_served = False
-        chance = world.chance("last call")
+        rng = world.chance("last call")
         while True:
             machines = cluster.sound_voters()
             if machines:
-                machine = machines[chance.randrange(len(machines))]
-                operation = await self._last_call(machine, ends - world.now, chance)
+                machine = machines[rng.randrange(len(machines))]
+                operation = await self._last_call(machine, ends - world.now, rng)
                 if operation.outcome == "ok" and await self._reads(machine):
                     break
             if world.now >= ends and not is_served and (seconds := self._served_seconds()):
@@ -242,16 +242,16 @@ class Trial:
         machines = self.cluster.machines.values()
         return max(machine.settings.election_timeout_seconds for machine in machines)
 
-    async def _time_goes_on(self) -> None:
+    async def _check_time_advances(self) -> None:
         """Check that replicated time advances even if the log has future timestamps (R10)."""
         cluster, world = self.cluster, self.world
-        chance = world.chance("time")
+        rng = world.chance("time")
         found: list[tuple[float, float]] = []
         while len(found) < 2:
             machines = cluster.sound_voters()
-            machine = machines[chance.randrange(len(machines))]
+            machine = machines[rng.randrange(len(machines))]
             asked_at = world.now
-            operation = await self._last_call(machine, math.inf, chance)
+            operation = await self._last_call(machine, math.inf, rng)
             if operation.outcome == "ok":
                 _, context = cluster.ghost.change(cluster.ghost.places[operation.number])
                 found.append((context.time, world.now if not found else asked_at))
@@ -274,15 +274,15 @@ class Trial:
         ]
         return max(rest, default=0) / self.plan.settings.catch_up_bytes_per_second
 
-    async def _last_call(self, machine: Machine, seconds: float, chance: Any) -> Operation:
+    async def _last_call(self, machine: Machine, seconds: float, rng: Any) -> Operation:
         clients, workload = self.clients, self.workload
         for _ in range(100):
-            call = workload.next(chance)
+            call = workload.next(rng)
             if not workload.is_read(call):
                 break
         operation = clients.begin("last", machine, call)
-        patience = max(0.05, min(seconds, self._election_timeout()))
-        answer = machine.ask(clients.submit(operation, machine, patience, False))
+        timeout_seconds = max(0.05, min(seconds, self._election_timeout()))
+        answer = machine.ask(clients.submit(operation, machine, timeout_seconds, False))
         await clients.settle(operation, answer)
         return operation
 
@@ -301,11 +301,11 @@ class Trial:
         """Describe the state of each member, for an error message."""
         parts = []
         for machine in self.cluster.machines.values():
-            life = machine.life
-            if machine.participant is None or life is None or not life.is_up:
+            incarnation = machine.life
+            if machine.participant is None or incarnation is None or not incarnation.is_up:
                 parts.append(f"{machine} is down {machine.reason}".rstrip())
             else:
-                local = life.local
+                local = incarnation.local
                 parts.append(
                     f"{machine} is {local.role} of {local.master_ballot}, promised "
                     f"{local.promised}, last {local.log.last}, commit {local.commit}"
@@ -327,13 +327,13 @@ class Trial:
         if self.company is not None:
             await self.company.close()
         seconds = REST_SECONDS + self._served_seconds()
-        if not await cluster.until(lambda: not self._unrest(), seconds):
+        if not await cluster.until(lambda: not self._not_converged(), seconds):
             raise LivenessError(
-                f"the members did not converge within {seconds:g} s after healing: {self._unrest()}"
+                f"the members did not converge within {seconds:g} s: {self._not_converged()}"
             )
-        await self._comes_to_rest()
+        await self._check_no_leaks()
 
-    async def _comes_to_rest(self) -> None:
+    async def _check_no_leaks(self) -> None:
         """Wait until no member has pending work. Anything that remains is a leak."""
         ends = self.world.now + LAST_CALL_SECONDS
         while left := self._left_over():
@@ -352,12 +352,12 @@ class Trial:
             if left := left_over(machine.participant):
                 return f"{machine}: {left}"
             if self.cluster.leads(machine) and (
-                late := behind(self.cluster.lives[name].running, up)
+                late := lagging_follower(self.cluster.lives[name].running, up)
             ):
                 return f"{machine}: {late}"
         return ""
 
-    def _unrest(self) -> str:
+    def _not_converged(self) -> str:
         """Describe why the cluster has not converged, or return "" if it has."""
         cluster = self.cluster
         masters = [
@@ -369,42 +369,54 @@ class Trial:
             return f"masters are {[machine.id for machine in masters]}"
         master = masters[0].life.local
         for seat in master.log.configuration.seats:
-            life = cluster.lives.get(seat.incarnation)
-            if life is None or life.machine.is_lost or life.machine.life is not life:
+            incarnation = cluster.lives.get(seat.incarnation)
+            if (
+                incarnation is None
+                or incarnation.machine.is_lost
+                or incarnation.machine.life is not incarnation
+            ):
                 continue
-            if not life.is_up:
-                return f"{life} is down: {life.machine.reason}"
-            local = life.local
+            if not incarnation.is_up:
+                return f"{incarnation} is down: {incarnation.machine.reason}"
+            local = incarnation.local
             if local.applied != master.log.last_seq or local.checksum != master.checksum:
-                return f"{life} has applied {local.applied} of {master.log.last_seq}"
-            participant = life.machine.participant
+                return f"{incarnation} has applied {local.applied} of {master.log.last_seq}"
+            participant = incarnation.machine.participant
             if participant is not None and participant.status().pending_changes:
-                return f"{life} still waits for {participant.status().pending_changes} changes"
+                return f"{incarnation} has {participant.status().pending_changes} pending changes"
             if local.recovering:
-                return f"{life} has no vote yet"
+                return f"{incarnation} has no vote yet"
             if seat.promoting:
-                return f"{life} is not a voter yet"
+                return f"{incarnation} is not a voter yet"
         return self._unaware()
 
     def _unaware(self) -> str:
         """Describe a removed member that is unaware of it, although it can reach a peer (M8)."""
         cluster = self.cluster
         for name in cluster.ghost.removed:
-            life = cluster.lives.get(name)
-            if life is None or life.machine.life is not life or not life.is_up:
+            incarnation = cluster.lives.get(name)
+            if (
+                incarnation is None
+                or incarnation.machine.life is not incarnation
+                or not incarnation.is_up
+            ):
                 continue
-            local = life.local
+            local = incarnation.local
             known = (*local.log.configuration.everyone, *local.acquaintances)
             if local.role is not Role.REMOVED and any(self._could_tell(each) for each in known):
-                return f"{life} was removed and does not know it"
+                return f"{incarnation} was removed and does not know it"
         return ""
 
     def _could_tell(self, name: Incarnation) -> bool:
         """Return whether a member is running and in the configuration, so it knows of removals."""
-        life = self.cluster.lives.get(name)
-        if life is None or life.machine.life is not life or not life.is_up:
+        incarnation = self.cluster.lives.get(name)
+        if (
+            incarnation is None
+            or incarnation.machine.life is not incarnation
+            or not incarnation.is_up
+        ):
             return False
-        return name in life.local.log.configuration.everyone
+        return name in incarnation.local.log.configuration.everyone
 
 
 class _Capture(logging.Handler):

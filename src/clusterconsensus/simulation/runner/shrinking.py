@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 from clusterconsensus.simulation.faults.plan import Plan
 from clusterconsensus.simulation.runner import seeds
-from clusterconsensus.simulation.runner.runner import in_use, shortened
+from clusterconsensus.simulation.runner.options import in_use, shortened
 from clusterconsensus.simulation.runner.seeds import Result, Violation
 
 Run = Callable[[Plan], Result]

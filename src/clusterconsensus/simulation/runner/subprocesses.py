@@ -36,19 +36,19 @@ def answer(*arguments: str, given: bytes = b"", timeout: float = 60.0, **more: s
             check=False,
         )
     except subprocess.TimeoutExpired as error:
-        words = last_words(error.stderr or b"")
+        words = stderr_tail(error.stderr or b"")
         raise TimeoutError(f"timed out after {timeout:g} seconds{words}") from None
     if ended.returncode:
-        raise ChildProcessError(how_it_ended(ended.returncode) + last_words(ended.stderr))
+        raise ChildProcessError(describe_exit(ended.returncode) + stderr_tail(ended.stderr))
     return ended.stdout
 
 
-def how_it_ended(code: int) -> str:
+def describe_exit(code: int) -> str:
     """Describe an exit code."""
     return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
 
 
-def last_words(errors: bytes) -> str:
+def stderr_tail(errors: bytes) -> str:
     """Format the last lines of a standard error output as a suffix for an error message."""
     last = errors.decode("utf-8", "replace").strip().splitlines()[-3:]
     return f"; stderr: {' | '.join(last)}" if last else ""

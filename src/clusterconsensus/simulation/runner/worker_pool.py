@@ -24,9 +24,9 @@ from types import TracebackType
 
 import msgspec
 
-from clusterconsensus.simulation.runner.runner import Options, lost, run_seed
+from clusterconsensus.simulation.runner.options import Options, lost, run_seed
 from clusterconsensus.simulation.runner.seeds import Result
-from clusterconsensus.simulation.runner.subprocesses import environment, how_it_ended, last_words
+from clusterconsensus.simulation.runner.subprocesses import describe_exit, environment, stderr_tail
 
 MAX_SEED_SECONDS = 300.0
 """The timeout of one seed, in real seconds. A typical seed takes about one."""
@@ -56,25 +56,25 @@ class Worker:
         assert self.process.stdout is not None
         assert self.process.stderr is not None
         self.orders, self.answers = self.process.stdin, self.process.stdout
-        self.complaints = self.process.stderr
+        self.stderr = self.process.stderr
         self.place: int | None = None
         self.seed = 0
         self.since = time.monotonic()
         self.ends = ""
-        self._heard = b""
-        self._words = b""
+        self._buffer = b""
+        self._stderr_tail = b""
         self._write(msgspec.json.encode(options))
 
-    def give(self, place: int, seed: int) -> None:
+    def give(self, index: int, seed: int) -> None:
         """Send the worker a seed, and remember the seed's position in the run."""
-        self.place, self.seed, self.since = place, seed, time.monotonic()
+        self.place, self.seed, self.since = index, seed, time.monotonic()
         self._write(str(seed).encode())
 
     def _write(self, line: bytes) -> None:
         with contextlib.suppress(BrokenPipeError):  # the next read detects the dead worker
             self.orders.write(line + b"\n")
 
-    def hear(self) -> Result | None:
+    def read_result(self) -> Result | None:
         """Read from the worker, and return a result once it is complete.
 
         Raises:
@@ -83,27 +83,27 @@ class Worker:
         data = os.read(self.answers.fileno(), 1 << 16)
         if not data:
             raise EOFError
-        self._heard += data
-        line, end, rest = self._heard.partition(b"\n")
+        self._buffer += data
+        line, end, rest = self._buffer.partition(b"\n")
         if not end:
             return None
-        self._heard = rest
+        self._buffer = rest
         return msgspec.json.decode(line, type=Result)
 
-    def complain(self) -> bool:
+    def read_stderr(self) -> bool:
         """Read the worker's standard error and keep its tail. Return False at end of file."""
-        data = os.read(self.complaints.fileno(), 1 << 16)
-        self._words = (self._words + data)[-KEPT_BYTES:]
+        data = os.read(self.stderr.fileno(), 1 << 16)
+        self._stderr_tail = (self._stderr_tail + data)[-KEPT_BYTES:]
         return bool(data)
 
-    def how_it_ended(self) -> str:
+    def describe_exit(self) -> str:
         """Describe how the worker exited. Call ``end`` first."""
-        os.set_blocking(self.complaints.fileno(), False)  # its children may hold the pipe open
+        os.set_blocking(self.stderr.fileno(), False)  # its children may hold the pipe open
         with contextlib.suppress(BlockingIOError):
-            while self.complain():
+            while self.read_stderr():
                 pass
-        how = self.ends or how_it_ended(self.process.wait())
-        return f"the worker process {how}{last_words(self._words)}"
+        how = self.ends or describe_exit(self.process.wait())
+        return f"the worker process {how}{stderr_tail(self._stderr_tail)}"
 
     def end(self) -> None:
         """Kill the worker if it is still running, and wait for it."""
@@ -113,7 +113,7 @@ class Worker:
 
     def close(self) -> None:
         """Close the worker's pipes. Call ``end`` first."""
-        for pipe in (self.orders, self.answers, self.complaints):
+        for pipe in (self.orders, self.answers, self.stderr):
             pipe.close()
 
 
@@ -161,16 +161,16 @@ class WorkerPool:
                 worker = self._idle()
                 if worker is None:
                     break
-                place, seed = next(waiting, (None, 0))
-                if place is None:
+                index, seed = next(waiting, (None, 0))
+                if index is None:
                     more = False
                     break
-                worker.give(place, seed)
+                worker.give(index, seed)
                 given += 1
             if given == taken:
                 return
-            for place, result in self._listen():
-                done[place] = result
+            for index, result in self._listen():
+                done[index] = result
             while taken in done:
                 taken += 1
                 if not take(done.pop(taken - 1)):
@@ -185,7 +185,7 @@ class WorkerPool:
         worker = Worker(self.options)
         self._workers.append(worker)
         self._selector.register(worker.answers, selectors.EVENT_READ, worker)
-        self._selector.register(worker.complaints, selectors.EVENT_READ, worker)
+        self._selector.register(worker.stderr, selectors.EVENT_READ, worker)
         return worker
 
     def _listen(self) -> Iterator[tuple[int, Result]]:
@@ -194,31 +194,31 @@ class WorkerPool:
             worker: Worker = key.data
             if worker not in self._workers:
                 continue  # removed earlier in this loop
-            if key.fileobj is worker.complaints:
-                if not worker.complain():
-                    self._selector.unregister(worker.complaints)
+            if key.fileobj is worker.stderr:
+                if not worker.read_stderr():
+                    self._selector.unregister(worker.stderr)
                 continue
             try:
-                result = worker.hear()
+                result = worker.read_result()
             except EOFError:
-                yield from self._bury(worker)
+                yield from self._reap(worker)
             else:
                 if result is not None and worker.place is not None:
-                    place, worker.place = worker.place, None
-                    yield place, result
+                    index, worker.place = worker.place, None
+                    yield index, result
         now = time.monotonic()
         for worker in [each for each in self._workers if each.place is not None]:
             if now - worker.since > MAX_SEED_SECONDS:
                 worker.ends = f"timed out after {MAX_SEED_SECONDS:g} s"
-                yield from self._bury(worker)
+                yield from self._reap(worker)
 
-    def _bury(self, worker: Worker) -> Iterator[tuple[int, Result]]:
+    def _reap(self, worker: Worker) -> Iterator[tuple[int, Result]]:
         self._workers.remove(worker)
-        for pipe in (worker.answers, worker.complaints):
+        for pipe in (worker.answers, worker.stderr):
             if pipe in self._selector.get_map():
                 self._selector.unregister(pipe)
         worker.end()
-        text = worker.how_it_ended()
+        text = worker.describe_exit()
         worker.close()
         if worker.place is not None:
             yield worker.place, lost(self.options.plan(worker.seed), DIED, text)
@@ -238,14 +238,14 @@ def serve() -> None:
     os.dup2(2, 1)  # keep a state machine's prints out of the responses
     options = msgspec.json.decode(sys.stdin.buffer.readline(), type=Options)
     orders: queue.SimpleQueue[int] = queue.SimpleQueue()
-    threading.Thread(target=_hear_orders, args=(orders,), daemon=True).start()
+    threading.Thread(target=_read_seeds, args=(orders,), daemon=True).start()
     while True:
         result = run_seed(orders.get(), options)
         answers.write(msgspec.json.encode(result) + b"\n")
         answers.flush()
 
 
-def _hear_orders(orders: queue.SimpleQueue[int]) -> None:
+def _read_seeds(orders: queue.SimpleQueue[int]) -> None:
     """Read seeds in a separate thread, so that the worker can exit in the middle of a seed."""
     for line in sys.stdin.buffer:
         orders.put(int(line))

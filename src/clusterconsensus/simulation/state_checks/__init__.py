@@ -1,34 +1,30 @@
-"""The conformance kit for states: finds at home what would go wrong on a cluster (K6).
+"""Checks that find bugs in a state machine before they break a cluster (K6).
 
-A state that is not deterministic, or whose snapshot forgets a field, works on one member and tears
-a cluster apart. The kit runs the user's own state machine over changes that the user's own function
-makes up, and reports what it finds to its author: what was seen, at which change, and what to do::
+A state that is not deterministic, or whose snapshot omits a field, works on one member but makes
+several diverge. These checks apply generated changes to the user's state machine. Each finding
+gives the problem, the change that reproduces it and a suggested fix::
 
     findings = check_state("shop.stock:Stock", "shop.stock:any_change")
     print(findings.describe())
     assert findings.ok
 
-- The **factory** is called without arguments and makes an empty ``State``: usually its class. Its
-  attribute ``codec``, or that of its module, is the ``Codec`` if the default one will not do.
-- The **workload** is called as ``workload(chance)`` with a ``random.Random`` for each change and
-  returns the change. It draws from ``chance`` alone, so that a seed names its changes for ever.
+- The **factory**, usually the class, takes no arguments and returns an empty ``State``. A ``codec``
+  attribute on it or on its module replaces the default ``Codec``.
+- The **workload** takes a ``random.Random`` and returns one change. It must use no other source of
+  randomness, so that a seed always gives the same changes.
 
-What is checked:
+The checks, by the name that their findings carry:
 
-- ``forbidden_calls``: no method asks a clock, a random source, the environment, files or the
-network;
-- ``determinism``: fresh processes under different hash seeds, start times and time zones answer
-  alike, and so does a second instance in one process;
-- ``snapshot`` and ``install``: a snapshot is bytes, or pieces that do not depend on what is applied
-  while they are made, and changes nothing; installed into an empty or into a used state it restores
-  exactly what it was taken from;
-- ``results``: they travel; none is a live part of the state;
-- ``raising``: what raises has changed nothing before.
+- ``sentinels``: no method uses a clock, a random source, the environment, files or the network;
+- ``determinism``: processes with different hash seeds, clocks and time zones return the same
+  results, and so does a second instance in one process;
+- ``snapshot`` and ``install``: a snapshot is bytes, or chunks that later changes do not affect.
+  Taking it changes nothing, and installing it into an empty or used state restores the original;
+- ``results``: every result can be encoded, and none is a mutable part of the state;
+- ``raising``: a change that raises leaves the state unchanged.
 
-Reading order: ``loading``, ``findings``, ``apply`` (applies as the library does), ``result_checks``
-and
-``snapshots`` (the checks inside this process), ``determinism`` with ``messages`` and ``child``,
-``suite``.
+Reading order: ``loading``, ``findings``, ``apply``, the in-process ``result_checks`` and
+``snapshots``, then ``determinism`` with ``messages`` and ``child``, and ``suite``.
 """
 
 from clusterconsensus.simulation.state_checks.findings import Finding, Findings

@@ -67,12 +67,12 @@ def draw(workload: Workload, codec: Codec, seed: int, count: int) -> list[bytes]
     Raises:
         FoundError: the workload raised, or the codec rejected a change.
     """
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     changes: list[bytes] = []
     for number in range(1, count + 1):
         doing, change = "the workload raised", ""
         try:
-            made = workload(chance)
+            made = workload(rng)
             change = f"change {number} of seed {seed}: {shown(made)}"
             doing = "the codec cannot encode a change of the workload"
             data = codec.encode_change(made)
@@ -99,15 +99,15 @@ def place_in_log(changes: list[bytes], seed: int) -> list[Step]:
     """Assign realistic contexts: one to three changes per entry, three sessions, and gaps in the
     sequence for other kinds of entries.
     """
-    chance = random.Random(f"contexts of {seed}")
+    rng = random.Random(f"contexts of {seed}")
     steps: list[Step] = []
     sequence, index, left, time, session = 3, 0, 0, BEGIN_SECONDS, 1
     for number, data in enumerate(changes, 1):
         if left == 0:
-            sequence += chance.choice((1, 1, 1, 2))
-            left, index = chance.choice((1, 1, 2, 3)), 0
-            time += chance.choice((0.0, 0.001, 0.25, 90.0))
-            session = chance.choice((1, 2, 3))
+            sequence += rng.choice((1, 1, 1, 2))
+            left, index = rng.choice((1, 1, 2, 3)), 0
+            time += rng.choice((0.0, 0.001, 0.25, 90.0))
+            session = rng.choice((1, 2, 3))
         name = f"change {number} of seed {seed}"
         steps.append(Step(data, Context(sequence, index, time, session, number), name))
         index, left = index + 1, left - 1
@@ -147,7 +147,7 @@ def perform(state: State, codec: Codec, step: Step) -> Answer:
 
 def first_difference(one: list[Answer], other: list[Answer]) -> int | None:
     """Return the index of the first outcome that differs between two runs, or None."""
-    for place, (left, right) in enumerate(zip(one, other, strict=True)):
+    for index, (left, right) in enumerate(zip(one, other, strict=True)):
         if left.outcome != right.outcome:
-            return place
+            return index
     return None

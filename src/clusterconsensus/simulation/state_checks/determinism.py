@@ -59,7 +59,7 @@ class Comparison(msgspec.Struct, frozen=True):
     """
 
     found: list[Finding]
-    births: str
+    environments: str
     world: bool
 
 
@@ -80,36 +80,36 @@ def compare_processes(
         hash_seeds: The hash seed of each subprocess. The first is used twice.
         hints: The locations at which the user's code calls ``hash`` and ``id``.
     """
-    born = [
+    environments = [
         ProcessEnvironment(hash_seeds[0]),
         ProcessEnvironment(hash_seeds[0], elsewhere=True),
         *map(ProcessEnvironment, dict.fromkeys(hash_seeds[1:])),
     ]
-    text = ", ".join(map(str, born))
+    text = ", ".join(map(str, environments))
     changes = [step.data for step in trial.steps]
     try:
-        runs = _run(born, names, seed, changes)
+        runs = _run(environments, names, seed, changes)
     except FoundError as error:
         return Comparison([error.finding], text, False)
     found: list[Finding] = []
-    for birth, lines in zip(born, runs, strict=True):
+    for environment, lines in zip(environments, runs, strict=True):
         drawn = [line.digest for line in lines if line.what == "workload"]
         if drawn and drawn[0] != digest_all(changes):
             found.append(
                 Finding(
                     "workload",
                     f"the workload generated different changes for seed {seed} in a process with "
-                    f"{birth}",
+                    f"{environment}",
                     "Use only the random.Random that is passed in, and sort sets. Otherwise "
                     "failures cannot be reproduced.",
                 )
             )
             break
     # Equal hash seeds come first: a difference there explains all others.
-    for birth, lines in zip(born[1:], runs[1:], strict=True):
-        finding = _compare(trial, hints, (born[0], runs[0]), (birth, lines))
+    for environment, lines in zip(environments[1:], runs[1:], strict=True):
+        finding = _compare(trial, hints, (environments[0], runs[0]), (environment, lines))
         if finding is not None:
-            return Comparison([*found, finding], text, birth.elsewhere)
+            return Comparison([*found, finding], text, environment.elsewhere)
     return Comparison(found, text, False)
 
 
@@ -137,7 +137,7 @@ def _compare(
             f"all results are equal, but with {one[0]} the snapshot is {left.shown}, and with "
             f"{other[0]} it is {right.shown}"
         )
-        divergence = _lead_apart(trial, one[1][-1].data, other[1][-1].data)
+        divergence = _describe_divergence(trial, one[1][-1].data, other[1][-1].data)
         if divergence:
             seen += f"; once installed, they give different results: {divergence}"
         else:
@@ -160,7 +160,7 @@ def _first_difference(
     return None, None
 
 
-def _lead_apart(trial: Trial, one: bytes, other: bytes) -> str:
+def _describe_divergence(trial: Trial, one: bytes, other: bytes) -> str:
     """Describe how the states restored from two snapshots diverge, or return "" if they do not."""
     if not one or not other:
         return ""
@@ -171,18 +171,18 @@ def _lead_apart(trial: Trial, one: bytes, other: bytes) -> str:
     except Exception:
         return ""  # check_install reports it
     left, right = (trial.run(state, trial.foreign) for state in states)
-    place = first_difference(left, right)
-    if place is None:
+    index = first_difference(left, right)
+    if index is None:
         return ""
-    step = trial.describe(trial.foreign[place])
-    return f"{left[place].shown} and {right[place].shown} for {step}"
+    step = trial.describe(trial.foreign[index])
+    return f"{left[index].shown} and {right[index].shown} for {step}"
 
 
 # -- processes
 
 
 def _run(
-    born: list[ProcessEnvironment], names: tuple[str, str], seed: int, changes: list[bytes]
+    environments: list[ProcessEnvironment], names: tuple[str, str], seed: int, changes: list[bytes]
 ) -> list[list[ChildReply]]:
     """Run the subprocesses, and return the replies of each.
 
@@ -190,23 +190,23 @@ def _run(
         FoundError: a subprocess failed or timed out.
     """
 
-    def run(birth: ProcessEnvironment) -> list[ChildReply]:
-        ahead = CLOCK_AHEAD_SECONDS if birth.elsewhere else 0
+    def run(environment: ProcessEnvironment) -> list[ChildReply]:
+        ahead = CLOCK_AHEAD_SECONDS if environment.elsewhere else 0
         advice = "apply, snapshot and install must not exit the process."
         try:
             output = answer(
                 *("-m", "clusterconsensus.simulation.state_checks.child"),
                 given=msgspec.json.encode(Task(names[0], names[1], seed, changes, ahead)),
                 timeout=TIMEOUT_SECONDS,
-                PYTHONHASHSEED=str(birth.hash_seed),
-                TZ="XXX-13:45" if birth.elsewhere else "UTC0",
+                PYTHONHASHSEED=str(environment.hash_seed),
+                TZ="XXX-13:45" if environment.elsewhere else "UTC0",
             )
         except (ChildProcessError, TimeoutError) as error:
             if isinstance(error, TimeoutError):
                 advice = "Use fewer changes (`changes=`), or make apply faster."
-            seen = f"the process that applied the changes with {birth} {error}"
+            seen = f"the process that applied the changes with {environment} {error}"
             raise FoundError(Finding("determinism", seen, advice)) from error
         return [msgspec.json.decode(line, type=ChildReply) for line in output.splitlines()]
 
-    with ThreadPoolExecutor(len(born)) as threads:
-        return list(threads.map(run, born))
+    with ThreadPoolExecutor(len(environments)) as threads:
+        return list(threads.map(run, environments))

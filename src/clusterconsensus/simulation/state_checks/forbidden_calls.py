@@ -125,7 +125,7 @@ class CallDetector:
         collects = gc.isenabled()
         self._method = getattr(function, "__name__", "apply")
         gc.disable()
-        sys.setprofile(self._hear)
+        sys.setprofile(self._on_profile_event)
         try:
             return function(*arguments, **named)
         finally:
@@ -133,9 +133,9 @@ class CallDetector:
             if collects:
                 gc.enable()
 
-    def _hear(self, frame: FrameType, event: str, called: Any) -> None:
+    def _on_profile_event(self, frame: FrameType, event: str, called: Any) -> None:
         if event == "c_call":
-            kind = _judge(called)
+            kind = _classify(called)
             if kind is not None:
                 self._note(kind, frame, _name_of(called), getattr(called, "__self__", None))
             elif called is _ID or called is _HASH:
@@ -188,9 +188,9 @@ class _Watched:
 
     def snapshot(self) -> bytes | Iterable[bytes]:
         taken = self._listen(self._state.snapshot)
-        return taken if isinstance(taken, bytes) else self._pieces(taken)
+        return taken if isinstance(taken, bytes) else self._chunks(taken)
 
-    def _pieces(self, taken: Iterable[bytes]) -> Iterator[bytes]:
+    def _chunks(self, taken: Iterable[bytes]) -> Iterator[bytes]:
         """Yield the chunks of a snapshot lazily, monitoring the production of each."""
         pieces = iter(taken)
 
@@ -210,15 +210,15 @@ class _Watched:
     def _listen(
         function: Callable[Arguments, Result], *arguments: Arguments.args, **named: Arguments.kwargs
     ) -> Result:
-        watch = CallDetector()
+        detector = CallDetector()
         try:
-            result = watch.run(function, *arguments, **named)
+            result = detector.run(function, *arguments, **named)
         except Exception as error:
-            if watch.calls:
-                raise ForbiddenCallError(watch.calls[0]) from error
+            if detector.calls:
+                raise ForbiddenCallError(detector.calls[0]) from error
             raise
-        if watch.calls:
-            raise ForbiddenCallError(watch.calls[0])
+        if detector.calls:
+            raise ForbiddenCallError(detector.calls[0])
         return result
 
 
@@ -264,14 +264,14 @@ _ENVIRONMENT = tuple(
 _PYTHON_NAMES = frozenset({"seed", "__getitem__", "__setitem__", "__delitem__", "__iter__"})
 
 
-def _judge(called: Any) -> Forbidden | None:
+def _classify(called: Any) -> Forbidden | None:
     """Classify a C function by its module and name or by its owner. Return None if it is
     allowed.
     """
     module = getattr(called, "__module__", None)
     name = called.__name__
     if module is None:
-        return _judge_method(called.__self__, name)
+        return _classify_method(called.__self__, name)
     if module == "time":
         if name == "sleep":
             return Forbidden.WAITING
@@ -293,7 +293,7 @@ def _judge(called: Any) -> Forbidden | None:
     return Forbidden.OUTSIDE if module in _OUTSIDE_MODULES else None
 
 
-def _judge_method(owner: Any, name: str) -> Forbidden | None:
+def _classify_method(owner: Any, name: str) -> Forbidden | None:
     if name in ("now", "utcnow", "today"):
         if isinstance(owner, type) and issubclass(owner, datetime.date):
             return Forbidden.CLOCK

@@ -212,23 +212,23 @@ def check_second_instance(trial: Trial, answers: list[Answer]) -> list[Finding]:
     ]
 
 
-def check_sentinels(trial: Trial, watch: CallDetector) -> list[Finding]:
+def check_sentinels(trial: Trial, detector: CallDetector) -> list[Finding]:
     """Check that no method makes a forbidden call. The detector keeps its hints for later
     checks.
     """
     state, codec = trial.fresh(), trial.loaded.codec
     first_seen: list[Step] = []
     for step in trial.steps:
-        perform(_Listened(state, watch), codec, step)
-        first_seen += [step] * (len(watch.calls) - len(first_seen))
+        perform(_Monitored(state, detector), codec, step)
+        first_seen += [step] * (len(detector.calls) - len(first_seen))
     with contextlib.suppress(Exception):  # the snapshot and install checks report it
 
         def snapshot() -> bytes:
             return whole(state.snapshot())  # a lazy snapshot makes its calls only when iterated
 
-        watch.run(state.install, io.BytesIO(watch.run(snapshot)))
+        detector.run(state.install, io.BytesIO(detector.run(snapshot)))
     found: list[Finding] = []
-    for number, call in enumerate(watch.calls[:MAX_SENTINEL_FINDINGS]):
+    for number, call in enumerate(detector.calls[:MAX_SENTINEL_FINDINGS]):
         step_text = trial.describe(first_seen[number]) if number < len(first_seen) else ""
         found.append(
             Finding(
@@ -242,11 +242,11 @@ def check_sentinels(trial: Trial, watch: CallDetector) -> list[Finding]:
     return found
 
 
-class _Listened:
+class _Monitored:
     """A state wrapper that runs every ``apply`` under one shared ``CallDetector``."""
 
-    def __init__(self, state: State, watch: CallDetector) -> None:
-        self._state, self._watch = state, watch
+    def __init__(self, state: State, detector: CallDetector) -> None:
+        self._state, self._watch = state, detector
         self.snapshot, self.install = state.snapshot, state.install
 
     def apply(self, change: Any, context: Any) -> Any:

@@ -125,21 +125,21 @@ def gather(trial: Trial, snapshot: bytes | Iterable[object], moment: str) -> byt
     """
     if isinstance(snapshot, bytes):
         return snapshot
-    pieces: list[bytes] = []
+    chunks: list[bytes] = []
     try:
-        for piece in snapshot:
-            if not isinstance(piece, bytes):
+        for chunk in snapshot:
+            if not isinstance(chunk, bytes):
                 raise FoundError(
                     Finding(
                         "snapshot",
-                        f"chunk {len(pieces)} of a snapshot is {shown(piece)}, a "
-                        f"{type(piece).__name__}, instead of bytes",
+                        f"chunk {len(chunks)} of a snapshot is {shown(chunk)}, a "
+                        f"{type(chunk).__name__}, instead of bytes",
                         "Each chunk must be bytes. Chunks are concatenated without separators.",
                         trial.where("snapshot"),
                         moment,
                     )
                 )
-            pieces.append(piece)
+            chunks.append(chunk)
     except Exception as error:
         if isinstance(error, FoundError):
             raise
@@ -147,13 +147,13 @@ def gather(trial: Trial, snapshot: bytes | Iterable[object], moment: str) -> byt
             Finding(
                 "snapshot",
                 f"iterating over the snapshot raised {type(error).__name__}: {error}, after "
-                f"{len(pieces)} chunks",
+                f"{len(chunks)} chunks",
                 f"The iteration must not fail. {OWN_COPY}",
                 trial.where("snapshot"),
                 moment,
             )
         ) from error
-    return b"".join(pieces)
+    return b"".join(chunks)
 
 
 def put(trial: Trial, state: State, snapshot: bytes, moment: str) -> None:
@@ -203,18 +203,18 @@ def check_snapshot(trial: Trial, answers: list[Answer]) -> list[Finding]:
                 )
             ]
         after += trial.run(state, trial.steps[begin : begin + every])
-    place = first_difference(answers, after)
-    if place is None:
+    index = first_difference(answers, after)
+    if index is None:
         return []
     return [
         Finding(
             "snapshot",
-            f"the state returned {after[place].shown} after snapshots were taken, but "
-            f"{answers[place].shown} without them",
+            f"the state returned {after[index].shown} after snapshots were taken, but "
+            f"{answers[index].shown} without them",
             "snapshot must not alter the state: look for pop, clear, an in-place sort, or an "
             "iterator that it consumes.",
             trial.where("snapshot"),
-            trial.describe(trial.steps[place]),
+            trial.describe(trial.steps[index]),
         )
     ]
 
@@ -245,7 +245,7 @@ def check_install(trial: Trial, answers: list[Answer]) -> list[Finding]:
     return into_empty or into_used
 
 
-def check_pieces(trial: Trial, answers: list[Answer]) -> list[Finding] | None:
+def check_chunks(trial: Trial, answers: list[Answer]) -> list[Finding] | None:
     """Check that a lazy snapshot is isolated from the state.
 
     Chunks produced later in another thread must reflect the state when ``snapshot`` was called, and
@@ -280,16 +280,16 @@ def check_pieces(trial: Trial, answers: list[Answer]) -> list[Finding] | None:
 
             late, after = _gather_late(trial, snapshot, early, go_on, moment)
             results = before + after + trial.run(state, trial.steps[later:])
-            place = first_difference(answers, results)
+            index = first_difference(answers, results)
             if late != at_once:
                 seen = (
                     f"the snapshot is {shown(at_once)} if read immediately, but {shown(late)} if "
                     "read while apply continues"
                 )
-            elif place is not None:
+            elif index is not None:
                 seen = (
-                    f"the state returned {results[place].shown} after a lazy snapshot, but "
-                    f"{answers[place].shown} without one"
+                    f"the state returned {results[index].shown} after a lazy snapshot, but "
+                    f"{answers[index].shown} without one"
                 )
             else:
                 continue
@@ -313,18 +313,18 @@ def _gather_late(
         if not early:
             reached.set()
             may_end.wait()
-        for number, piece in enumerate(snapshot, 1):
-            yield piece
+        for number, chunk in enumerate(snapshot, 1):
+            yield chunk
             if number == early:
                 reached.set()
                 may_end.wait()
 
-    pieces: list[bytes] = []
+    chunks: list[bytes] = []
     errors: list[BaseException] = []
 
     def run() -> None:
         try:
-            pieces.append(gather(trial, halting(), moment))
+            chunks.append(gather(trial, halting(), moment))
         except BaseException as error:
             errors.append(error)
         finally:
@@ -340,7 +340,7 @@ def _gather_late(
         thread.join()
     if errors:
         raise errors[0]
-    return pieces[0], answers
+    return chunks[0], answers
 
 
 def _compare(
@@ -351,16 +351,16 @@ def _compare(
     put(trial, state, snapshot, moment)
     again = take(trial, state, moment)
     after = trial.run(state, trial.steps[cut:])
-    place = first_difference(answers[cut:], after)
-    if place is not None:
+    index = first_difference(answers[cut:], after)
+    if index is not None:
         return [
             Finding(
                 "install",
-                f"the restored state returned {after[place].shown}, but the original returned "
-                f"{answers[cut + place].shown}",
+                f"the restored state returned {after[index].shown}, but the original returned "
+                f"{answers[cut + index].shown}",
                 advice,
                 trial.where("install"),
-                f"{moment}; then {trial.describe(trial.steps[cut + place])}",
+                f"{moment}; then {trial.describe(trial.steps[cut + index])}",
             )
         ]
     if again == snapshot:

@@ -24,8 +24,8 @@ from clusterconsensus.simulation.state_checks.result_checks import (
     run_for_reference,
 )
 from clusterconsensus.simulation.state_checks.snapshots import (
+    check_chunks,
     check_install,
-    check_pieces,
     check_snapshot,
 )
 from clusterconsensus.state import State
@@ -138,10 +138,10 @@ class _Examination:
             f"results of {len(answers)} changes of seed {seed}; apply raised for {raised} of them"
         )
         self.add(check_results(trial, answers))
-        watch = CallDetector()
-        self.add(check_sentinels(trial, watch))
+        detector = CallDetector()
+        self.add(check_sentinels(trial, detector))
         self.checked.append("sentinels: clocks, random sources, files, network, environment")
-        world = self._compare_processes(trial, names, seed, hash_seeds, watch.hints)
+        world = self._compare_processes(trial, names, seed, hash_seeds, detector.hints)
         alone = check_second_instance(trial, answers)
         if not world:
             self.add(alone)
@@ -160,7 +160,7 @@ class _Examination:
                 return
             self.add(check_raising(trial, answers))
             self.add(check_install(trial, answers))
-            late = check_pieces(trial, answers)
+            late = check_chunks(trial, answers)
         except FoundError as error:
             self.add([error.finding])
             self.not_checked.append(f"checks that depend on {error.finding.rule}: fix it first")
@@ -193,5 +193,5 @@ class _Examination:
             )
         comparison = compare_processes(trial, (factory, workload or ""), seed, hash_seeds, hints)
         self.add(comparison.found)
-        self.checked.append(f"determinism over processes: {comparison.births}")
+        self.checked.append(f"determinism over processes: {comparison.environments}")
         return comparison.world

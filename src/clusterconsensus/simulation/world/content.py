@@ -68,11 +68,11 @@ def put(content: bytearray, offset: int, data: bytes) -> None:
     content[offset : offset + len(data)] = data
 
 
-def survivors(offset: int, size: int, chance: Random) -> list[tuple[int, int]]:
+def survivors(offset: int, size: int, rng: Random) -> list[tuple[int, int]]:
     """Return the ranges of an unsynced write that survive a power failure: all of it, nothing, a
     prefix of its sectors, or a random subset of them.
     """
-    fate = chance.random()
+    fate = rng.random()
     if fate < 1 / 3:
         return []
     if fate < 2 / 3:
@@ -83,7 +83,7 @@ def survivors(offset: int, size: int, chance: Random) -> list[tuple[int, int]]:
         for sector in range(first, -(-(offset + size) // SECTOR_BYTES) + 1)
     ]
     sectors = list(pairwise(borders))
-    if chance.random() < 0.5:
-        return sectors[: int(chance.random() * len(sectors))]
-    kept = chance.getrandbits(len(sectors) or 1)
-    return [part for place, part in enumerate(sectors) if kept >> place & 1]
+    if rng.random() < 0.5:
+        return sectors[: int(rng.random() * len(sectors))]
+    kept = rng.getrandbits(len(sectors) or 1)
+    return [part for index, part in enumerate(sectors) if kept >> index & 1]

@@ -167,7 +167,7 @@ class Network:
 
     def __init__(self, world: World, chance: Random, watcher: Watcher) -> None:
         self._world = world
-        self._chance = chance
+        self._rng = chance
         self._watcher = watcher
         self._listening: dict[str, SimulatedTransport] = {}
         self._old: list[tuple[Link, int, bytes]] = []
@@ -238,7 +238,7 @@ class Network:
             del source.links[link.to.address]
         if (link.to.address, source.address) in self.cuts:
             return  # the reset is dropped too
-        delay = self.delay_seconds + self._chance.random() * self.jitter_seconds
+        delay = self.delay_seconds + self._rng.random() * self.jitter_seconds
         self._world.schedule(source.loop, self._world.now + delay, self._disconnected, (link,))
 
     def _disconnected(self, link: Link) -> None:
@@ -269,7 +269,7 @@ class Network:
             ):
                 self._tell_broken(link)  # refused
         channel = link.channel(cluster)
-        repeated = self.repeat > 0.0 and self._chance.random() < self.repeat
+        repeated = self.repeat > 0.0 and self._rng.random() < self.repeat
         for again in range(2 if repeated else 1):
             number = self._watcher.on_sent(source.address, to.address, content, again > 0)
             fate = self._lost(link, content)
@@ -285,7 +285,7 @@ class Network:
             return "refused"
         if pair in self.cuts:
             return "cut"
-        if self.loss > 0.0 and self._chance.random() < self.loss:
+        if self.loss > 0.0 and self._rng.random() < self.loss:
             return "lost"
         if self.blocked_kinds and kind_of(content) in self.blocked_kinds:
             return "blocked"
@@ -294,18 +294,18 @@ class Network:
         return ""
 
     def _travel(self, link: Link, channel: int, content: bytes, number: int) -> None:
-        chance = self._chance
+        rng = self._rng
         frame = encode_frame(channel, (content,))
-        when = self._world.now + self.delay_seconds + chance.random() * self.jitter_seconds
+        when = self._world.now + self.delay_seconds + rng.random() * self.jitter_seconds
         if self.slow:
             when += self.slow.get((link.source.address, link.to.address), 0.0)
-        if self.late > 0.0 and chance.random() < self.late:
-            when += chance.random() ** 3 * self.late_seconds
-        if self.overtake > 0.0 and chance.random() < self.overtake:
-            when += chance.random() * 20 * self.jitter_seconds
+        if self.late > 0.0 and rng.random() < self.late:
+            when += rng.random() ** 3 * self.late_seconds
+        if self.overtake > 0.0 and rng.random() < self.overtake:
+            when += rng.random() * 20 * self.jitter_seconds
         else:
             when = link.arrives_at = max(when, link.arrives_at)
-        if self.garble > 0.0 and chance.random() < self.garble:
+        if self.garble > 0.0 and rng.random() < self.garble:
             frame = self._garbled(frame)
         self._seen += 1
         if self._seen % KEEP_EVERY == 0 or len(self._old) < KEPT_FOR_REPLAY:
@@ -313,16 +313,16 @@ class Network:
             if len(old) < KEPT_FOR_REPLAY:
                 old.append((link, channel, content))
             else:
-                old[chance.randrange(KEPT_FOR_REPLAY)] = (link, channel, content)
+                old[rng.randrange(KEPT_FOR_REPLAY)] = (link, channel, content)
         target = link.target
         assert target is not None
         self._world.schedule(target.loop, when, self._arrive, (link, frame, number))
 
     def _garbled(self, frame: bytes) -> bytes:
         damaged = bytearray(frame)
-        if self._chance.random() < 0.3:
-            return bytes(damaged[: self._chance.randrange(len(damaged))])  # reset inside a frame
-        damaged[self._chance.randrange(len(damaged))] ^= 1 << self._chance.randrange(8)
+        if self._rng.random() < 0.3:
+            return bytes(damaged[: self._rng.randrange(len(damaged))])  # reset inside a frame
+        damaged[self._rng.randrange(len(damaged))] ^= 1 << self._rng.randrange(8)
         return bytes(damaged)
 
     def _arrive(self, link: Link, frame: bytes, number: int) -> None:
@@ -387,7 +387,7 @@ class Network:
         ]
         if not alive:
             return False
-        link, channel, content = alive[self._chance.randrange(len(alive))]
+        link, channel, content = alive[self._rng.randrange(len(alive))]
         target = link.target
         assert target is not None
         number = self._watcher.on_sent(link.source.address, target.address, content, True)
@@ -406,8 +406,8 @@ class Network:
         addresses = sorted(self._listening)
         if not self._old or not addresses:
             return False
-        link, channel, content = self._old[self._chance.randrange(len(self._old))]
-        target = self._listening[addresses[self._chance.randrange(len(addresses))]]
+        link, channel, content = self._old[self._rng.randrange(len(self._old))]
+        target = self._listening[addresses[self._rng.randrange(len(addresses))]]
         wrong = Link(link.source, target, link.to)
         wrong.clusters = link.clusters
         self._world.schedule(

@@ -14,4 +14,4 @@ class CoreChecker(InvariantChecker):
     def on_machine(self, machine: Machine, first: int) -> None:
         """Requests from place ``first`` of the machine's record have just taken effect."""
         for executed in machine.executed[first:]:
-            self.on_executed(*executed)
+            self.history.on_executed(*executed)

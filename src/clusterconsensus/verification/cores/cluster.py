@@ -191,7 +191,7 @@ class Cluster:
             client.end(number, "unknown")
         else:
             client.end(number, "not applied")
-            self.ghost.never.add((client.session, number))
+            self.ghost.history.never.add((client.session, number))
 
     def _on_submit_reply(self, member: Member, message: messages.SubmitReply) -> None:
         client = member.client
@@ -218,10 +218,10 @@ class Cluster:
         if outcome is None:
             self._expire(member)
         if outcome is not None and outcome != b"stale":
-            seq = self.ghost.executed.get((client.session, number))
+            seq = self.ghost.history.executed.get((client.session, number))
             if seq is None:
                 raise AssertionError(f"D10: {call.text} gives {text}, and has taken no effect")
-            self.ghost.on_acknowledged(seq)
+            self.ghost.history.on_acknowledged(seq)
 
     def _expire(self, member: Member) -> None:
         """The session is gone: nothing more can be learned of what was sent in it."""
@@ -263,7 +263,7 @@ class Cluster:
         if leader is None:
             return None
         client = member.client
-        call = ReadCall(client.new_nonce(), self.ghost.floor)
+        call = ReadCall(client.new_nonce(), self.ghost.history.floor)
         client.reads[call.nonce] = call
         if leader == member.name:
             self.turn(member, [events.ReadLocal(call.nonce, lease)])
@@ -294,7 +294,7 @@ class Cluster:
                 raise AssertionError(
                     f"I-16: {member} reads at {machine.applied}, {call.floor} was acknowledged"
                 )
-            self.ghost.on_acknowledged(machine.applied)
+            self.ghost.history.on_acknowledged(machine.applied)
 
     def add(self, via: Member, member: Member) -> int:
         """The client of ``via`` wants a member added; returns the request's number."""
@@ -370,7 +370,7 @@ class Cluster:
         ballot = Ballot(1, made[0].name)
         payload = encode_configuration(Configuration(tuple(sorted(seats)), 0, None))
         entry = Entry.make(1, ballot, EntryKind.CONFIG, WALL_START, payload)
-        self.ghost.found(entry)
+        self.ghost.history.found(entry)
         for member in made:
             member.store.cluster_id = CLUSTER_ID
             member.store.promised = ballot
@@ -453,7 +453,7 @@ class Cluster:
         if isinstance(effect, effects.Persist):
             self._persist(member, effect)
         elif isinstance(effect, effects.Send):
-            self.ghost.on_send(member, effect.message)
+            self.ghost.messages.on_send(member, effect.message)
             data = encode(effect.message)
             kind = type(effect.message).__name__.lower()
             for name in effect.to:
@@ -571,7 +571,7 @@ class Cluster:
         # A clock that has gone back is noticed before anything is done by it.
         holds = now >= local.now and reads.has_lease(now)
         until = reads.lease_ends - member.clock_offset if holds else self.now
-        self.ghost.on_lease(member, self.now, until)
+        self.ghost.history.on_lease(member, self.now, until)
 
     def _apply(self, member: Member) -> None:
         if not member.holds_apply:
@@ -621,7 +621,7 @@ class Cluster:
     def _tell_applied(self, member: Member) -> None:
         machine = member.machine
         if machine.numbers.skew == 0:
-            self.ghost.on_applied(member, machine.applied, machine.checksum)
+            self.ghost.history.on_applied(member, machine.applied, machine.checksum)
 
     # -- network
 

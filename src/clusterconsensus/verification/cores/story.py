@@ -247,7 +247,7 @@ class Story:
 
     def time(self, words: list[str]) -> None:
         self.cluster.time_stands = words == ["stands"]
-        self.cluster.ghost.slowest_time = 0.0 if self.cluster.time_stands else SLOWEST_TIME
+        self.cluster.ghost.history.slowest_time = 0.0 if self.cluster.time_stands else SLOWEST_TIME
 
     def wipe(self, words: list[str]) -> None:
         self.cluster.wipe(self.member(words[0]))

@@ -1,11 +1,11 @@
-// Moving, zooming, pointing and choosing.
+// Panning, zooming, hovering and selection.
 
 const selection = { hovered: null, pinned: null, x: null };
 const calm = window.matchMedia("(prefers-reduced-motion: reduce)");
 let waiting = false;
 let moving = 0;
 
-/** Draw in the next frame, once however often it is asked for. */
+/** Request a redraw in the next frame. Repeated requests are merged. */
 function redraw() {
   if (waiting) return;
   waiting = true;
@@ -15,7 +15,7 @@ function redraw() {
   });
 }
 
-/** Go to another view, smoothly unless the user wants none of that. */
+/** Move to another view, animated unless the user prefers reduced motion. */
 function glide(from, to) {
   cancelAnimationFrame(moving);
   selection.hovered = null;
@@ -57,7 +57,7 @@ function goToViolation() {
   if (finding) choose(finding);
 }
 
-/** Put an event in the middle without changing the scale, unless nothing could be told there. */
+/** Centre an event. Zoom in only if the current scale is too coarse to read. */
 function centre(at) {
   let size = view.to - view.from;
   const [from, to] = aroundViolation();
@@ -71,7 +71,7 @@ function choose(item) {
   redraw();
 }
 
-/** The next or previous event that is in sight, from the chosen one on. */
+/** Select the next or previous visible event. */
 function stepBy(direction) {
   const begin = selection.pinned?.place ?? placeOf(events, direction > 0 ? view.from : view.to);
   for (let place = begin + direction; place >= 0 && place < events.length; place += direction) {
@@ -100,9 +100,9 @@ function showTip(x, y) {
       ? `${when(item.sent_at)} → ${when(item.arrived_at)} (${howLong(item.arrived_at - item.sent_at)})`
       : `sent at ${when(item.sent_at)}`);
     if (item.fate !== "delivered") lines.push(FATES[item.fate] ?? item.fate);
-    if (item.repeated) lines.push("a copy made by the network");
+    if (item.repeated) lines.push("duplicated by the network");
   } else if (item.type === "call") {
-    lines.push(`${when(item.at)} → ${item.returned != null ? when(item.returned) : "no answer"}`, `${item.outcome} ${item.result}`);
+    lines.push(`${when(item.at)} → ${item.returned != null ? when(item.returned) : "no response"}`, `${item.outcome} ${item.result}`);
     if (item.wrong) lines.push("this call shows the violation");
   } else {
     lines.push(item.ends != null ? `${when(item.at)} → ${item.open ? "end" : when(item.ends)}` : when(item.at));
@@ -168,7 +168,7 @@ function listen() {
     redraw();
   });
   canvas.addEventListener("wheel", (event) => {
-    // The page scrolls over a diagram that nobody has touched.
+    // Until the diagram has the focus, the wheel scrolls the page.
     const sideways = Math.abs(event.deltaX) > Math.abs(event.deltaY) || event.shiftKey;
     if (!sideways && !event.ctrlKey && !event.metaKey && document.activeElement !== canvas) return;
     event.preventDefault();

@@ -1,4 +1,4 @@
-// Pens and signs: how one thing is drawn, wherever it stands.
+// Drawing primitives and symbols.
 
 const colours = {};
 const COLOUR_NAMES = [
@@ -117,7 +117,7 @@ function stroke(c, colour, width, ...lines) {
   c.stroke();
 }
 
-/** The sign of a mark; the legend draws them too. */
+/** Draw the symbol of a mark, in the diagram or the legend. */
 function glyph(c, kind, x, y) {
   const up = -Math.PI / 2;
   switch (kind) {

@@ -1,4 +1,4 @@
-// Where things are: times to x, members and calls to y. All lengths are CSS pixels.
+// Layout: times map to x, members and calls to y. All lengths are CSS pixels.
 
 const GUTTER = 96;
 const AXIS = 24;
@@ -52,7 +52,7 @@ const lineY = (place) => layout.first + place * layout.space;
 const toX = (at) => GUTTER + ((at - view.from) / (view.to - view.from)) * (layout.width - GUTTER);
 const toTime = (x) => view.from + ((x - GUTTER) / (layout.width - GUTTER)) * (view.to - view.from);
 
-/** Change the view, within bounds: neither beyond the run nor closer than anybody can want. */
+/** Change the view, limited to the run's duration and the maximum zoom. */
 function look(from, to) {
   const most = bounds.to - bounds.from;
   const least = inSteps ? 2 : Math.max(most * 1e-7, 1e-5);
@@ -82,7 +82,7 @@ function nearX(a, b, distance) {
   return Math.abs(a - b) <= distance;
 }
 
-/** What stands at a point of the canvas, or null. */
+/** Return the item at a point of the canvas, or null. */
 function hit(x, y) {
   if (x < GUTTER) return null;
   const at = toTime(x);

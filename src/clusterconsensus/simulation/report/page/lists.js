@@ -1,4 +1,4 @@
-// Everything beside the diagram: the head of the page, the panel, the lists and the tables.
+// The parts around the diagram: header, details panel, lists and tables.
 
 function $(id) {
   return document.getElementById(id);
@@ -21,12 +21,12 @@ function showHead() {
   $("badge").textContent = violation ? { safety: "Safety", liveness: "Liveness", crash: "Crash" }[violation.kind] : "OK";
   $("badge").className = violation ? "badge bad" : "badge good";
   $("verdict").textContent = data.verdict;
-  $("finding").textContent = violation ? violation.text : "All checks held to the end of the run.";
+  $("finding").textContent = violation ? violation.text : "All checks passed.";
   const explained = $("explained");
   if (data.explanation) {
     const said = [
-      ["The promise", data.explanation.promise],
-      ["What breaking it means", data.explanation.meaning],
+      ["The guarantee", data.explanation.promise],
+      ["Effect of a violation", data.explanation.meaning],
       ["Where to look", data.explanation.place],
     ];
     if (data.sort) explained.append(make("p", `In short: ${data.sort}.`, "short"));
@@ -49,7 +49,7 @@ function showHead() {
     ["seed", run.seed],
     ["members", run.members.join(", ")],
     ["time", `${when(run.begins)} to ${when(run.ends)}${inSteps ? "" : " (virtual)"}`],
-    ["recorded", `${messages.length.toLocaleString("en")} messages, ${calls.length.toLocaleString("en")} calls of clients`],
+    ["recorded", `${messages.length.toLocaleString("en")} messages, ${calls.length.toLocaleString("en")} client calls`],
   ]);
   for (const fault of run.faults) $("faults").append(make("li", fault));
   $("faults-title").hidden = !run.faults.length;
@@ -103,15 +103,15 @@ function showFilters() {
 }
 
 const LEGEND = [
-  ["master", "becomes master"], ["lost_master", "no longer master"], ["candidate", "stands for election"], ["promise", "promises (votes)"],
+  ["master", "becomes master"], ["lost_master", "no longer master"], ["candidate", "starts an election"], ["promise", "promises (votes)"],
   ["commit", "committed, with its number"], ["apply", "applied"], ["persist", "writes"], ["durable", "on disk"], ["adopt", "adopts a log"],
-  ["cut_log", "cuts its log"], ["config", "new members"], ["start", "starts"], ["crash", "crashes"], ["halt", "stops for good"], ["pause", "paused"],
-  ["resume", "goes on"], ["disk", "disk trouble"], ["fault", "fault"], ["violation", "violation"], ["note", "note"],
+  ["cut_log", "truncates its log"], ["config", "new members"], ["start", "starts"], ["crash", "crashes"], ["halt", "halts"], ["pause", "paused"],
+  ["resume", "resumes"], ["disk", "disk error"], ["fault", "fault"], ["violation", "violation"], ["note", "note"],
 ];
 
 function showLegend() {
   const legend = $("legend");
-  legend.replaceChildren(make("p", "Each horizontal line is one member, one computer. Time runs to the right. An arrow is a message: the flatter it is, the longer it was under way. The thick band on a line is the time as master, with its ballot, the number of its term."));
+  legend.replaceChildren(make("p", "Each horizontal line is one member. Time runs to the right. An arrow is a message: the flatter it is, the longer it took. The thick band on a line is the time as master, with its ballot, the number of its term."));
   const list = make("ul");
   const entry = (draw, text) => {
     const item = make("li");
@@ -130,12 +130,12 @@ function showLegend() {
   entry(arrow([], false, true), "message");
   entry(arrow([], true), "lost");
   entry(arrow([5, 4], true), "lost: link cut");
-  entry(arrow([2, 3], false, false), "thrown away");
+  entry(arrow([2, 3], false, false), "discarded");
   const used = new Set(marks.map((mark) => mark.kind));
   for (const [kind, text] of LEGEND) if (used.has(kind)) entry((c) => glyph(c, kind, 13, 11), text);
   entry((c) => { c.globalAlpha = 0.35; c.fillStyle = colours.down; c.fillRect(2, 4, 22, 14); c.globalAlpha = 0.8; hatch(c, 2, 4, 22, 14, colours.muted); }, "down");
   if (calls.length) {
-    for (const [colour, text] of [["good", "call that succeeded"], ["warn", "outcome unknown"], ["muted", "refused, or no answer"], ["bad", "call that shows the violation"]]) {
+    for (const [colour, text] of [["good", "call that succeeded"], ["warn", "outcome unknown"], ["muted", "refused, or no response"], ["bad", "call that shows the violation"]]) {
       entry((c) => { c.globalAlpha = colour === "bad" ? 0.9 : 0.3; c.fillStyle = colours[colour]; c.fillRect(2, 5, 22, 12); c.globalAlpha = 1; stroke(c, colours[colour], 2, [3, 5, 3, 17], [23, 5, 23, 17]); }, text);
     }
   }
@@ -146,10 +146,10 @@ function showPanel(item) {
   const panel = $("panel");
   panel.replaceChildren();
   if (!item) {
-    panel.append(make("h3", "Nothing selected"), make("p", "Point at an arrow, a sign or a bar to see what it is. Click it to keep it here.", "hint"));
+    panel.append(make("h3", "Nothing selected"), make("p", "Hover over an arrow, symbol or bar for details. Click it to keep it here.", "hint"));
     return;
   }
-  const sort = { message: "Message", mark: "Event", span: "State", deed: "Fault", cut: "Cut", call: "Call of a client", answer: "Call of a client", finding: violation?.kind === "crash" ? "The crash" : "The violation" }[item.type];
+  const sort = { message: "Message", mark: "Event", span: "State", deed: "Fault", cut: "Cut", call: "Client call", answer: "Client call", finding: violation?.kind === "crash" ? "The crash" : "The violation" }[item.type];
   const list = make("dl");
   pairs(list, details(item));
   panel.append(make("h3", sort), list);
@@ -158,7 +158,7 @@ function showPanel(item) {
     .filter((event) => event !== item && (event.type !== "message" || isShown(event)) && touches(event, item));
   const before = near.filter((event) => event.place < item.place).slice(-4);
   const after = near.filter((event) => event.place > item.place).slice(0, 4);
-  for (const [name, some] of [["Just before, at the same members", before], ["Just after", after]]) {
+  for (const [name, some] of [["Just before, on the same members", before], ["Just after", after]]) {
     if (!some.length) continue;
     panel.append(make("h4", name));
     const rows = make("ul", "", "near");
@@ -183,7 +183,7 @@ function touches(event, item) {
   return membersOf(event).some((member) => theirs.includes(member));
 }
 
-/** An entry of a list that shows its event in the diagram. */
+/** Create a list entry that shows its event in the diagram when clicked. */
 function row(event) {
   const item = make("li");
   const button = make("button", "", `event ${event.type}`);

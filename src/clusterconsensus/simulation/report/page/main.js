@@ -1,11 +1,11 @@
-// Puts the page together, and says so if that fails: a blank page explains nothing.
+// Builds the page, and shows an error instead of a blank page if that fails.
 
 function guarded(action) {
   try {
     action();
   } catch (error) {
     $("error").hidden = false;
-    $("error").textContent = `This page is broken: ${error}. The recording is in its source, as JSON.`;
+    $("error").textContent = `This page failed to load: ${error}. The recording is in its source, as JSON.`;
     document.body.dataset.error = String(error);
     console.error(error);
   }
@@ -23,9 +23,9 @@ guarded(() => {
   showList();
   showCalls();
   showRest();
-  canvas.setAttribute("aria-label", `Space-time diagram of ${run.members.length} members and ${messages.length} messages. ${data.verdict}. The list of events below says the same in words.`);
+  canvas.setAttribute("aria-label", `Space-time diagram of ${run.members.length} members and ${messages.length} messages. ${data.verdict}. The list of events below has the same information as text.`);
   listen();
-  // At once: a page that is printed or looked at by a program may never get a frame.
+  // Draw immediately: a printed or headless page may never get an animation frame.
   document.body.dataset.drawn = paint();
   document.body.dataset.messages = messages.length;
 });

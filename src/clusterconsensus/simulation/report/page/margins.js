@@ -1,4 +1,4 @@
-// Around the lines of the members: the calls of clients below, the names, the times, the whole run above.
+// The diagram's margins: client calls, member names, the time axis and the overview.
 
 /** A round distance between grid lines, about `pixels` wide. */
 function gridStep(pixels) {
@@ -77,7 +77,7 @@ function paintGutter(c) {
 
 let traffic = null;
 
-/** The whole run as a strip: how many messages when, who led, and the part that is in view. */
+/** Draw the overview strip: message density, masters, and the visible range. */
 function paintOverview() {
   const height = 34;
   const width = layout.width;

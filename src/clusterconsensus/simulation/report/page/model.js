@@ -1,5 +1,5 @@
-// The recording, made ready: kinds in groups, ends of arrows, one list of everything in order.
-// Texts in it are foreign: they are drawn on a canvas or set by textContent, and nothing else.
+// Prepares the recording: message groups, arrow ends, and one sorted list of all events.
+// Its texts are untrusted, so they are only drawn on a canvas or set with textContent.
 
 const data = JSON.parse(document.getElementById("data").textContent);
 const run = data.recording;
@@ -10,7 +10,7 @@ const GROUPS = {
   election: {
     name: "Election",
     kinds: ["probe", "probereply", "prepare", "promise", "promisepull", "promisepart"],
-    help: "asking to become master, and the votes",
+    help: "vote requests and votes",
   },
   replication: {
     name: "Replication",
@@ -20,14 +20,14 @@ const GROUPS = {
   heartbeat: {
     name: "Heartbeats",
     kinds: ["heartbeat", "heartbeatreply"],
-    help: "the master says that it is alive, and the answers",
+    help: "the master's heartbeats and their responses",
   },
   client: {
     name: "Clients",
     kinds: ["submit", "submitreply", "opensession", "sessionopened", "readask", "readtell"],
-    help: "calls that a member passes on to the master, and the answers",
+    help: "calls that a member forwards to the master, and their responses",
   },
-  other: { name: "Other", kinds: [], help: "membership, handing over, snapshots, recovery, identity, quarantine" },
+  other: { name: "Other", kinds: [], help: "membership, handovers, snapshots, recovery, identity, quarantine" },
 };
 const GROUP_NAMES = Object.keys(GROUPS);
 const groupOf = new Map(
@@ -38,20 +38,20 @@ const MARKS = {
   start: "starts",
   crash: "crashes",
   pause: "is paused",
-  resume: "goes on",
+  resume: "resumes",
   promise: "promises a ballot",
-  candidate: "stands for election",
+  candidate: "starts an election",
   master: "becomes master",
   lost_master: "is no longer master",
   persist: "begins to write to its disk",
-  durable: "has it on disk",
-  commit: "knows as committed",
+  durable: "has synced its write",
+  commit: "commits",
   apply: "applies",
-  cut_log: "cuts off the end of its log",
-  adopt: "adopts a better log",
+  cut_log: "truncates its log",
+  adopt: "adopts a more recent log",
   config: "has a new configuration",
-  disk: "has trouble with its disk",
-  halt: "stops for good",
+  disk: "has a disk error",
+  halt: "halts",
   fault: "suffers a fault",
   violation: "violates a rule",
   note: "",
@@ -63,7 +63,7 @@ const KEY_MARKS = new Set([
 const SPANS = {
   down: "down",
   paused: "paused",
-  frozen: "frozen: its clock stands too",
+  frozen: "frozen: its clock is stopped too",
   master: "master",
   candidate: "candidate",
   slow_disk: "slow disk",
@@ -71,11 +71,11 @@ const SPANS = {
 };
 const FATES = {
   delivered: "arrived",
-  lost: "lost on the way",
+  lost: "lost in transit",
   cut: "lost: the link was cut",
-  garbled: "arrived damaged, and was thrown away",
-  stale: "arrived for an earlier run of its target, and was thrown away",
-  "under way": "still under way when the recording ended",
+  garbled: "arrived corrupt, and was discarded",
+  stale: "arrived after its connection was closed, and was discarded",
+  "under way": "still in flight when the recording ended",
 };
 
 function when(at) {
@@ -92,7 +92,7 @@ function median(numbers, otherwise) {
   return numbers.sort((a, b) => a - b)[numbers.length >> 1];
 }
 
-// Bounds of the time that can be looked at: a little more than the run.
+// The viewable time range: the run plus a small margin.
 const length = Math.max(run.ends - run.begins, inSteps ? 4 : 0.001);
 const bounds = { from: run.begins - length * 0.02, to: run.ends + length * 0.04 };
 
@@ -116,7 +116,7 @@ const typical = median(
 ) || length / 50;
 
 {
-  // A recorder that calls heartbeats plain accepts: those without entries, and the answers.
+  // If the recorder did not label heartbeats, treat empty accepts and their responses as such.
   const rounds = new Set();
   for (const message of messages) {
     const kind = message.kind.toLowerCase().replace(/[^a-z]/g, "");
@@ -146,8 +146,8 @@ const typical = median(
     if (message.from === message.to) message.part = 0;
   }
 }
-// latestEnd[i]: when the last of the messages 0 … i arrives; it never goes down, so the first
-// message that can reach into a view is found by halving.
+// latestEnd[i] is the latest arrival among messages 0 … i. It never decreases, so a binary
+// search finds the first message that can be visible.
 const latestEnd = new Float64Array(messages.length);
 messages.forEach((message, place) => {
   latestEnd[place] = Math.max(place ? latestEnd[place - 1] : -Infinity, message.end, message.sent_at);
@@ -192,7 +192,7 @@ const cuts = [];
 
 const finding = violation ? { ...violation, type: "finding" } : null;
 
-// Everything, for the list and for stepping through it.
+// All events, for the list and for keyboard navigation.
 const events = [
   ...messages,
   ...marks,
@@ -205,7 +205,7 @@ events.forEach((event, place) => { event.place = place; });
 events.sort((a, b) => a.at - b.at || a.place - b.place);
 events.forEach((event, place) => { event.place = place; });
 
-/** The first place in a sorted array of which `key` is at least `value`. */
+/** Return the first index in a sorted array whose `key` is at least `value`. */
 function placeOf(array, value, key = (item) => item.at) {
   let low = 0;
   let high = array.length;
@@ -228,7 +228,7 @@ function placeOfEnd(value) {
   return low;
 }
 
-// What the user chose to see.
+// The user's filters.
 const shown = {
   groups: new Set(GROUP_NAMES),
   members: new Set(run.members),
@@ -248,11 +248,11 @@ function isKey(event) {
   return event.type !== "message";
 }
 
-/** What an event is, in one line. */
+/** Describe an event in one line. */
 function headline(item) {
   switch (item.type) {
     case "message":
-      return `${item.source} → ${item.target}: ${item.text || item.kind}${item.repeated ? " (a copy)" : ""}${item.fate === "delivered" ? "" : ` – ${item.fate}`}`;
+      return `${item.source} → ${item.target}: ${item.text || item.kind}${item.repeated ? " (duplicate)" : ""}${item.fate === "delivered" ? "" : ` – ${item.fate}`}`;
     case "mark":
       return `${item.member} ${[MARKS[item.kind] ?? item.kind, item.text].filter(Boolean).join(item.kind === "note" ? "" : ": ")}`;
     case "span":
@@ -264,18 +264,18 @@ function headline(item) {
     case "call":
       return `${item.client} calls ${item.member}: ${item.call}`;
     case "answer":
-      return `${item.call.client} has the answer to ${item.call.call}: ${[item.call.outcome, item.call.result].filter(Boolean).join(", ")}`;
+      return `${item.call.client} receives the response to ${item.call.call}: ${[item.call.outcome, item.call.result].filter(Boolean).join(", ")}`;
     default:
       return `${item.rule} violated: ${item.text}`;
   }
 }
 
-/** Pairs of a name and a text. */
+/** Return an event's details as pairs of label and text. */
 function details(item) {
   switch (item.type) {
     case "message":
       return [
-        ["message", `${item.kind}${item.repeated ? " (a copy made by the network)" : ""}`],
+        ["message", `${item.kind}${item.repeated ? " (duplicated by the network)" : ""}`],
         ["from", `${item.source}, sent at ${when(item.sent_at)}`],
         ["to", `${item.target}${item.arrived_at != null ? `, arrived at ${when(item.arrived_at)}` : ""}`],
         ...(item.arrived_at != null ? [["took", howLong(item.arrived_at - item.sent_at)]] : []),
@@ -312,7 +312,7 @@ function details(item) {
   }
 }
 
-/** Which class of outcome, for a colour. */
+/** Return the colour class of a call's outcome. */
 function outcomeClass(call) {
   if (call.wrong) return "wrong";
   const outcome = call.outcome.toLowerCase();

@@ -1,6 +1,6 @@
-// Draws what the view shows, and no more than the eye can tell apart.
+// Draws the visible range, merging items that are too close to distinguish.
 
-const DENSE = 2500; // from here on arrows that fall together are drawn once
+const DENSE = 2500; // above this many arrows, overlapping ones are drawn once
 
 function paint() {
   const c = sheet(canvas, layout.width, layout.height);
@@ -90,7 +90,7 @@ function paintLines(c) {
 
 let spanLabels = [];
 
-/** What the bands are, over the arrows. */
+/** Draw the labels of the bands on top of the arrows. */
 function paintSpanLabels(c) {
   for (const [text, colour, from, to, y] of spanLabels) {
     const fit = fitted(c, text, to - from - 16, 11.5);
@@ -173,7 +173,7 @@ function paintMessages(c, dense) {
       seen.add(key);
       drawn += 1;
       if (x2 - x1 < 2) {
-        // An upright line; where many are, it gets darker.
+        // Draw a vertical line; overlapping lines look darker.
         if (!uprights.has(message.group)) uprights.set(message.group, []);
         uprights.get(message.group).push([x1, Math.min(y1, y2), Math.abs(y2 - y1)]);
         continue;
@@ -238,7 +238,7 @@ function endOf(batch, message, x1, y1, x2, y2) {
   path.closePath();
 }
 
-/** The names of messages along their arrows, where there is room. */
+/** Label the arrows with their message types where there is room. */
 function paintLabels(c, labels) {
   const taken = [];
   c.font = `11px ${FONT}`;
@@ -252,7 +252,7 @@ function paintLabels(c, labels) {
       let angle = Math.atan2(y2 - y1, x2 - x1);
       if (Math.abs(angle) > Math.PI / 2) angle += Math.PI;
       const [cos, sin] = [Math.cos(angle), Math.sin(angle)];
-      // A label takes the place of some small discs along its line.
+      // To detect overlaps, approximate a label by small circles along its line.
       const discs = [-0.4, -0.2, 0, 0.2, 0.4].map((part) => [x + cos * width * part, y + sin * width * part]);
       if (taken.some(([a, b]) => discs.some(([d, e]) => Math.hypot(a - d, b - e) < 13))) continue;
       taken.push(...discs);
@@ -297,10 +297,10 @@ function paintMarks(c) {
   }
 }
 
-/** Nothing is known of what comes after the run, and not all of what was forgotten. */
+/** Shade the time after the run, and the time from which events were dropped. */
 function paintUnknown(c) {
   const parts = [[Math.max(run.ends, latestEnd.at(-1) ?? run.ends), bounds.to, "end of the run"]];
-  if (run.complete_from != null) parts.push([bounds.from, run.complete_from, "not all is recorded before here"]);
+  if (run.complete_from != null) parts.push([bounds.from, run.complete_from, "the recording is incomplete before here"]);
   for (const [from, to, text] of parts) {
     const [x1, x2] = [Math.max(toX(from), GUTTER), Math.min(toX(to), layout.width)];
     if (x2 <= x1) continue;
@@ -344,7 +344,7 @@ function paintFinding(c) {
   write(c, text, left + width / 2, y + 10.5, { colour: "#fff", weight: "700", align: "center" });
 }
 
-/** What the pointer is on, and what was chosen. */
+/** Highlight the hovered and the selected item. */
 function paintSelected(c) {
   for (const [item, strong] of [[selection.hovered, false], [selection.pinned, true]]) {
     const at = item?.type === "answer" ? item.call : item;

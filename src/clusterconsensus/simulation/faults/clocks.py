@@ -1,0 +1,63 @@
+"""Clock faults: drift and jumps of wall clocks and monotonic clocks."""
+
+from __future__ import annotations
+
+from random import Random
+
+from clusterconsensus.simulation.faults.base import FaultContext
+
+
+def wall_clock(context: FaultContext, rng: Random) -> str:
+    machine = context.any_machine(rng)
+    if machine is None:
+        return ""
+    jump = rng.choice((-3600.0, -60.0, -1.0, 1.0, 60.0, 3600.0))
+    machine.wall_skew += jump
+    return f"the wall clock of {machine} jumps by {jump:g} s"
+
+
+def clock_ahead(context: FaultContext, rng: Random) -> str:
+    """Set the master's wall clock ahead for a while, so that entries get future times (R10)."""
+    machine = context.any_machine(rng, context.cluster.masters)
+    if machine is None:
+        return ""
+    ahead, seconds = rng.choice((600.0, 86400.0, 1e7)), context.random_duration(rng)
+    machine.wall_skew += ahead
+
+    def correct() -> None:
+        machine.wall_skew -= ahead
+        context.cluster.did(f"the wall clock of {machine} is corrected")
+
+    context.later(seconds, correct)
+    return f"the wall clock of {machine} is {ahead:g} s ahead, for {seconds:.2f} s"
+
+
+def drift(context: FaultContext, rng: Random) -> str:
+    description = []
+    for machine in context.cluster.machines.values():
+        machine.set_clock(rate=1.0 + rng.choice((-0.3, -0.05, 0.0, 0.05, 0.3)))
+        description.append(f"{machine} {machine.clock.rate:g}")
+    return f"clock rates are {', '.join(description)}"
+
+
+def lease_clock(context: FaultContext, rng: Random) -> str:
+    """Make monotonic clocks drift or jump within ``max_clock_drift``. Drift and jumps share
+    that allowance, because both may occur during one lease.
+    """
+    settings = context.plan.settings
+    if "drift" not in context.plan.faults and rng.random() < 0.5:
+        description = []
+        for machine in context.cluster.machines.values():
+            machine.set_clock(rate=1.0 + rng.choice((-0.02, 0.0, 0.02)))
+            description.append(f"{machine} {machine.clock.rate:g}")
+        return f"clock rates are {', '.join(description)}"
+    target = context.any_machine(rng)
+    if target is None:
+        return ""
+    now, timeout = context.cluster.world.now, settings.election_timeout_seconds
+    if now < context.clock_jumped_at + 3 * timeout:
+        return ""  # two jumps during one lease would exceed max_clock_drift
+    context.clock_jumped_at = now
+    jump = rng.choice((-1, 1)) * timeout * (0.02 if "drift" in context.plan.faults else 0.04)
+    target.set_clock(jump=jump)
+    return f"the clock of {target} jumps by {jump:g} s"
