@@ -88,7 +88,7 @@ def test_without_a_majority_local_questions_are_answered_and_others_refused_soon
                 assert (status, told["code"]) == (503, 14)
                 assert time.monotonic() - began < 2.5 * BUSY
             async with session.get(f"http://{client}/health") as answer:
-                assert (answer.status, await answer.text()) == (503, '{"health":"false"}')
+                assert (answer.status, (await answer.json())["health"]) == (503, "false")
         await stores["a"].aclose()
         ports.close()
 
@@ -103,7 +103,7 @@ def test_nonsense_is_refused(tmp_path):
                 async with here.session.post(url, data=body) as answer:
                     assert answer.status == 400, body[:20]
             async with here.session.get(f"http://{here.address}/version") as answer:
-                assert await answer.json() == {"etcdserver": "3.4.0", "etcdcluster": "3.4.0"}
+                assert await answer.json() == {"etcdserver": "3.5.13", "etcdcluster": "3.5.0"}
             _, writer = await asyncio.open_connection(*here.address.split(":"))
             writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\xff" * 1000)
             await writer.drain()

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import grpc
 import pytest
 
-from clusterconsensus.etcd import front
+from clusterconsensus.etcd import listener
 from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
@@ -115,14 +115,14 @@ def test_a_stream_ends_when_its_client_or_the_member_does(tmp_path):
                     assert (await stream.read()).created
                 await caller(channel, PUT)(messages.PutRequest(key=b"a"))
                 assert (await first.read()).events[0].kv.key == b"a"
-                assert len(made._calls.running) == 2
+                assert len(made._dispatcher.running) == 2
                 first.cancel()
-                await until(lambda: len(made._calls.running) == 1)
+                await until(lambda: len(made._dispatcher.running) == 1)
                 ended = watch()
                 await ended.done_writing()
                 assert await ended.read() is grpc.aio.EOF
                 assert await ended.code() is grpc.StatusCode.OK
-            assert not made._calls.running
+            assert not made._dispatcher.running
             assert (await second.read()).events
             with pytest.raises(grpc.aio.AioRpcError, match="etcdserver: server stopped") as caught:
                 await second.read()
@@ -209,7 +209,7 @@ def test_a_certificate_tells_what_a_client_may_do(tmp_path):
 
 
 def test_a_connection_with_tls_is_made_anew_and_calls_go_on(tmp_path, monkeypatch):
-    monkeypatch.setattr(front, "CONNECTION_SECONDS", 0.5)
+    monkeypatch.setattr(listener, "CONNECTION_SECONDS", 0.5)
 
     async def main():
         names = [CLIENT_NAME.format(permission="submit")]
@@ -217,6 +217,6 @@ def test_a_connection_with_tls_is_made_anew_and_calls_go_on(tmp_path, monkeypatc
             seen = set()
             while len(seen) < 3:
                 await caller(channel, PUT)(messages.PutRequest(key=b"a"))
-                seen |= made._listener._greeted
+                seen |= made._listener._detectors
 
     run(main())

@@ -37,7 +37,7 @@ class Echo:
 
     def data_received(self, data):
         self.body += data
-        self.stream.taken(len(data))
+        self.stream.consumed(len(data))
 
     def eof_received(self):
         self.tasks.append(asyncio.ensure_future(self.answer()))

@@ -7,7 +7,6 @@ an enemy can do so, too.
 from __future__ import annotations
 
 import asyncio
-import logging
 import ssl
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -511,103 +510,21 @@ async def requests() -> AsyncIterator[Target]:
     )
 
 
-class Leaderless:
-    """A member that finds nobody who leads, as the interface of etcd sees it."""
+@asynccontextmanager
+async def etcd() -> AsyncIterator[Target]:
+    """A gRPC connection to the etcd port."""
+    from tests.fuzz.etcd import grpc_feed, grpc_samples
 
-    known_revision = 1
-
-    def __init__(self) -> None:
-        self.store = self
-
-    def header(self, revision: int | None = None) -> Any:
-        from clusterconsensus.etcd.schema import messages
-
-        return messages.ResponseHeader(revision=revision or 1)
-
-    async def change(self, *_: object, **__: object) -> Any:
-        from clusterconsensus.etcd.errors import NO_LEADER, Code, EtcdError
-
-        raise EtcdError(Code.UNAVAILABLE, NO_LEADER)
-
-    ask = look = change
-
-    async def watch_range(self, question: object) -> AsyncIterator[Any]:
-        await asyncio.Event().wait()
-        yield question
-
-
-class Logged(logging.Handler):
-    """Keeps what is logged."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.records: list[logging.LogRecord] = []
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self.records.append(record)
+    async with grpc_feed(Deaf) as feed:
+        yield Target(feed, grpc_samples())
 
 
 @asynccontextmanager
-async def etcd() -> AsyncIterator[Target]:
-    """What a client of etcd sends over gRPC."""
-    from hpack import Encoder
+async def etcd_json() -> AsyncIterator[Target]:
+    """A JSON request body at the etcd port."""
+    from tests.fuzz.etcd import JSON_SAMPLES, feed_json
 
-    from clusterconsensus.etcd import grpc
-    from clusterconsensus.etcd.http2 import PREFACE, frame
-    from clusterconsensus.etcd.methods import methods
-    from clusterconsensus.etcd.schema import messages
-
-    services = ("KV", "Watch", "Lease", "v3lockpb", "v3electionpb")
-    answered = [
-        method
-        for method in methods(cast(Any, Leaderless()))
-        if any(name in method.grpc for name in services)
-    ]
-    served = grpc.GrpcDispatcher(answered, lambda *_: None, lambda: True)
-    logged = Logged()
-
-    async def feed(data: bytes) -> None:
-        connection = served.connection()
-        connection.connection_made(cast(asyncio.Transport, Deaf()))
-        step = 1 + crc32(data) % 700
-        for start in range(0, len(data), step):
-            if not connection.transport.is_closing():
-                connection.data_received(data[start : start + step])
-                await asyncio.sleep(0)
-        connection.connection_lost(None)
-        assert not connection.streams
-        await served.wait()
-        assert not logged.records, "a defect was answered"
-
-    put = messages.PutRequest(key=b"a", value=b"1", lease=7)
-    asked = {
-        "KV/Put": put,
-        "KV/Txn": messages.TxnRequest(
-            compare=[{"key": b"a", "target": 3, "value": b"1"}], success=[{"request_put": put}]
-        ),
-        "Watch/Watch": messages.WatchRequest(create_request={"key": b"a", "start_revision": 5}),
-        "Lease/LeaseKeepAlive": messages.LeaseKeepAliveRequest(ID=7),
-    }
-    encoder, said = Encoder(), [PREFACE, frame(4, 0, 0, b"\0\x04\0\0\0\x09")]
-    for number, (path, message) in enumerate(asked.items()):
-        headers = [
-            (":method", "POST"),
-            (":path", f"/etcdserverpb.{path}"),
-            ("content-type", "application/grpc"),
-            ("grpc-timeout", "5S"),
-        ]
-        body = message.SerializeToString()
-        said.append(frame(1, 0x4, 2 * number + 1, encoder.encode(headers)))
-        said.append(frame(0, 0, 2 * number + 1, b"\0" + len(body).to_bytes(4, "big") + body))
-    ending = (frame(8, 0, 1, bytes(4)), frame(3, 0, 5, bytes(4)), frame(6, 0, 0, bytes(8)))
-    loggers = [logging.getLogger(name) for name in ("clusterconsensus.etcd", "asyncio")]
-    for logger in loggers:
-        logger.addHandler(logged)
-    try:
-        yield Target(feed, [b"".join(said), b"".join((*said[:4], *ending))])
-    finally:
-        for logger in loggers:
-            logger.removeHandler(logged)
+    yield Target(feed_json, JSON_SAMPLES)
 
 
 TARGETS: dict[str, Callable[[], AbstractAsyncContextManager[Target]]] = {
@@ -627,5 +544,6 @@ TARGETS: dict[str, Callable[[], AbstractAsyncContextManager[Target]]] = {
         parcels,
         requests,
         etcd,
+        etcd_json,
     )
 }

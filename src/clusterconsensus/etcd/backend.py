@@ -1,4 +1,4 @@
-"""What the services of one member share: its store, who it is, and whether anybody leads."""
+"""What the services share: the store, the member's identity, and etcd's rules for waiting."""
 
 from __future__ import annotations
 
@@ -7,185 +7,176 @@ import contextlib
 import math
 from collections.abc import Awaitable, Callable
 from hashlib import blake2b
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.etcd.errors import NO_LEADER, Code, EtcdError, translated
+from clusterconsensus.etcd.budget import Pacer
+from clusterconsensus.etcd.errors import LEADER_FAILED, NO_LEADER, Code, EtcdError, translated
+from clusterconsensus.etcd.leader import LeaderMonitor
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.runtime.status import Status
 from clusterconsensus.store.embedded import StoreOnParticipant
+from clusterconsensus.store.errors import QuotaExceededError
 from clusterconsensus.store.operations import Change, Range, RangeResult, Result
 from clusterconsensus.store.state import StoreState
 
-AnswerT = TypeVar("AnswerT")
+ResultT = TypeVar("ResultT")
 
-TIMEOUT_SECONDS = 7.0
-"""How long a request may take while somebody leads; as in etcd."""
-
-LEADERLESS_SECONDS = 1.0
-"""How long a request waits for a leader. Clients have other members to ask, and little time."""
-
-LOOK_SECONDS = 0.25
+LEADERLESS_ELECTIONS = 1.5
+"""How many election timeouts a request waits for a leader. Clients have other members to try."""
 
 STATUS_SECONDS = 0.2
-"""What headers tell of the cluster may be this old."""
+"""The maximum age of the cluster information in a response header."""
 
 
 def number_of(name: str) -> int:
-    """A name as the number that etcd's clients expect in its place; the same everywhere."""
+    """Return the numeric id that etcd's clients see for a name. It is equal on all members."""
     return int.from_bytes(blake2b(name.encode(), digest_size=8).digest(), "big") or 1
 
 
 class Backend:
-    """One member of a store, as etcd's clients see it."""
+    """One member of a store, as etcd's clients see it. Its methods raise ``EtcdError``."""
 
     def __init__(self, store: StoreOnParticipant) -> None:
         self.store = store
+        self.pacer = Pacer()
+        self.leader = LeaderMonitor(lambda: store.participant.has_master)
+        self.election_seconds = store.participant._settings.election_timeout_seconds
+        self._leaderless_seconds = max(1.0, LEADERLESS_ELECTIONS * self.election_seconds)
+        self._timeout_seconds = 5 + 2 * self.election_seconds  # as in etcd
         self._status: Status | None = None
         self._status_at = -math.inf
-        self._term = 0
-        self._ids = (0, 0)
-        """Of the cluster and of this member."""
-        self._waiting: set[asyncio.Timeout] = set()
-        """Of the calls that are under way."""
-        self._leaderless = 0.0
+        self._term = self._cluster_id = self._member_id = 0
+        self._refused_at: tuple[int, int] | None = None
+        """The quota and the size of the store when the quota last refused a write here."""
 
     @property
     def state(self) -> StoreState:
         """This member's copy of the store."""
         return self.store.state
 
-    # -- who
-
-    def status(self) -> Status:
-        """How the member is, or was a moment ago.
-
-        Raises:
-            EtcdError: it has stopped.
-        """
+    def status(self, *, fresh: bool = False) -> Status:
+        """Return the member's status, which may be ``STATUS_SECONDS`` old unless ``fresh``."""
         now = self.store.now()
-        if self._status is None or now - self._status_at > STATUS_SECONDS:
+        if self._status is None or fresh or now - self._status_at > STATUS_SECONDS:
             try:
-                self._status, self._status_at = self.store.participant.status(), now
+                self._status = status = self.store.participant.status()
             except ConsensusError as error:
                 raise translated(error) from error
-            # Clients take a lower term for a member that was left behind.
-            held = self._status
-            own = f"{held.member.id}@{held.disk_id}"
-            self._ids = (number_of(held.cluster_id), number_of(own))
-            self._term = max(self._term, held.promised.instance, held.ballot.instance)
+            self._status_at = now if status.cluster_id else -math.inf
+            self._cluster_id = number_of(status.cluster_id)
+            self._member_id = number_of(f"{status.member.id}@{status.disk_id}")
+            # Clients treat a member as stale when its term decreases.
+            self._term = max(self._term, status.promised.instance, status.ballot.instance)
         return self._status
 
-    def header(self, revision: int | None = None) -> Any:
-        """What every response begins with; without a ``revision`` that of now, and 0 tells none."""
+    def header(self, revision: int | None = None) -> messages.ResponseHeader:
+        """Return a response header. The default revision is the current one; 0 omits it."""
         self.status()
-        cluster, member = self._ids
         return messages.ResponseHeader(
-            cluster_id=cluster,
-            member_id=member,
+            cluster_id=self._cluster_id,
+            member_id=self._member_id,
             revision=self.state.space.revision if revision is None else revision,
             raft_term=self._term,
         )
 
-    def members(self) -> list[Any]:
-        """Everybody who belongs to the cluster, as far as this member knows."""
-        return [
-            messages.Member(
-                ID=number_of(seat.incarnation),
-                name=seat.id,
-                peerURLs=[f"http://{seat.address}"],
-                clientURLs=self.state.addresses.get(seat.id, ()),
-                isLearner=not seat.is_voter,
-            )
-            for seat in self.status().members
-        ]
-
     def name_of(self, number: int) -> str:
-        """The id of the member with a number.
-
-        Raises:
-            EtcdError: there is none.
-        """
-        for seat in self.status().members:
+        """Return the name of the member with a numeric id."""
+        for seat in self.status(fresh=True).members:
             if number_of(seat.incarnation) == number:
                 return seat.id
         raise EtcdError(Code.NOT_FOUND, "etcdserver: member not found")
 
-    def forget_status(self) -> None:
-        """Have the next header tell what is so now."""
-        self._status = None
+    def is_out_of_space(self) -> bool:
+        """Return whether the NOSPACE alarm is on.
 
-    # -- asking the cluster
+        It is on while the disk or the store is full. The quota refuses a large write before the
+        store is entirely full, so it is also on from then until the store shrinks.
+        """
+        state = self.state
+        if self._refused_at is not None:
+            quota, size = self._refused_at
+            if state.quota_bytes != quota or state.size_bytes < size:
+                self._refused_at = None
+        return self._refused_at is not None or state.is_full or self.status().disk_full
 
     async def change(self, change: Change) -> Result:
-        """Have a change applied.
+        """Apply a change and return its result."""
+        try:
+            return await self.in_time(
+                lambda: self.store.change(change, timeout=self._timeout_seconds)
+            )
+        except EtcdError as error:
+            if isinstance(error.__cause__, QuotaExceededError) and not self.state.is_full:
+                self._refused_at = self.state.quota_bytes, self.state.size_bytes
+            raise
 
-        Raises:
-            EtcdError: in etcd's words.
-        """
-        return await self.in_time(lambda: self.store.change(change, timeout=TIMEOUT_SECONDS))
-
-    async def ask(self, question: Range, *, serializable: bool = False) -> RangeResult:
-        """Answer a question; ``serializable`` from what this member has, which is no less than what
-        its clients were told.
-
-        Raises:
-            EtcdError: in etcd's words.
-        """
-        if serializable:
-            is_behind = self.store.known_revision > self.state.space.revision
-            if is_behind and self.store.participant.has_master:
-                with contextlib.suppress(EtcdError):  # that master has gone
-                    return await self.ask(question)
-            try:
-                return self.state.space.range(question)
-            except ConsensusError as error:
-                raise translated(error) from error
-        return await self.in_time(lambda: self.store.ask(question, timeout=TIMEOUT_SECONDS))
-
-    async def look(self, look: Callable[[StoreState], AnswerT]) -> AnswerT:
-        """Look at the store once it is proven current.
-
-        Raises:
-            EtcdError: in etcd's words.
-        """
-        return await self.in_time(
-            lambda: self.store.participant.read(lambda _: look(self.state), timeout=TIMEOUT_SECONDS)
+    async def ask(self, query: Range, *, serializable: bool = False) -> RangeResult:
+        """Read a range."""
+        return await self.look(
+            lambda state: state.read_ranges([query])[0],
+            serializable=serializable,
+            paced=bool(query.range_end or query.revision),
         )
 
-    async def in_time(self, call: Callable[[], Awaitable[AnswerT]]) -> AnswerT:
-        """Await a call for as long as somebody leads, and a little longer.
+    async def look(
+        self,
+        read: Callable[[StoreState], ResultT],
+        *,
+        serializable: bool = False,
+        paced: bool = True,
+    ) -> ResultT:
+        """Call ``read`` with the current state.
 
-        Raises:
-            EtcdError: in etcd's words.
+        Arguments:
+            serializable: Use the local state. While there is a leader, it includes every write
+                that this member has acknowledged.
+            paced: False if ``read`` takes constant time.
         """
-        if not self._waiting:
-            self._leaderless = 0.0
-            self._look_later()
+        if not serializable:
+            await self.catch_up()
+        elif (
+            self.store.known_revision > self.state.space.revision
+            and self.store.participant.has_master
+        ):
+            with contextlib.suppress(EtcdError):  # the leader has just failed
+                await self.catch_up()
+        if paced:
+            await self.pacer.pace()
         try:
-            async with asyncio.timeout(None) as limit:
-                self._waiting.add(limit)
-                try:
-                    return await call()
-                finally:
-                    self._waiting.discard(limit)
-        except TimeoutError:
-            raise EtcdError(Code.UNAVAILABLE, NO_LEADER) from None
+            return read(self.state)
         except ConsensusError as error:
             raise translated(error) from error
 
-    def _look_later(self) -> None:
-        asyncio.get_running_loop().call_later(LOOK_SECONDS, self._look)
+    async def catch_up(self) -> None:
+        """Wait until this member has applied every write that the cluster has acknowledged."""
+        await self._while_led(
+            self.store.participant.read(lambda _: None, timeout=self._timeout_seconds), NO_LEADER
+        )
 
-    def _look(self) -> None:
-        """End all calls that wait, if nobody has led for too long."""
-        if self.store.participant.has_master:
-            self._leaderless = 0.0
-        else:
-            self._leaderless += LOOK_SECONDS
-        if self._leaderless >= LEADERLESS_SECONDS:
-            for limit in self._waiting:
-                limit.reschedule(asyncio.get_running_loop().time())
-            self._waiting.clear()
-        if self._waiting:
-            self._look_later()
+    async def in_time(self, call: Callable[[], Awaitable[ResultT]]) -> ResultT:
+        """Make a call that changes the cluster, once there is a leader.
+
+        Clients take "no leader" to mean that nothing happened, so that error is only raised before
+        the call starts. Losing the leader afterwards is reported as a timeout.
+        """
+        if not self.store.participant.has_master:
+            await self._while_led(self.store.participant.wait_for_master(), NO_LEADER)
+        return await self._while_led(call(), LEADER_FAILED)
+
+    async def _while_led(self, call: Awaitable[ResultT], failure: str) -> ResultT:
+        """Await a call, or fail with the text ``failure`` after too long without a leader."""
+
+        def expire() -> None:
+            deadline.reschedule(0)
+
+        try:
+            async with asyncio.timeout(None) as deadline:
+                self.leader.add(expire, self._leaderless_seconds)
+                return await call
+        except TimeoutError:
+            raise EtcdError(Code.UNAVAILABLE, failure) from None
+        except ConsensusError as error:
+            raise translated(error) from error
+        finally:
+            self.leader.discard(expire)

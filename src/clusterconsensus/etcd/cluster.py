@@ -1,61 +1,62 @@
-"""etcd's Cluster service: who belongs to the cluster, and changing that as a participant does."""
+"""etcd's Cluster service: the member list and membership changes."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import Any
 
-from clusterconsensus.etcd.backend import Backend
+from clusterconsensus.etcd.backend import Backend, number_of
 from clusterconsensus.etcd.errors import Code, EtcdError, invalid
+from clusterconsensus.etcd.responses import Response
 from clusterconsensus.etcd.schema import messages
 
 
-def _address(urls: Any) -> str:
-    """The one address in the URLs of a peer."""
-    if len(urls) != 1:
-        raise invalid("a member has one peer URL here")
-    return str(urls[0]).partition("://")[2].rstrip("/") or str(urls[0])
-
-
 class ClusterService:
-    """MemberList, MemberRemove, MemberUpdate, MemberPromote; MemberAdd names another way."""
+    """The handlers of MemberList, MemberAdd, MemberRemove, MemberUpdate and MemberPromote."""
 
-    def __init__(self, node: Backend) -> None:
-        self._node = node
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._participant = backend.store.participant
 
-    async def list(self, request: Any) -> Any:
-        return messages.MemberListResponse(
-            header=self._node.header(0), members=self._node.members()
-        )
+    def _listing(self) -> dict[str, Any]:
+        """Return the fields that all responses share, from this member's view of the cluster."""
+        members = [
+            messages.Member(
+                ID=number_of(seat.incarnation),
+                name=seat.id,
+                peerURLs=[f"http://{seat.address}"],
+                clientURLs=self._backend.state.addresses.get(seat.id, ()),
+                isLearner=not seat.is_voter,
+            )
+            for seat in self._backend.status(fresh=True).members
+        ]
+        return {"header": self._backend.header(0), "members": members}
 
-    async def add(self, request: Any) -> Any:
-        # etcd adds members without a name, which these cannot be.
+    async def list(self, request: messages.MemberListRequest) -> Response:
+        if request.linearizable:
+            await self._backend.catch_up()
+        return messages.MemberListResponse(**self._listing())
+
+    async def add(self, request: messages.MemberAddRequest) -> Response:
         raise EtcdError(
             Code.UNIMPLEMENTED,
-            "a member is added by its name: clusterconsensus member add NAME HOST:PORT",
+            "MemberAdd is not supported because it carries no member name; "
+            "use: clusterconsensus member add NAME HOST:PORT",
         )
 
-    async def remove(self, request: Any) -> Any:
-        name = self._node.name_of(request.ID)
-        await self._do(lambda: self._node.store.participant.remove_participant(name))
-        return messages.MemberRemoveResponse(
-            header=self._node.header(0), members=self._node.members()
-        )
+    async def remove(self, request: messages.MemberRemoveRequest) -> Response:
+        name = self._backend.name_of(request.ID)
+        await self._backend.in_time(lambda: self._participant.remove_participant(name))
+        return messages.MemberRemoveResponse(**self._listing())
 
-    async def update(self, request: Any) -> Any:
-        name, address = self._node.name_of(request.ID), _address(request.peerURLs)
-        await self._do(lambda: self._node.store.participant.move_participant(name, address))
-        return messages.MemberUpdateResponse(
-            header=self._node.header(0), members=self._node.members()
-        )
+    async def update(self, request: messages.MemberUpdateRequest) -> Response:
+        name = self._backend.name_of(request.ID)
+        if len(request.peerURLs) != 1:
+            raise invalid(f"a member must have exactly one peer URL, got {len(request.peerURLs)}")
+        address = request.peerURLs[0].rpartition("://")[2].rstrip("/")
+        await self._backend.in_time(lambda: self._participant.move_participant(name, address))
+        return messages.MemberUpdateResponse(**self._listing())
 
-    async def promote(self, request: Any) -> Any:
-        name = self._node.name_of(request.ID)
-        await self._do(lambda: self._node.store.participant.promote_participant(name))
-        return messages.MemberPromoteResponse(
-            header=self._node.header(0), members=self._node.members()
-        )
-
-    async def _do(self, call: Callable[[], Awaitable[None]]) -> None:
-        await self._node.in_time(call)
-        self._node.forget_status()
+    async def promote(self, request: messages.MemberPromoteRequest) -> Response:
+        name = self._backend.name_of(request.ID)
+        await self._backend.in_time(lambda: self._participant.promote_participant(name))
+        return messages.MemberPromoteResponse(**self._listing())

@@ -1,49 +1,58 @@
-"""``EtcdFront``: one address of a member that speaks etcd's v3 interface.
-
-gRPC and JSON come to the same port, as with etcd: the first bytes of a connection tell which it is.
-"""
+"""``EtcdFront``: the port on which a member serves etcd's v3 API."""
 
 from __future__ import annotations
 
-import asyncio
 import math
-import socket
-from collections.abc import Callable
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, suppress
 from types import TracebackType
-from typing import Any, Self, cast
+from typing import Self
+from urllib.parse import urlsplit
+from weakref import WeakKeyDictionary
 
-from starlette.requests import Request
-
-from clusterconsensus import calls
-from clusterconsensus.etcd import gateway, grpc
+from clusterconsensus.errors import SettingsError, TransportError
+from clusterconsensus.etcd.access import Access
 from clusterconsensus.etcd.backend import Backend
-from clusterconsensus.etcd.http2 import PREFACE, Connection
-from clusterconsensus.etcd.methods import Method, methods
+from clusterconsensus.etcd.dispatch import Dispatcher, Peer
+from clusterconsensus.etcd.gateway import Gateway
+from clusterconsensus.etcd.listener import EtcdListener
+from clusterconsensus.etcd.methods import methods
+from clusterconsensus.etcd.monitoring import Monitoring
 from clusterconsensus.store.embedded import StoreOnParticipant
-from clusterconsensus.transport.asgi.connection import names_of
-from clusterconsensus.transport.asgi.listener import Listener
-from clusterconsensus.transport.tls import CONNECTION_SECONDS, Tls, check_protection, names_in
+from clusterconsensus.store.operations import Announce
+from clusterconsensus.store.validation import check
+from clusterconsensus.transport.address import format_address, parse_address
+from clusterconsensus.transport.asgi.origin_check import is_loopback
+from clusterconsensus.transport.tls import Tls, check_protection
 
-GREETING_SECONDS = 10.0
-"""How long a client may take until it says what it speaks."""
+PROGRESS_SECONDS = 5.0
 
 
 class EtcdFront:
-    """Answers clients of etcd, for as long as its ``async with`` lasts.
+    """A server for etcd's clients, over gRPC and JSON. It runs inside its ``async with`` block.
 
     ::
 
-        async with Store(...) as store, EtcdFront(store, "10.0.0.1:2379"):
+        async with Store(...) as store, EtcdFront(store, "127.0.0.1:2379"):
             ...
 
     Arguments:
         store: The member's store.
-        address: Where to listen, ``"host:port"``.
-        tls: Certificates. A client's tell what it may do; without TLS everybody may do everything.
-        plain_text: Without ``tls`` only a loopback address is taken; True takes any.
+        address: Where to listen, as ``"host:port"``.
+        tls: Certificates. A client's certificate determines its permissions; without TLS, every
+            client has all of them.
+        plain_text: Allow a non-loopback address without ``tls``.
+        advertise: The URLs of this port in the member list, where clients discover it. The default
+            is ``store.client_addresses`` if set, or else ``address``, with the member's host in
+            place of a wildcard.
+        allow: Additional permissions by the common name of a client's certificate, such as
+            ``{"patroni": ["read", "submit"]}``. The CA of ``tls`` must have issued it.
+        allow_tls12: Accept TLS 1.2 on this port, in addition to TLS 1.3.
+        progress_seconds: How often an idle watch with ``progress_notify`` receives the revision.
 
     Raises:
-        TransportError: the address cannot be used, or plain text was not asked for.
+        TransportError: the address cannot be used, or needs ``tls`` or ``plain_text``.
+        SettingsError: another argument is invalid.
     """
 
     def __init__(
@@ -53,28 +62,56 @@ class EtcdFront:
         *,
         tls: Tls | None = None,
         plain_text: bool = False,
+        advertise: str | Sequence[str] = (),
+        allow: Mapping[str, Iterable[str]] | None = None,
+        allow_tls12: bool = False,
+        progress_seconds: float = PROGRESS_SECONDS,
     ) -> None:
         check_protection(address, tls, plain_text=plain_text)
+        if not 0.01 <= progress_seconds < math.inf:
+            raise SettingsError(
+                f"the progress interval must be finite and at least 0.01 s, got {progress_seconds}"
+            )
         if tls is not None:
-            tls = tls.for_members(lambda: [store.participant.member.id])
-        node = Backend(store)
-        answered = methods(node)
-        self._tls = tls
-        self._listener = _Listener(
-            gateway.application(node, answered, self._demand_of_request), address, tls=tls
-        )
-        self._calls = grpc.GrpcDispatcher(
-            answered, self._demand_of_peer, lambda: store.participant.has_master
+            tls = tls.for_members(lambda: [store.participant.member.id], allow_tls12=allow_tls12)
+        elif allow_tls12:
+            raise SettingsError("allowing TLS 1.2 requires TLS certificates")
+        self._store = store
+        self._scheme = "http" if tls is None else "https"
+        self._advertise = (advertise,) if isinstance(advertise, str) else tuple(advertise)
+        self._stack: AsyncExitStack | None = None
+        host, _ = parse_address(address)
+        hosts = {host, *map(_host_of, self._advertise)}
+        check(Announce(store.participant.member.id, self._advertise))
+        access, backend = Access(tls, allow or {}), Backend(store)
+        served = methods(backend, progress_seconds)
+        self._dispatcher = Dispatcher(backend, served)
+        self._monitoring = Monitoring(backend)
+        checks_host = tls is None and is_loopback(host)
+        self._listener = EtcdListener(
+            Gateway(served, self._monitoring.app, hosts if checks_host else None),
+            address,
+            tls,
+            lambda certificate: Peer(self._dispatcher, access.identify(certificate)),
         )
 
     @property
     def address(self) -> str:
-        """Where it listens, with the port that is really used."""
+        """The listening address, with the actual port once the server runs."""
         return self._listener.address
 
     async def __aenter__(self) -> Self:
-        self._listener.make_grpc = self._calls.connection
-        await self._listener.start()
+        if self._stack is not None:
+            raise TransportError(f"the etcd port at {self.address} is already open")
+        async with AsyncExitStack() as stack:
+            self._dispatcher.is_stopping = False
+            stack.push_async_callback(self._monitoring.readiness.stop)
+            await self._listener.start()
+            stack.push_async_callback(self._listener.stop)
+            stack.push_async_callback(self._dispatcher.stop)
+            stack.callback(self._listener.drain)
+            self._announce()
+            self._stack = stack.pop_all()
         return self
 
     async def __aexit__(
@@ -83,139 +120,33 @@ class EtcdFront:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._calls.stop()
-        await self._listener.stop()
-        await self._calls.wait()
+        stack, self._stack = self._stack, None
+        if stack is not None:
+            await stack.aclose()
 
-    # -- who may do what
-
-    def _demand(self, method: Method, names: frozenset[str]) -> None:
-        if self._tls is not None and method.permission not in self._tls.permissions(names):
-            calls.demand(_LIKE[method.permission], self._tls.permissions(names))
-
-    def _demand_of_request(self, method: Method, request: Request) -> None:
-        self._demand(method, names_of(request.scope))
-
-    def _demand_of_peer(self, method: Method, transport: asyncio.Transport) -> None:
-        if self._tls is not None:
-            self._demand(method, names_in(transport.get_extra_info("peercert")))
+    def _announce(self) -> None:
+        store = self._store
+        if self._advertise:
+            store.client_addresses = self._advertise
+        elif store.client_addresses in ((), _default_urls.get(store)):
+            host, port = parse_address(self.address)
+            if host in ("0.0.0.0", "::"):
+                host, _ = parse_address(store.participant.member.address)
+            urls = (f"{self._scheme}://{format_address(host, port)}",)
+            store.client_addresses = _default_urls[store] = urls
 
 
-_LIKE = {
-    calls.Permission.READ: calls.Read,
-    calls.Permission.SUBMIT: calls.Submit,
-    calls.Permission.ADMIN: calls.Add,
-}
-"""A call that needs the same permission."""
+_default_urls: WeakKeyDictionary[StoreOnParticipant, tuple[str, ...]] = WeakKeyDictionary()
+"""The URLs that a front chose for a store. A later front replaces these, but not the user's own."""
 
 
-class _Listener(Listener):
-    """Hands connections that speak HTTP/2 to gRPC."""
-
-    make_grpc: Callable[[], Connection]
-    protocols = ("http/1.1", "h2")  # clients of gRPC offer the second alone
-
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        self._greeted: set[_ProtocolDetector] = set()
-
-    def _connection(self) -> asyncio.Protocol:  # type: ignore[override]
-        return _ProtocolDetector(
-            super()._connection,
-            self.make_grpc,
-            self._greeted,
-            self._max_connections,
-            math.inf if self._tls is None else CONNECTION_SECONDS,
-        )
-
-    async def stop(self) -> None:
-        for greeting in tuple(self._greeted):
-            greeting.close()
-        await super().stop()
-        for greeting in tuple(self._greeted):
-            greeting.abort()
-        await asyncio.sleep(0)  # a connection closes its socket in the turn after its end
-
-
-class _ProtocolDetector(asyncio.Protocol):
-    """Waits for the first bytes of a connection, and then gives it to whom they mean."""
-
-    def __init__(
-        self,
-        make_http: Callable[[], asyncio.Protocol],
-        make_grpc: Callable[[], Connection],
-        standing: set[_ProtocolDetector],
-        most: int,
-        seconds: float,
-    ) -> None:
-        self._make_http = make_http
-        self._make_grpc = make_grpc
-        self._standing = standing
-        self._most = most
-        self._seconds = seconds
-        """After how long a client has to connect anew."""
-        self._heard = b""
-        self._chosen: asyncio.Protocol | None = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)
-        # A client that waits for events sends nothing, so only the system can notice it is gone.
-        sock = self._transport.get_extra_info("socket")
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        self._standing.add(self)
-        if len(self._standing) > self._most:
-            self.abort()
-        self._late = asyncio.get_running_loop().call_later(GREETING_SECONDS, self.abort)
-
-    def abort(self) -> None:
-        """End the connection at once."""
-        self._transport.abort()
-
-    def close(self) -> None:
-        """End the connection, unless it speaks HTTP/1, of which the listener takes care."""
-        if isinstance(self._chosen, Connection):
-            self._chosen.close()
-        elif self._chosen is None:
-            self.abort()
-
-    def data_received(self, data: bytes) -> None:
-        if self._chosen is None:
-            self._heard += data
-            if len(self._heard) < len(PREFACE) and PREFACE.startswith(self._heard):
-                return
-            self._late.cancel()
-            if self._heard.startswith(PREFACE):
-                self._chosen = connection = self._make_grpc()
-                self._age(connection)
-            else:
-                self._chosen = self._make_http()
-            self._chosen.connection_made(self._transport)
-            data, self._heard = self._heard, b""
-        self._chosen.data_received(data)
-
-    def _age(self, connection: Connection) -> None:
-        if math.isfinite(self._seconds):
-            loop = asyncio.get_running_loop()
-
-            def leave() -> None:
-                connection.leave()
-                self._late = loop.call_later(self._seconds, self.abort)
-
-            self._late = loop.call_later(self._seconds, leave)
-
-    def eof_received(self) -> bool | None:
-        return None if self._chosen is None else self._chosen.eof_received()
-
-    def pause_writing(self) -> None:
-        if self._chosen is not None:
-            self._chosen.pause_writing()
-
-    def resume_writing(self) -> None:
-        if self._chosen is not None:
-            self._chosen.resume_writing()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._late.cancel()
-        self._standing.discard(self)
-        if self._chosen is not None:
-            self._chosen.connection_lost(exc)
+def _host_of(url: str) -> str:
+    """Return the host of an advertised URL, or raise ``SettingsError``."""
+    with suppress(ValueError):
+        parts = urlsplit(url)
+        is_plain = url.isprintable() and url == f"{parts.scheme}://{parts.netloc}"
+        if is_plain and parts.scheme in ("http", "https") and parts.hostname and parts.port:
+            return parts.hostname
+    raise SettingsError(
+        f"an advertised URL must be http://HOST:PORT or https://HOST:PORT, got {url!r}"
+    )

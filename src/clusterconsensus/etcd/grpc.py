@@ -1,236 +1,196 @@
-"""The calls over gRPC: messages in the bodies of HTTP/2, and how each call ends."""
+"""Calls over gRPC: length-prefixed messages on an HTTP/2 stream, and a status in its trailers."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import re
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
-from typing import Any
+from functools import partial
 from urllib.parse import quote
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
-from clusterconsensus.errors import DeniedError
-from clusterconsensus.etcd.errors import NO_LEADER, SERVER_STOPPED, Code, EtcdError
+from clusterconsensus.etcd.dispatch import Call, Peer
+from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.http2 import Connection, Stream, block
 from clusterconsensus.etcd.methods import Method
+from clusterconsensus.etcd.responses import SLICE_BYTES, Sliced, grpc_chunks, grpc_prefix
+from clusterconsensus.transport.asgi.connection import UNREAD_SECONDS
 
-Demand = Callable[[Method, Any], None]
-"""Raises ``DeniedError`` unless whoever speaks on a connection may make a call."""
+OVERHEAD_BYTES = 512 * 1024
+"""By how much a request message may exceed ``max_change_bytes``."""
 
-MAX_MESSAGE_BYTES = 16 * 1024 * 1024
+PACED_BYTES = 2048
+"""A larger request may take long to process, and waits for the pacer."""
 
-MAX_REASON = 1000
-"""Characters of an error's text; clients take few headers."""
+MAX_ERROR_CHARACTERS = 1000
+"""Clients limit the size of trailers."""
 
-LEADER_SECONDS = 1.0
-"""How often a call that needs a leader looks for one."""
-
-_BEGIN = block((":status", "200"), ("content-type", "application/grpc"))
-_END = block(("grpc-status", "0"))
-_UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+_PREFIX_BYTES = 5
+_HEADERS = block((":status", "200"), ("content-type", "application/grpc"))
+_OK = block(("grpc-status", "0"))
 _PRINTABLE = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 
-_log = logging.getLogger("clusterconsensus.etcd")
+
+def connection(peer: Peer) -> Connection:
+    """Return the protocol of a new gRPC connection."""
+    return Connection(partial(_accept, peer))
 
 
-class GrpcDispatcher:
-    """Answers the calls of all connections.
-
-    Arguments:
-        methods: Those that can be called.
-        demand: Who may make a call, by the transport that it comes from.
-        leads: Whether somebody leads.
-    """
-
-    def __init__(self, methods: list[Method], demand: Demand, leads: Callable[[], bool]) -> None:
-        self.methods = {method.grpc.encode(): method for method in methods}
-        self.demand = demand
-        self.leads = leads
-        self.running: dict[asyncio.Task[None], _Call] = {}
-
-    def connection(self) -> Connection:
-        """The protocol of a new connection."""
-        return Connection(self._accept)
-
-    def _accept(self, connection: Connection, stream: Stream) -> _Call:
-        return _Call(self, connection, stream)
-
-    def unknown(self, path: bytes) -> str:
-        """What etcd says where there is no such call."""
+def _accept(peer: Peer, connection: Connection, stream: Stream) -> _GrpcCall | None:
+    headers, methods = stream.headers, peer.dispatcher.methods
+    path = headers.get(b":path", b"")
+    if not headers.get(b"content-type", b"").startswith(b"application/grpc"):
+        stream.end(block((":status", "415")))
+    elif b"origin" in headers:  # sent by a web page
+        stream.end(block((":status", "403")))
+    elif path not in methods:
         service, _, name = path.decode(errors="replace").lstrip("/").rpartition("/")
-        if any(known.startswith(f"/{service}/".encode()) for known in self.methods):
-            return f"unknown method {name} for service {service}"
-        return f"unknown service {service}"
-
-    def stop(self) -> None:
-        """Tell everybody who waits that the member stops."""
-        for call in tuple(self.running.values()):
-            call.abandon(Code.UNAVAILABLE, SERVER_STOPPED)
-
-    async def wait(self) -> None:
-        """Wait until calls that were ended are over."""
-        await asyncio.gather(*self.running, return_exceptions=True)
+        text = f"unknown service {service}"
+        if any(known.startswith(f"/{service}/".encode()) for known in methods):
+            text = f"unknown method {name} for service {service}"
+        stream.end(_HEADERS + _trailers(EtcdError(Code.UNIMPLEMENTED, text)))
+    else:
+        call = _GrpcCall(peer, methods[path], connection, stream)
+        call.start(headers.get(b"grpc-timeout"), headers.get(b"hasleader") == b"true")
+        return call
+    return None
 
 
-class _Call:
-    """One call. Its task begins with the first message, or at once if there may be many."""
+def _trailers(error: EtcdError) -> bytes:
+    text = quote(error.message[:MAX_ERROR_CHARACTERS], _PRINTABLE)
+    return block(("grpc-status", str(int(error.code))), ("grpc-message", text))
 
-    def __init__(self, calls: GrpcDispatcher, connection: Connection, stream: Stream) -> None:
-        self._calls = calls
+
+class _GrpcCall(Call):
+    """A call on one stream. The client may send more only while the handler waits for a request."""
+
+    def __init__(self, peer: Peer, method: Method, connection: Connection, stream: Stream) -> None:
+        super().__init__(peer, method)
         self._connection = connection
         self._stream = stream
         self._buffer = bytearray()
-        self._messages: asyncio.Queue[bytes | None] | None = None
-        self._untaken = 0
-        self._task: asyncio.Task[None] | None = None
-        self._limit: asyncio.TimerHandle | None = None
-        self._looking: asyncio.TimerHandle | None = None
-        self._has_begun = self._has_ended = False
-        path = stream.headers.get(b":path", b"")
-        method = calls.methods.get(path)
-        if not stream.headers.get(b"content-type", b"").startswith(b"application/grpc"):
-            self._has_ended = True
-            stream.end(block((":status", "415")))
-        elif method is None:
-            self._end(Code.UNIMPLEMENTED, calls.unknown(path))
-        else:
-            self._method = method
-            if timeout := stream.headers.get(b"grpc-timeout"):
-                self._limit_to(timeout.decode(errors="replace"))
-            if method.takes_stream and not self._has_ended:
-                self._messages = asyncio.Queue()
-                self._start(self._requests(self._messages))
-
-    def _limit_to(self, timeout: str) -> None:
-        told = re.fullmatch(r"([0-9]{1,8})([HMSmun])", timeout)
-        if told is None:
-            self._end(Code.INTERNAL, f"malformed grpc-timeout: {timeout}")
-        else:
-            seconds = int(told[1]) * _UNITS[told[2]]
-            self._limit = asyncio.get_running_loop().call_later(seconds, self._expire)
-
-    def _expire(self) -> None:
-        self.abandon(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-
-    # -- what the client sends
+        self._unacknowledged = 0
+        """Received bytes that have not been returned to the flow-control window."""
+        self._arrival: asyncio.Future[None] | None = None
+        self._headers_sent = False
+        self._stall: asyncio.TimerHandle | None = None
 
     def data_received(self, data: bytes) -> None:
-        buffer = self._buffer
-        buffer += data
-        self._untaken += len(data)
-        while len(buffer) >= 5 and not self._has_ended:
-            size = int.from_bytes(buffer[1:5], "big")
-            if buffer[0]:
-                form = self._stream.headers.get(b"grpc-encoding", b"").decode(errors="replace")
-                told = f'grpc: Decompressor is not installed for grpc-encoding "{form}"'
-                self.abandon(Code.UNIMPLEMENTED, told)
-            elif size > MAX_MESSAGE_BYTES:
-                told = f"grpc: received message larger than max ({size} vs. {MAX_MESSAGE_BYTES})"
-                self.abandon(Code.RESOURCE_EXHAUSTED, told)
-            elif len(buffer) < 5 + size:
-                break
-            else:
-                message = bytes(buffer[5 : 5 + size])
-                del buffer[: 5 + size]
-                if self._messages is not None:
-                    self._messages.put_nowait(message)
-                elif self._task is None:
-                    self._start(message)
-        self._take()
-
-    def _take(self) -> None:
-        """Let the client send more, unless messages wait to be read."""
-        if self._messages is None or self._messages.empty():
-            self._stream.taken(self._untaken)
-            self._untaken = 0
+        try:
+            self._peer.backlog.take(len(data))
+        except EtcdError as error:
+            self.fail(error)
+            return
+        self._buffer += data
+        self._unacknowledged += len(data)
+        self._wake()
 
     def eof_received(self) -> None:
-        if self._messages is not None:
-            self._messages.put_nowait(None)
-        elif self._task is None:
-            self._end(Code.INTERNAL, "grpc: the request has no message")
+        self._wake()
 
-    def cancelled(self) -> None:
-        self._rest()
-        if self._task is not None:
-            self._task.cancel()
+    def _wake(self) -> None:
+        if self._arrival is not None and not self._arrival.done():
+            self._arrival.set_result(None)
 
-    def _rest(self) -> None:
-        self._has_ended = True
-        for timer in (self._limit, self._looking):
-            if timer is not None:
-                timer.cancel()
+    def _release(self) -> None:
+        super()._release()
+        if self._buffer:
+            self._peer.backlog.release(len(self._buffer))
+            self._buffer.clear()
 
-    async def _requests(self, messages: asyncio.Queue[bytes | None]) -> AsyncIterator[Any]:
-        while (message := await messages.get()) is not None:
-            self._take()
-            yield self._method.request.FromString(message)
-
-    # -- the answer
-
-    def _start(self, given: Any) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._answer(given))
-        self._calls.running[self._task] = self
-        self._task.add_done_callback(self._calls.running.pop)
-
-    async def _answer(self, given: Any) -> None:
-        method = self._method
+    async def _receive(self) -> Message | None:
+        buffer = self._buffer
+        while len(buffer) < (end := self._message_end()):
+            if self._stream.is_complete:
+                if buffer:
+                    raise EtcdError(Code.INTERNAL, "grpc: the request message is truncated")
+                return None
+            self._stream.consumed(self._unacknowledged)
+            self._unacknowledged = 0
+            self._arrival = asyncio.get_running_loop().create_future()
+            await self._arrival
+        if end > PACED_BYTES:
+            await self._backend.pacer.pace()
+        if self._has_ended:  # a stream's reader task is cancelled after the buffer is released
+            return None
+        data = bytes(buffer[_PREFIX_BYTES:end])
+        del buffer[:end]
+        self._peer.backlog.release(end)
         try:
-            self._calls.demand(method, self._connection.transport)
-            if not method.takes_stream:
-                given = method.request.FromString(given)
-            if method.gives_stream:
-                await self._send_all(method.answer(given))
-            else:
-                await self._send(await method.answer(given))
-            self._end(Code.OK)
-        except EtcdError as error:
-            self._end(error.code, error.message)
-        except DeniedError as error:
-            self._end(Code.PERMISSION_DENIED, str(error))
+            return self.method.request.FromString(data)
         except DecodeError as error:
-            self._end(Code.INTERNAL, f"grpc: error unmarshalling request: {error}")
-        except Exception:
-            _log.exception("%s failed", method.grpc)
-            self._end(Code.UNKNOWN, "the member failed; its log says more")
+            raise EtcdError(Code.INTERNAL, f"grpc: error unmarshalling request: {error}") from None
 
-    async def _send(self, message: Any) -> None:
-        if not self._has_begun:
-            self._has_begun = True
-            self._stream.begin(_BEGIN)
+    def _message_end(self) -> int:
+        """Return how many bytes the first message in the buffer is known to need."""
+        if len(self._buffer) < _PREFIX_BYTES:
+            return _PREFIX_BYTES
+        if self._buffer[0]:
+            encoding = self._stream.headers.get(b"grpc-encoding", b"").decode(errors="replace")
+            text = f'grpc: Decompressor is not installed for grpc-encoding "{encoding}"'
+            raise EtcdError(Code.UNIMPLEMENTED, text)
+        size = int.from_bytes(self._buffer[1:_PREFIX_BYTES], "big")
+        limit = self._backend.store.participant._settings.max_change_bytes + OVERHEAD_BYTES
+        if size > limit:
+            text = f"grpc: received message larger than max ({size} vs. {limit})"
+            raise EtcdError(Code.RESOURCE_EXHAUSTED, text)
+        return _PREFIX_BYTES + size
+
+    def _send_headers(self) -> None:
+        if not self._headers_sent:
+            self._headers_sent = True
+            self._stream.begin(_HEADERS)
+
+    async def _send_message(self, message: Message) -> None:
+        self._send_headers()
         data = message.SerializeToString()
-        await self._stream.send(b"\0" + len(data).to_bytes(4, "big") + data)
+        data = grpc_prefix(len(data)) + data
+        if self._stream.try_send(data):
+            return
+        size = 2 * len(data)  # the message and its encoding
+        self._peer.backlog.take(size, Code.UNAVAILABLE)
+        try:
+            await self._write(data)
+        finally:
+            self._peer.backlog.release(size)
 
-    async def _send_all(self, messages: AsyncGenerator[Any, None]) -> None:
-        # Clients that ask for it would rather look elsewhere than wait for a leader.
-        if self._stream.headers.get(b"hasleader") == b"true":
-            self._look()
-        async with aclosing(messages):
-            async for message in messages:
-                await self._send(message)
+    async def _send_sliced(self, response: Sliced) -> None:
+        self._send_headers()
+        async with aclosing(grpc_chunks(response, self._backend.pacer)) as chunks:
+            async for chunk in chunks:
+                if not self._stream.try_send(chunk):
+                    await self._write(chunk)
 
-    def _look(self) -> None:
-        if self._calls.leads():
-            self._looking = asyncio.get_running_loop().call_later(LEADER_SECONDS, self._look)
+    async def _write(self, data: bytes) -> None:
+        """Send data. The client must read a slice of some response every ``UNREAD_SECONDS``."""
+        self._watch_for_stall()
+        try:
+            await self._stream.send(data)
+        finally:
+            assert self._stall is not None
+            self._stall.cancel()
+
+    def _watch_for_stall(self) -> None:
+        self._stall = asyncio.get_running_loop().call_later(
+            UNREAD_SECONDS, self._check_stall, self._connection.sent_bytes, self._stream.sent_bytes
+        )
+
+    def _check_stall(self, connection_sent: int, stream_sent: int) -> None:
+        connection, stream = self._connection, self._stream
+        connection_moves = connection.sent_bytes - connection_sent >= SLICE_BYTES
+        if (
+            stream.sent_bytes - stream_sent >= SLICE_BYTES
+            or (connection_moves and stream.window > 0)  # other responses go first
+            # A watcher may be slow for as long as it delays no other call.
+            or (self.method.gives_stream and not self._peer.encoding.is_contended)
+        ):
+            self._watch_for_stall()
+        elif connection_moves:
+            text = f"the client did not read its response for {UNREAD_SECONDS:g} s"
+            self.fail(EtcdError(Code.UNAVAILABLE, text))
         else:
-            self.abandon(Code.UNAVAILABLE, NO_LEADER)
+            connection.transport.abort()
 
-    def abandon(self, code: Code, message: str) -> None:
-        """End it whatever its task does."""
-        self._end(code, message)
-        if self._task is not None:
-            self._task.cancel()
-
-    def _end(self, code: Code, message: str = "") -> None:
-        if self._has_ended:
-            return
-        self._rest()
-        if code is Code.OK and self._has_begun:
-            self._stream.end(_END)
-            return
-        reason = quote(message[:MAX_REASON], _PRINTABLE)
-        told = block(("grpc-status", str(int(code))), ("grpc-message", reason))
-        self._stream.end(told if self._has_begun else _BEGIN + told)
+    def _send_status(self, error: EtcdError | None) -> None:
+        trailers = _OK if error is None else _trailers(error)
+        self._stream.end(trailers if self._headers_sent else _HEADERS + trailers)

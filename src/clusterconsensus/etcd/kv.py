@@ -2,50 +2,49 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import cast
 
-from clusterconsensus.errors import ConsensusError
 from clusterconsensus.etcd import translate
 from clusterconsensus.etcd.backend import Backend
-from clusterconsensus.etcd.errors import translated
+from clusterconsensus.etcd.responses import Response
 from clusterconsensus.etcd.schema import messages
-from clusterconsensus.store.operations import Compact, OperationResult, TransactionResult
+from clusterconsensus.store.operations import Compact, OperationResult, Result
 from clusterconsensus.store.validation import changes_something, check
 
 
 class KV:
-    """Range, Put, DeleteRange, Txn, Compact."""
+    """The handlers of Range, Put, DeleteRange, Txn and Compact."""
 
-    def __init__(self, node: Backend) -> None:
-        self._node = node
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
 
-    def _response(self, result: OperationResult) -> Any:
-        return translate.response(result, self._node.header(result.revision))
+    def _response(self, result: Result) -> Response:
+        header = self._backend.header(result.revision)
+        return translate.response(cast(OperationResult, result), header)
 
-    async def range(self, request: Any) -> Any:
-        asked = translate.range_of(request)
-        return self._response(await self._node.ask(asked, serializable=request.serializable))
+    async def range(self, request: messages.RangeRequest) -> Response:
+        query = translate.range_of(request)
+        return self._response(await self._backend.ask(query, serializable=request.serializable))
 
-    async def put(self, request: Any) -> Any:
-        result = await self._node.change(translate.put_of(request))
-        return self._response(result)  # type: ignore[arg-type]  # a put gives a PutResult
+    async def put(self, request: messages.PutRequest) -> Response:
+        return self._response(await self._backend.change(translate.put_of(request)))
 
-    async def delete_range(self, request: Any) -> Any:
-        result = await self._node.change(translate.delete_of(request))
-        return self._response(result)  # type: ignore[arg-type]  # a deletion a DeleteResult
+    async def delete_range(self, request: messages.DeleteRangeRequest) -> Response:
+        return self._response(await self._backend.change(translate.delete_of(request)))
 
-    async def txn(self, request: Any) -> Any:
+    async def txn(self, request: messages.TxnRequest) -> Response:
         transaction = translate.transaction_of(request)
         if changes_something(transaction):
-            result = await self._node.change(transaction)
-            assert isinstance(result, TransactionResult)
-            return self._response(result)
-        try:
-            check(transaction)
-        except ConsensusError as error:
-            raise translated(error) from error
-        return self._response(await self._node.look(lambda state: state.look(transaction)))
+            return self._response(await self._backend.change(transaction))
+        check(transaction)
+        operations = (*request.success, *request.failure)
+        is_local = bool(operations) and all(each.request_range.serializable for each in operations)
+        return self._response(
+            await self._backend.look(lambda state: state.look(transaction), serializable=is_local)
+        )
 
-    async def compact(self, request: Any) -> Any:
-        result = await self._node.change(Compact(request.revision))
-        return messages.CompactionResponse(header=self._node.header(result.revision))
+    async def compact(self, request: messages.CompactionRequest) -> Response:
+        result = await self._backend.change(Compact(request.revision))
+        if request.physical:  # wait until this member has dropped its history, too
+            await self._backend.catch_up()
+        return messages.CompactionResponse(header=self._backend.header(result.revision))

@@ -1,74 +1,108 @@
 """etcd's Lease service.
 
-Unlike in etcd a renewal is in the log, and succeeds only if the lease lived when it was applied: a
-master that was frozen or cut off renews nothing.
+Unlike in etcd, a renewal goes through the log and succeeds only if the lease is alive when it is
+applied. A frozen or partitioned master therefore renews nothing.
 """
 
 from __future__ import annotations
 
+import asyncio
+import secrets
 from collections.abc import AsyncIterator
-from typing import Any
 
 from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.errors import Code, EtcdError
+from clusterconsensus.etcd.responses import ITEM_BYTES, Response, with_list
 from clusterconsensus.etcd.schema import messages
+from clusterconsensus.store.limits import MAX_TTL_SECONDS
 from clusterconsensus.store.operations import GrantLease, LeaseResult, RenewLease, RevokeLease
-from clusterconsensus.store.state import StoreState
-from clusterconsensus.store.validation import MAX_TTL_SECONDS
 
-SHORTEST_SECONDS = 2
-"""As in etcd a lease outlives an election."""
+MIN_TTL_SECONDS = 2
+"""As in etcd, every lease is long enough to outlive an election."""
+
+MAX_RENEWALS = 512
+"""Renewals in flight on one stream. Concurrent renewals share a log write."""
 
 
 class Leases:
-    """LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive, LeaseLeases."""
+    """The handlers of LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive and LeaseLeases."""
 
-    def __init__(self, node: Backend) -> None:
-        self._node = node
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
 
-    async def grant(self, request: Any) -> Any:
+    async def grant(self, request: messages.LeaseGrantRequest) -> Response:
         if request.TTL > MAX_TTL_SECONDS:
             raise EtcdError(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
-        ttl = max(request.TTL, SHORTEST_SECONDS)
-        id = request.ID or 1 + self._node.store.chance.randrange(2**63 - 1)
-        result = await self._node.change(GrantLease(id, ttl))
+        ttl = max(request.TTL, MIN_TTL_SECONDS)
+        id = request.ID or 1 + secrets.randbelow(2**63 - 1)
+        result = await self._backend.change(GrantLease(id, ttl))
         return messages.LeaseGrantResponse(
-            header=self._node.header(result.revision), ID=id, TTL=ttl
+            header=self._backend.header(result.revision), ID=id, TTL=ttl
         )
 
-    async def revoke(self, request: Any) -> Any:
-        result = await self._node.change(RevokeLease(request.ID))
-        return messages.LeaseRevokeResponse(header=self._node.header(result.revision))
+    async def revoke(self, request: messages.LeaseRevokeRequest) -> Response:
+        result = await self._backend.change(RevokeLease(request.ID))
+        return messages.LeaseRevokeResponse(header=self._backend.header(result.revision))
 
-    async def keep_alive(self, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
-        async for request in requests:
-            result = await self._node.change(RenewLease(request.ID))
-            assert isinstance(result, LeaseResult)
-            # Without a TTL where the lease is gone: clients take any TTL for a living lease.
-            yield messages.LeaseKeepAliveResponse(
-                header=self._node.header(result.revision), ID=request.ID, TTL=result.ttl
-            )
+    async def keep_alive(
+        self, requests: AsyncIterator[messages.LeaseKeepAliveRequest]
+    ) -> AsyncIterator[Response]:
+        """Renew leases concurrently, and respond in the order of the requests."""
+        renewals: asyncio.Queue[asyncio.Task[Response] | None] = asyncio.Queue()
+        slots = asyncio.Semaphore(MAX_RENEWALS)
 
-    async def time_to_live(self, request: Any) -> Any:
-        def look(state: StoreState) -> tuple[int, list[bytes]] | None:
-            lease = state.leases.get(request.ID)
-            return None if lease is None else (lease.ttl, sorted(lease.keys))
+        async def start_renewals() -> None:
+            try:
+                async for request in requests:
+                    await slots.acquire()
+                    renewals.put_nowait(asyncio.create_task(self._renew(request.ID)))
+            finally:
+                renewals.put_nowait(None)
 
-        found = await self._node.look(look)
-        header = self._node.header()
-        if found is None:
-            return messages.LeaseTimeToLiveResponse(header=header, ID=request.ID, TTL=-1)
-        ttl, keys = found
-        return messages.LeaseTimeToLiveResponse(
-            header=header,
-            ID=request.ID,
-            TTL=int(self._node.store.lease_seconds_left(request.ID)),
-            grantedTTL=ttl,
-            keys=keys if request.keys else (),
+        reader = asyncio.create_task(start_renewals())
+        try:
+            while (renewal := await renewals.get()) is not None:
+                yield await renewal
+                slots.release()
+            await reader
+        finally:
+            queued = [renewals.get_nowait() for _ in range(renewals.qsize())]
+            tasks: list[asyncio.Task[object]] = [reader, *(t for t in queued if t is not None)]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _renew(self, id: int) -> Response:
+        result = await self._backend.change(RenewLease(id))
+        assert isinstance(result, LeaseResult)
+        # The TTL of an expired lease is 0 and thus omitted: clients take any TTL as success.
+        return messages.LeaseKeepAliveResponse(
+            header=self._backend.header(result.revision), ID=id, TTL=result.ttl
         )
 
-    async def leases(self, request: Any) -> Any:
-        found = await self._node.look(lambda state: list(state.leases))
-        return messages.LeaseLeasesResponse(
-            header=self._node.header(), leases=[messages.LeaseStatus(ID=id) for id in found]
+    async def time_to_live(self, request: messages.LeaseTimeToLiveRequest) -> Response:
+        lease = await self._backend.look(lambda state: state.leases.get(request.ID))
+        head = messages.LeaseTimeToLiveResponse(
+            header=self._backend.header(), ID=request.ID, TTL=-1
+        )
+        if lease is None:
+            return head
+        head.TTL = int(self._backend.store.lease_seconds_left(request.ID))
+        head.grantedTTL = lease.ttl
+        return with_list(
+            head,
+            "keys",
+            list(lease.keys) if request.keys else [],
+            lambda key: ITEM_BYTES + len(key),
+            lambda field, keys: field.extend(keys),
+        )
+
+    async def leases(self, request: messages.LeaseLeasesRequest) -> Response:
+        ids = await self._backend.look(lambda state: list(state.leases))
+        return with_list(
+            messages.LeaseLeasesResponse(header=self._backend.header()),
+            "leases",
+            ids,
+            lambda _: ITEM_BYTES,
+            lambda field, run: field.extend(messages.LeaseStatus(ID=id) for id in run),
         )

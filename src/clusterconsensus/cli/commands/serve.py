@@ -1,4 +1,4 @@
-"""``clusterconsensus serve``: a member of a store as a program of its own."""
+"""``clusterconsensus serve``: run a store member as a standalone server."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import signal
 import socket
@@ -19,21 +20,21 @@ from clusterconsensus.cli.exit_deadline import ExitDeadline
 from clusterconsensus.errors import ConsensusError, SettingsError
 from clusterconsensus.settings import Settings
 from clusterconsensus.store import Store
-from clusterconsensus.transport.address import format_address, parse_address
+from clusterconsensus.store.housekeeping import HistoryRetention
 from clusterconsensus.transport.tcp import TcpTransport
 from clusterconsensus.transport.tls import Tls
 
-TROUBLE = 1
-WRONG_OPTIONS = 2
+FAILED = 1
+INVALID_OPTIONS = 2
 
 STOP_SECONDS = 9.0
-"""How long an orderly end may take before it is cut short; nothing is lost by that."""
+"""How long a clean shutdown may take before the process exits anyway, which loses no data."""
 
 _log = logging.getLogger("clusterconsensus.serve")
 
 
 def run(options: argparse.Namespace) -> int:
-    """Serve until somebody ends it; returns the exit status."""
+    """Serve until a signal arrives or the member fails. Return the exit status."""
     logging.basicConfig(
         level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", stream=sys.stderr
     )
@@ -54,6 +55,8 @@ def run(options: argparse.Namespace) -> int:
             directory=options.directory,
             cluster=options.cluster,
             settings=settings,
+            window=_retention(options),
+            quota_bytes=options.quota,
             transport=TcpTransport(
                 options.listen or own, tls=tls, settings=settings, plain_text=options.plain_text
             ),
@@ -68,18 +71,18 @@ def run(options: argparse.Namespace) -> int:
         )
         front = _etcd(options, store, tls)
     except ConsensusError as error:
-        told = str(error).replace(
+        message = str(error).replace(
             "the transport tls=Tls(...)", "--certificate, --key and --authority"
         )
-        told = told.replace("plain_text=True", "--plain-text")
-        sys.stderr.write(f"clusterconsensus: {told}\n")
-        return WRONG_OPTIONS
-    deadline = ExitDeadline(STOP_SECONDS, TROUBLE)
+        message = message.replace("plain_text=True", "--plain-text")
+        sys.stderr.write(f"clusterconsensus: {message}\n")
+        return INVALID_OPTIONS
+    deadline = ExitDeadline(STOP_SECONDS, FAILED)
     try:
         asyncio.run(_serve(store, admin, front, deadline))
     except ConsensusError as error:
-        _log.error("ended: %s", error)
-        return TROUBLE
+        _log.error("the member stopped: %s", error)
+        return FAILED
     finally:
         deadline.cancel()
     return 0
@@ -88,17 +91,42 @@ def run(options: argparse.Namespace) -> int:
 def _etcd(
     options: argparse.Namespace, store: Store, tls: Tls | None
 ) -> AbstractAsyncContextManager[Any]:
-    """What answers clients of etcd, where that is asked for."""
+    """Return the etcd port, or a context that does nothing without ``--etcd``."""
     if not options.etcd:
+        for name, value in vars(options).items():
+            if name.startswith("etcd_") and value:
+                raise SettingsError(f"--{name.replace('_', '-')} requires --etcd")
         return contextlib.nullcontext()
-    from clusterconsensus.etcd.front import EtcdFront
+    from clusterconsensus.etcd.front import PROGRESS_SECONDS, EtcdFront
 
-    host, port = parse_address(options.etcd)
-    if host in ("0.0.0.0", "::"):  # where it listens is not where it is reached
-        host, _ = parse_address(store.participant.member.address)
-    scheme = "http" if tls is None else "https"
-    store.client_addresses = (f"{scheme}://{format_address(host, port)}",)
-    return EtcdFront(store, options.etcd, tls=tls, plain_text=options.plain_text)
+    allow: dict[str, list[str]] = {}
+    for name, permissions in options.etcd_allow or ():
+        allow.setdefault(name, []).extend(permissions)
+    interval = options.etcd_progress_interval
+    return EtcdFront(
+        store,
+        options.etcd,
+        tls=tls,
+        plain_text=options.plain_text,
+        advertise=options.etcd_advertise or (),
+        allow=allow,
+        allow_tls12=options.etcd_allow_tls12,
+        progress_seconds=PROGRESS_SECONDS if interval is None else interval,
+    )
+
+
+def _retention(options: argparse.Namespace) -> HistoryRetention:
+    given = {
+        "revisions": options.history_revisions,
+        "seconds": options.history_age,
+        "bytes": options.history_size,
+    }
+    limits: dict[str, Any] = {
+        name: None if limit == math.inf else limit
+        for name, limit in given.items()
+        if limit is not None or options.no_auto_compaction
+    }
+    return HistoryRetention(**limits)
 
 
 def _tls(options: argparse.Namespace) -> Tls | None:
@@ -112,33 +140,35 @@ def _tls(options: argparse.Namespace) -> Tls | None:
 
 
 def _settings(given: list[tuple[str, str]]) -> Settings:
-    """Settings from ``NAME=VALUE``.
+    """Return the settings given as ``NAME=VALUE``.
 
     Raises:
-        SettingsError: one is not known, or its value makes no sense.
+        SettingsError: a name is unknown or a value is invalid.
     """
     unknown = [name for name, _ in given if name not in Settings.__struct_fields__]
     if unknown:
-        raise SettingsError(f"there is no setting {unknown[0]!r}; docs/settings.md has them all")
+        raise SettingsError(
+            f"there is no setting {unknown[0]!r}; docs/settings.md lists all settings"
+        )
     for name, value in given:
         try:
             msgspec.convert({name: value}, Settings, strict=False)
         except msgspec.ValidationError as error:
-            wanted = str(error).partition(" - at")[0]
-            raise SettingsError(f"--set {name}={value}: {wanted}") from None
+            reason = str(error).partition(" - at")[0]
+            raise SettingsError(f"--set {name}={value}: {reason}") from None
     return msgspec.convert(dict(given), Settings, strict=False).validate()
 
 
 async def _serve(
     store: Store, admin: Any, front: AbstractAsyncContextManager[Any], deadline: ExitDeadline
 ) -> None:
-    """Run the member until a signal comes or it ends by itself."""
+    """Run the member until a signal arrives or it stops by itself."""
     loop = asyncio.get_running_loop()
-    asked = asyncio.Event()
+    stop_requested = asyncio.Event()
 
     def stop() -> None:
         deadline.start()
-        asked.set()
+        stop_requested.set()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.remove_signal_handler(number)  # a second signal ends the process at once
 
@@ -149,18 +179,18 @@ async def _serve(
         await fronts.enter_async_context(front)
         member = store.participant.member
         _log.info(
-            "member %s takes part at %s, and answers clients at %s",
+            "member %s started: peer address %s, client address %s",
             member.id,
             member.address,
             admin.address,
         )
-        tell_service_manager(f"READY=1\nSTATUS=member {member.id} takes part")
+        notify_service_manager(f"READY=1\nSTATUS=member {member.id} is running")
         closed = asyncio.ensure_future(store.participant.wait_closed())
-        stopping = asyncio.ensure_future(asked.wait())
+        stopping = asyncio.ensure_future(stop_requested.wait())
         try:
             await asyncio.wait((closed, stopping), return_when=asyncio.FIRST_COMPLETED)
         finally:
-            tell_service_manager("STOPPING=1")
+            notify_service_manager("STOPPING=1")
             stopping.cancel()
             stop()
             await fronts.aclose()
@@ -168,12 +198,12 @@ async def _serve(
         await closed
 
 
-def tell_service_manager(text: str) -> None:
-    """Tell systemd, or whoever listens at ``NOTIFY_SOCKET``, how this service is (sd_notify)."""
+def notify_service_manager(text: str) -> None:
+    """Report the service's state to ``NOTIFY_SOCKET``, where systemd listens (sd_notify)."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return
     if address.startswith("@"):  # in Linux's abstract namespace
         address = "\0" + address[1:]
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as told, contextlib.suppress(OSError):
-        told.sendto(text.encode(), address)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock, contextlib.suppress(OSError):
+        sock.sendto(text.encode(), address)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import math
 import socket
+from collections.abc import Callable
 from typing import Any
 
 from clusterconsensus.cli.parsers import values
@@ -52,6 +54,30 @@ def setting(text: str) -> tuple[str, str]:
     return name, value
 
 
+def grants(text: str) -> list[tuple[str, list[str]]]:
+    """Parse permissions by common name, such as ``patroni=read+submit,backup=admin``."""
+    parsed = []
+    for each in text.split(","):
+        name, _, permissions = map(str.strip, each.rpartition("="))
+        if not name:
+            raise argparse.ArgumentTypeError(f"must be NAME=PERMISSION+..., not {each!r}")
+        parsed.append((name, permissions.split("+")))
+    return parsed
+
+
+def or_unlimited(parse: Callable[[str], float]) -> Callable[[str], float]:
+    """Extend a parser to read ``unlimited`` as infinity."""
+    return lambda text: math.inf if text == "unlimited" else parse(text)
+
+
+class _Extend(argparse.Action):
+    """Joins the lists of a repeated option. They replace its default from the environment."""
+
+    def __call__(self, parser: Any, namespace: Any, items: Any, option: str | None = None) -> None:
+        earlier = getattr(namespace, self.dest)
+        setattr(namespace, self.dest, [*earlier, *items] if isinstance(earlier, list) else items)
+
+
 def add_to(commands: Commands) -> None:
     """Add ``serve``."""
     serve = add_command(
@@ -69,6 +95,10 @@ def add_to(commands: Commands) -> None:
     def option(name: str, default: str | None = None, required: bool = False, **more: Any) -> None:
         default = from_environment(name.replace("-", "_"), default)
         serve.add_argument(f"--{name}", default=default, required=required and not default, **more)
+
+    def flag(name: str, help: str) -> None:
+        is_set = (from_environment(name.replace("-", "_")) or "").lower() in ("1", "true", "yes")
+        serve.add_argument(f"--{name}", action="store_true", default=is_set, help=help)
 
     option(
         "name",
@@ -112,6 +142,58 @@ def add_to(commands: Commands) -> None:
         help="address to listen on for etcd v3 clients such as etcdctl (usually port 2379)",
     )
     option(
+        "etcd-advertise",
+        type=lambda text: [url.strip().removesuffix("/") for url in text.split(",")],
+        action=_Extend,
+        metavar="URL,...",
+        help="URLs of this member in etcd's member list (default: derived from --etcd)",
+    )
+    option(
+        "etcd-allow",
+        type=grants,
+        action=_Extend,
+        metavar="NAME=PERMISSIONS,...",
+        help="permissions on the etcd port for certificates with this common name, such as "
+        "patroni=read+submit; the permissions are read, submit and admin",
+    )
+    flag("etcd-allow-tls12", "accept TLS 1.2 on the etcd port, in addition to TLS 1.3")
+    option(
+        "etcd-progress-interval",
+        type=values.duration,
+        metavar="DURATION",
+        help="time between progress notifications for idle etcd watches (default 5s)",
+    )
+    option(
+        "quota",
+        type=values.size,
+        metavar="SIZE",
+        help="size limit of the store; must be the same on every host (default: keep the "
+        "cluster's limit, initially 2GiB)",
+    )
+    option(
+        "history-revisions",
+        type=or_unlimited(values.whole_number(0, 2**63 - 1)),
+        metavar="N",
+        help="number of revisions to keep in the history, or 'unlimited' (default 10000)",
+    )
+    option(
+        "history-age",
+        type=or_unlimited(values.duration),
+        metavar="DURATION",
+        help="maximum age of the history, or 'unlimited' (default 1h)",
+    )
+    option(
+        "history-size",
+        type=or_unlimited(values.size),
+        metavar="SIZE",
+        help="maximum memory of the history, or 'unlimited' (default 64MiB)",
+    )
+    flag(
+        "no-auto-compaction",
+        "leave compaction to clients such as Kubernetes: the --history options default to "
+        "'unlimited'",
+    )
+    option(
         "probes",
         type=values.address,
         metavar="HOST:PORT",
@@ -125,10 +207,8 @@ def add_to(commands: Commands) -> None:
         help="cluster name (default %(default)s)",
     )
     add_tls(serve, "member")
-    serve.add_argument(
-        "--plain-text",
-        action="store_true",
-        default=(from_environment("plain_text") or "").lower() in ("1", "true", "yes"),
+    flag(
+        "plain-text",
         help="allow non-loopback addresses without TLS; anyone who can connect gets full access",
     )
     serve.add_argument(
