@@ -1,0 +1,156 @@
+"""Combines concurrent calls into one request.
+
+The calls of one event loop iteration form a batch, and so do those that queue up while the limit
+of batches is in flight. A lone call never waits for a timer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+from clusterconsensus.errors import OverloadedError
+
+MAX_CALLS = 128
+MAX_BYTES = 256 * 1024
+"""The limits of one batch. A larger call travels alone."""
+GRACE_SECONDS = 0.05
+"""A call may outlast its deadline by this much to get its batch's more precise error."""
+
+PENDING = object()
+"""The outcome of a call whose batch is still in flight."""
+
+
+class BatchedCall:
+    """One call. Its ``outcome`` is a result, an exception or ``PENDING``."""
+
+    __slots__ = ("alone", "batch", "deadline", "outcome", "payload", "timer", "waiter")
+    timer: asyncio.TimerHandle
+    waiter: asyncio.Future[None]
+
+    def __init__(self, payload: bytes, alone: bool) -> None:
+        self.payload = payload
+        self.alone = alone
+        self.deadline = 0.0
+        self.outcome: Any = PENDING
+        self.batch: _Batch | None = None
+
+    def wake(self) -> None:
+        if not self.waiter.done():
+            self.waiter.set_result(None)
+
+
+class _Batch:
+    __slots__ = ("callers", "task")
+
+    def __init__(self, callers: int) -> None:
+        self.callers = callers
+        self.task = asyncio.current_task()
+
+
+class Batcher:
+    """A queue of calls of one kind.
+
+    Arguments:
+        send: Sends payloads with a deadline, and returns the outcome of each.
+        max_in_flight: The limit of concurrent batches.
+    """
+
+    def __init__(
+        self, send: Callable[[list[bytes], float], Awaitable[Sequence[Any]]], max_in_flight: int
+    ) -> None:
+        self._send = send
+        self._max_in_flight = max_in_flight
+        self._queue: OrderedDict[BatchedCall, None] = OrderedDict()
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._starting: asyncio.Task[None] | None = None
+
+    async def run(self, call: BatchedCall, deadline: float) -> Any:
+        """Send a call unless it was sent before, and return its outcome as of the deadline.
+
+        **Cancellation** withdraws a queued call. A batch stops once all its calls are cancelled.
+
+        Raises:
+            OverloadedError: the call timed out in the queue, and was not sent.
+        """
+        if call.outcome is not PENDING:
+            return call.outcome
+        loop = asyncio.get_running_loop()
+        call.deadline, call.waiter = deadline, loop.create_future()
+        call.timer = loop.call_at(deadline, call.wake)
+        if call.batch is None:
+            self._queue[call] = None
+            self._start()
+        try:
+            await call.waiter
+        except asyncio.CancelledError:
+            if (batch := call.batch) is not None:
+                batch.callers -= 1
+                if not batch.callers and batch.task is not None:
+                    batch.task.cancel()
+            raise
+        finally:
+            call.timer.cancel()
+            self._queue.pop(call, None)
+        if call.batch is None:
+            raise OverloadedError(
+                f"timed out before it was sent: this client has reached its limit of "
+                f"{self._max_in_flight} requests in flight"
+            )
+        return call.outcome
+
+    async def drain(self) -> None:
+        """Wait until no batch is in flight."""
+        while self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def _start(self) -> None:
+        if self._queue and self._starting is None and len(self._tasks) < self._max_in_flight:
+            task = self._starting = asyncio.create_task(self._send_next(), name="store request")
+            self._tasks[task] = None
+            task.add_done_callback(self._on_done)
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        del self._tasks[task]
+        if self._starting is task:
+            self._starting = None
+        self._start()
+
+    def _take(self) -> list[BatchedCall]:
+        taken: list[BatchedCall] = []
+        size = 0
+        while self._queue and len(taken) < MAX_CALLS:
+            call = next(iter(self._queue))
+            size += len(call.payload)
+            if taken and (call.alone or taken[0].alone or size > MAX_BYTES):
+                break
+            del self._queue[call]
+            if not call.waiter.done():
+                taken.append(call)
+        return taken
+
+    async def _send_next(self) -> None:
+        if self._starting is None:  # an eager task factory runs this inside _start
+            await asyncio.sleep(0)
+        taken = self._take()
+        self._starting = None
+        self._start()
+        if not taken:
+            return
+        batch, deadline = _Batch(len(taken)), max(call.deadline for call in taken)
+        for call in taken:
+            call.batch = batch
+            if deadline - call.deadline <= GRACE_SECONDS:
+                call.timer.cancel()
+        try:
+            outcomes = await self._send([call.payload for call in taken], deadline)
+            for call, outcome in zip(taken, outcomes, strict=True):
+                call.outcome = outcome
+        except Exception as error:
+            for call in taken:
+                call.outcome = error
+        finally:
+            for call in taken:
+                call.wake()

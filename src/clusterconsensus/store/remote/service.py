@@ -1,0 +1,129 @@
+"""Serves a store at the HTTP and gRPC client ports.
+
+The permissions that a request needs follow from its content. Results are immutable, so they are
+encoded after the read, one slice at a time and only as fast as the client takes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterator
+from inspect import isawaitable
+from typing import Any
+
+import msgspec
+
+from clusterconsensus import calls
+from clusterconsensus.calls import Permission
+from clusterconsensus.errors import ApplyError, InvalidChangeError
+from clusterconsensus.participant import Participant
+from clusterconsensus.store.codec import to_change
+from clusterconsensus.store.errors import StoreError
+from clusterconsensus.store.operations import Change, Transaction
+from clusterconsensus.store.permissions import required_permissions
+from clusterconsensus.store.remote import wire
+from clusterconsensus.store.remote.json_results import encode_json
+from clusterconsensus.store.remote.watch_server import WatchServer
+from clusterconsensus.store.state import StoreState
+from clusterconsensus.store.validation import changes_something
+from clusterconsensus.transport.http.paths import FRAMES_TYPE
+from clusterconsensus.transport.responder import Body, Caller, Content
+
+CHANGES_PER_SLICE = 1024
+
+
+class StoreService:
+    """Implements ``StateService`` for a store."""
+
+    def __init__(self, participant: Participant[Any], state: StoreState) -> None:
+        self._participant = participant
+        self._access = participant.client_access
+        self._state = state
+        self.watches = WatchServer(participant, state)
+
+    async def submit(self, call: calls.Submit, caller: Caller) -> Body:
+        self._access.check_batch(call)
+        changes: list[Change] = []
+        for plain in call.changes:
+            try:
+                change = to_change(plain)
+                needed = required_permissions(change)
+            except (msgspec.ValidationError, RecursionError) as error:
+                raise InvalidChangeError(
+                    f"change {len(changes)} of the batch is not a store operation: {error}"
+                ) from None
+            calls.demand_all(needed, caller.permissions)
+            changes.append(change)
+            if len(changes) % CHANGES_PER_SLICE == 0:
+                await asyncio.sleep(0)
+        first = changes[0]
+        is_single = len(changes) == 1 and not call.session
+        if is_single and isinstance(first, Transaction) and not changes_something(first):
+            results = [await self._look(first, call.timeout_seconds)]
+        else:
+            calls.demand_all({Permission.SUBMIT}, caller.permissions)  # it takes room in the log
+            call = msgspec.structs.replace(call, changes=changes)
+            results = await self._access.submit(call, caller.name)
+        if caller.accepts_frames:
+            framed = [
+                wire.Failed(calls.failure(each)) if isinstance(each, ApplyError) else each
+                for each in results
+            ]
+            return Body(_content(wire.encode_results(framed)), FRAMES_TYPE)
+        named = [
+            {"error": calls.failure(each)} if isinstance(each, ApplyError) else {"value": each}
+            for each in results
+        ]
+        return Body(_content(encode_json(named)))
+
+    async def _look(self, transaction: Transaction, timeout: float | None) -> object:
+        """Execute a read-only transaction without the log."""
+        try:
+            return await self._participant.read(
+                lambda _: self._state.look(transaction), timeout=timeout
+            )
+        except StoreError as error:
+            return ApplyError(type(error).__name__, str(error))
+
+    async def read(self, call: calls.Read, caller: Caller) -> Body:
+        question = call.question
+        if isinstance(question, list) and question[:1] == ["follow"]:
+            # Otherwise a partitioned member would report "no events" to a long poll forever.
+            await self.watches.current_revision()
+        result = await self._participant.read(
+            lambda _: self._state.query(question),
+            consistency=call.consistency,
+            max_staleness_seconds=call.max_staleness_seconds,
+            timeout=call.timeout_seconds,
+        )
+        if isawaitable(result):
+            result = await result
+        if caller.accepts_frames and isinstance(result, list):
+            return Body(_content(wire.encode_results(result)), FRAMES_TYPE)
+        return Body(_content(encode_json(result)))
+
+    async def watch(self, request: bytes, caller: Caller) -> Body:
+        return await self.watches.handle(request, caller.name)
+
+
+def _content(parts: Iterator[bytes]) -> Content:
+    """Return a small body whole, and a large one as chunks that are encoded on demand."""
+    chunk = _next_chunk(parts)
+    return chunk if len(chunk) < wire.SLICE_BYTES else _chunks(chunk, parts)
+
+
+async def _chunks(chunk: bytes, parts: Iterator[bytes]) -> AsyncGenerator[bytes, None]:
+    while chunk:
+        yield chunk
+        await asyncio.sleep(0)
+        chunk = _next_chunk(parts)
+
+
+def _next_chunk(parts: Iterator[bytes]) -> bytes:
+    taken, size = [], 0
+    for part in parts:
+        taken.append(part)
+        size += len(part)
+        if size >= wire.SLICE_BYTES:
+            break
+    return b"".join(taken)
