@@ -10,6 +10,7 @@ change as it would arrive from its own MessagePack: a dict for a dataclass or a 
 
 from __future__ import annotations
 
+from collections.abc import Set
 from enum import StrEnum
 from typing import Any, Literal
 
@@ -215,10 +216,14 @@ def demand(call: Call | type[Any], held: frozenset[Permission]) -> None:
     Raises:
         DeniedError: the one that it needs is not among them.
     """
-    needed = permission(call)
-    if needed not in held:
+    demand_all({permission(call)}, held)
+
+
+def demand_all(needed: Set[Permission], held: frozenset[Permission]) -> None:
+    """Raise ``DeniedError`` unless the caller holds all the needed permissions."""
+    if not needed <= held:
         raise DeniedError(
-            f"this needs the permission {needed.value!r}; the caller has "
+            f"this needs the permission {min(needed - held).value!r}; the caller has "
             f"{', '.join(sorted(held)) or 'none'}"
         )
 

@@ -34,7 +34,7 @@ class Channel:
         connect: Returns a connector for the addresses.
         random_bits: The source of session names.
         accept: The preferred media type of responses.
-        on_fork: Called on first use in a forked child, after the channel has been replaced.
+        on_replaced: Called when ``failover`` and ``session`` are new: after a fork or a reopening.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class Channel:
         name: str | None,
         cluster_id: str | None,
         accept: str = JSON_TYPE,
-        on_fork: Callable[[], None] = lambda: None,
+        on_replaced: Callable[[], None] = lambda: None,
     ) -> None:
         self._addresses = [addresses] if isinstance(addresses, str) else [*dict.fromkeys(addresses)]
         if not self._addresses:
@@ -61,7 +61,7 @@ class Channel:
         self._random_bits = random_bits
         self._name = name
         self._accept = accept
-        self._on_fork = on_fork
+        self._on_replaced = on_replaced
         self._affinity: LoopAffinity | None = None
         self._reset(cluster_id or "")
 
@@ -79,6 +79,7 @@ class Channel:
         self.check_process()
         if self._affinity is not None and not self.failover.is_open:
             self._reset(self.failover.cluster_id)  # it is reopened, perhaps in another loop
+            self._on_replaced()
         self._affinity = LoopAffinity("this client", "one client for each event loop")
         self.failover.is_open = True
 
@@ -103,7 +104,7 @@ class Channel:
         self._affinity = None
         self._reset(parents.cluster_id)
         self.session.rename()
-        self._on_fork()
+        self._on_replaced()
         if parents.is_open:
             self.open()
 

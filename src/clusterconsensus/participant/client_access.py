@@ -79,8 +79,8 @@ class ClientAccess:
         """Request the end of a session."""
         self._serving().client_sessions.close(session, caller)
 
-    async def submit(self, call: calls.Submit, caller: str) -> list[Any]:
-        """Apply a client's batch, and return a result or an ``ApplyError`` for each change."""
+    def check_batch(self, call: calls.Submit) -> None:
+        """Raise ``InvalidChangeError`` if a submit is malformed, whatever its changes are."""
         if not call.changes:
             raise InvalidChangeError("a submit needs at least one change")
         # Local callers are trusted with larger batches; a remote one must not stall the member.
@@ -92,6 +92,10 @@ class ClientAccess:
             )
         if bool(call.session) != bool(call.number):
             raise InvalidChangeError("'session' and 'number' must be given together")
+
+    async def submit(self, call: calls.Submit, caller: str) -> list[Any]:
+        """Apply a client's batch, and return a result or an ``ApplyError`` for each change."""
+        self.check_batch(call)
         if call.session:
             return await self.submit_in_session(
                 call.session,

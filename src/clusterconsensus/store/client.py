@@ -1,39 +1,46 @@
-"""``StoreClient``: a store from outside, for programs that are no members of its cluster."""
+"""``StoreClient``: a store for programs that are not members of its cluster."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import os
 from collections.abc import Sequence
-from functools import partial
-from typing import Any, Self
+from weakref import WeakSet
 
 import msgspec
 
-from clusterconsensus.client import Client
-from clusterconsensus.errors import ApplyError, ConsensusError, OutcomeUnknownError
+from clusterconsensus import calls
+from clusterconsensus.client.channel import TIMEOUT_SECONDS, Channel, http_connector, inherited
+from clusterconsensus.client.connector import Connector
+from clusterconsensus.errors import (
+    DeniedError,
+    NotAppliedError,
+    OutcomeUnknownError,
+    ParticipantClosedError,
+)
 from clusterconsensus.runtime.environment import boot_seconds
 from clusterconsensus.store.api import BaseStore, Consistency, WatchStream
-from clusterconsensus.store.codec import follow_result, result_of
-from clusterconsensus.store.errors import refusal
+from clusterconsensus.store.codec import follow_result
 from clusterconsensus.store.operations import (
     Change,
-    Event,
     Follow,
     FollowResult,
     Range,
     RangeResult,
     Result,
 )
+from clusterconsensus.store.remote.requests import RENEWALS, Requests
+from clusterconsensus.store.remote.watch_feed import WatchFeed
+from clusterconsensus.store.remote.watches import RemoteWatch
 from clusterconsensus.store.validation import check, check_question
+from clusterconsensus.transport.http.paths import FRAMES_TYPE, JSON_TYPE
+from clusterconsensus.transport.tls import Tls
 
-FOLLOW_SECONDS = 5.0
-"""How long a member waits for events before it says that there were none. Twice as long it is given
-to answer, before the next one is asked."""
+_REVISION_ONLY = Range(b"\0", count_only=True)
 
 
 class StoreClient(BaseStore):
-    """The verbs and recipes of a ``Store``, over HTTP to any of its members.
+    """The methods and recipes of a ``Store``, over HTTP to any of its members.
 
     ::
 
@@ -41,53 +48,100 @@ class StoreClient(BaseStore):
             async with store.lock("nightly-import"):
                 ...
 
+    Concurrent calls are batched, and all watches share one connection. The client leaves a member
+    that is down, frozen, partitioned or removed. In a forked child it starts afresh: the parent
+    keeps its session, leases and watches.
+
     Arguments:
-        addresses: Where members answer HTTP.
+        addresses: The HTTP addresses of one or more members: ``"host:port"``,
+            ``"http://host:port"``, ``"https://host:port"`` or ``"unix:/path"``.
         cluster: The cluster's name.
-        options: What else ``Client`` takes: ``tls``, ``timeout``, ``name``.
+        tls: This program's certificate and the CA that it trusts; None for plain HTTP.
+        timeout: The default timeout of a call, in seconds.
+        name: A name for the session, as for ``Client``. Several clients may have the same.
+        cluster_id: The id that the cluster must have; by default the first one seen. Calls and
+            watches raise ``WrongClusterError`` if only members of another cluster respond.
+
+    Raises:
+        TransportError: an address or a file of ``tls`` cannot be used.
     """
 
-    def __init__(self, addresses: Sequence[str], cluster: str = "store", **options: Any) -> None:
+    def __init__(
+        self,
+        addresses: str | Sequence[str],
+        cluster: str = "store",
+        *,
+        tls: Tls | None = None,
+        timeout: float = TIMEOUT_SECONDS,
+        name: str | None = None,
+        cluster_id: str | None = None,
+    ) -> None:
         super().__init__()
-        self._client = Client(addresses, cluster, **options)
-        self._follow_timeout = 2 * FOLLOW_SECONDS * len(addresses)
-        self._beginnings: set[asyncio.Task[int]] = set()
-        """Of watches that have just been opened: from where on each tells."""
+        self._channel = Channel(
+            addresses,
+            cluster,
+            lambda listed: self._make_connector(listed, cluster, tls),
+            self._random_bits,
+            timeout=timeout,
+            name=name,
+            cluster_id=cluster_id,
+            accept=f"{FRAMES_TYPE}, {JSON_TYPE}",
+            on_replaced=self._attach,
+        )
+        self._attach()
+        _clients.add(self)
+
+    def _make_connector(self, addresses: Sequence[str], cluster: str, tls: Tls | None) -> Connector:
+        return http_connector(addresses, cluster, tls)
+
+    def _random_bits(self, bits: int) -> int:
+        return self.chance.getrandbits(bits)
+
+    def _attach(self) -> None:
+        """Create the parts that depend on the channel's connections."""
+        failover = self._channel.failover
+        outage_seconds = max(
+            self._channel.timeout, TIMEOUT_SECONDS * min(3, len(failover.addresses))
+        )
+        self._requests = Requests(failover, self._channel.session)
+        self._feed = WatchFeed(failover, outage_seconds, self._random_bits)
+        self._starts: dict[asyncio.Task[int], None] = {}
+        """The reads that determine where new watches start."""
+        self._unsent_start: asyncio.Task[int] | None = None
 
     async def start(self) -> None:
-        """Be ready to ask."""
-        await self._client.__aenter__()
+        """Bind the client to the running event loop. It connects on first use."""
+        self._channel.open()
 
     async def aclose(self) -> None:
-        """Let go of everything that is held here, and close the connections."""
-        await self.settle()
-        await self._client.aclose()
+        """Release this client's locks and leases, end its watches, and close its connections."""
+        self._channel.check_process()
+        if not self._channel.failover.is_open:
+            return
+        self._channel.check()
+        try:
+            await self.settle()
+        finally:
+            try:
+                await self._channel.aclose()
+            finally:
+                await self._feed.aclose()
+        await self._requests.drain()
+        await asyncio.gather(*self._starts, return_exceptions=True)
 
     def now(self) -> float:
         return boot_seconds()
 
     async def change(self, change: Change, *, timeout: float | None = None) -> Result:
         check(change)
-        if self._beginnings:
-            # A watch tells what is changed behind it.
-            await asyncio.wait(self._beginnings, timeout=timeout)
-        try:
-            fields = await self._client.submit(msgspec.to_builtins(change), timeout=timeout)
-        except ApplyError as error:
-            raise refusal(error) from None
-        except OutcomeUnknownError as error:
-            error.typed = partial(result_of, change)
-            raise
-        result: Result = result_of(change, fields)
-        return result
+        deadline = self._channel.deadline(timeout)
+        if self._starts and not isinstance(change, RENEWALS):
+            await self._wait_for_watches(deadline)
+        return await self._requests.change(change, deadline)
 
     async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> Result:
-        """See ``BaseStore``."""
-        [found] = await self._client.retry(error, timeout=timeout)
-        if isinstance(found, ApplyError):
-            raise refusal(found)
-        result: Result = found if error.typed is None else error.typed(found)
-        return result
+        deadline = self._channel.deadline(timeout)
+        return await self._requests.retry(error, deadline)
 
     async def ask_all(
         self,
@@ -98,66 +152,92 @@ class StoreClient(BaseStore):
     ) -> list[RangeResult]:
         for question in questions:
             check_question(question)
-        found = await self._client.read(
-            msgspec.to_builtins(questions), consistency=consistency, timeout=timeout
-        )
-        return [result_of(*each) for each in zip(questions, found, strict=True)]
+        deadline = self._channel.deadline(timeout)
+        if self._starts and consistency != "local":
+            await self._wait_for_watches(deadline)
+        return await self._requests.read(questions, consistency, deadline)
+
+    async def _feature_level(self, timeout: float | None = None) -> int:
+        """Return the level in the latest response; 0 if that member is too old to report one."""
+        deadline = self._channel.deadline(timeout)
+        failover = self._channel.failover
+        if failover.info is None:
+            try:
+                await self._channel.session.ensure_open(deadline)  # a change is about to need it
+            except DeniedError:
+                await self._requests.read([_REVISION_ONLY], "linearizable", deadline)
+        return 0 if failover.info is None else failover.info.feature_level
+
+    # -- watches
 
     def watch_range(self, question: Range) -> WatchStream:
         check_question(question)
-        return _Polling(self, question)
+        self._channel.check()
+        feed = self._feed
+
+        def check_usable() -> None:
+            self._channel.check()
+            self._channel.failover.check_open()
+            if feed is not self._feed:
+                raise ParticipantClosedError(
+                    "the watch was opened before a fork, or before the client was reopened"
+                )
+
+        return RemoteWatch(feed.subscriptions, question, self._find_start, check_usable)
+
+    def _find_start(self) -> asyncio.Task[int]:
+        """Return a task that reads the next revision. Watches share it only until it is sent."""
+
+        async def read() -> int:
+            await asyncio.sleep(0)  # also with an eager task factory
+            self._unsent_start = None
+            deadline = self._channel.deadline(None)
+            [result] = await self._requests.read([_REVISION_ONLY], "linearizable", deadline)
+            return result.revision + 1
+
+        if self._unsent_start is None or self._unsent_start.done():
+            task = self._unsent_start = asyncio.create_task(read(), name="store watch start")
+            self._starts[task] = None
+            task.add_done_callback(self._starts.pop)
+            task.add_done_callback(lambda _: task.cancelled() or task.exception())  # may go unread
+        return self._unsent_start
+
+    async def _wait_for_watches(self, deadline: float) -> None:
+        """Hold a call back until earlier watches have started, so that they cannot miss a change
+        that it makes, or one that comes after what it reads."""
+        seconds = deadline - asyncio.get_running_loop().time()
+        _, pending = await asyncio.wait(self._starts, timeout=seconds)
+        if pending:
+            raise NotAppliedError("timed out waiting for an earlier watch to reach the cluster")
 
     async def follow(self, question: Follow) -> FollowResult:
-        """What a member tells of what comes next."""
-        return follow_result(
-            await self._client.read(
-                msgspec.to_builtins(question), consistency="local", timeout=self._follow_timeout
-            )
+        """Make one long poll for the events of a range. Most programs should use ``watch``."""
+        check_question(question)
+        members = len(self._channel.failover.addresses)
+        deadline = self._channel.deadline(self._channel.timeout + members * question.seconds)
+        answer = await self._channel.call(
+            calls.Read(question=question, consistency="local"), deadline
         )
+        return follow_result(msgspec.json.decode(answer.body))
 
     def begin_now(self, question: Range) -> asyncio.Task[int]:
-        """Find out which revision is the next one."""
-
-        async def ask() -> int:
-            asked = msgspec.structs.replace(question, revision=0, count_only=True)
-            return (await self.ask(asked)).revision + 1
-
-        task = asyncio.create_task(ask())
-        self._beginnings.add(task)
-        task.add_done_callback(self._beginnings.discard)
-        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # heard or not
+        """Return a task that finds the revision at which a watch opened now would start."""
+        check_question(question)
+        self._channel.check()
+        self._unsent_start = None  # the caller may cancel the task, so it is not shared
+        task, self._unsent_start = self._find_start(), None
         return task
 
 
-class _Polling:
-    """A watch that asks one member after the other for what comes next."""
+_clients: WeakSet[StoreClient] = WeakSet()
 
-    def __init__(self, store: StoreClient, question: Range) -> None:
-        self._store = store
-        self._question = question
-        self._next = question.revision
-        self._beginning = None if question.revision else store.begin_now(question)
-        self._told: deque[tuple[int, tuple[Event, ...]]] = deque()
 
-    def __aiter__(self) -> Self:
-        return self
+def _after_fork() -> None:
+    """Forget the parent's leases and tasks, so that the child neither renews nor revokes them."""
+    for client in _clients:
+        inherited.append(vars(client).copy())
+        BaseStore.__init__(client)
 
-    async def __anext__(self) -> tuple[int, tuple[Event, ...]]:
-        if self._beginning is not None:
-            try:
-                self._next = await asyncio.shield(self._beginning)
-            except ConsensusError:
-                self._beginning = self._store.begin_now(self._question)  # for whoever asks again
-                raise
-            self._beginning = None
-        while not self._told:
-            asked = Follow(self._question.key, self._question.range_end, self._next, FOLLOW_SECONDS)
-            found = await self._store.follow(asked)
-            self._told.extend(found.revisions)
-            self._next = found.next
-        return self._told.popleft()
 
-    async def aclose(self) -> None:
-        """Nothing is held anywhere."""
-        if self._beginning is not None:
-            self._beginning.cancel()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

@@ -36,6 +36,7 @@ from clusterconsensus.store.housekeeping import HistoryRetention, Housekeeping
 from clusterconsensus.store.keys import Text, end_of
 from clusterconsensus.store.limits import LIMITS_LEVEL, MAX_INTEGER
 from clusterconsensus.store.operations import Announce, Change, Range, RangeResult, Result
+from clusterconsensus.store.remote.service import StoreService
 from clusterconsensus.store.staleness import BoundedStalenessWatch
 from clusterconsensus.store.state import StoreState
 from clusterconsensus.store.validation import check, check_question
@@ -79,6 +80,7 @@ class StoreOnParticipant(BaseStore):
         super().__init__()
         self.participant = participant
         self.state = state
+        participant.client_access.service = StoreService(participant, state)
         self._clock = clock
         self._housekeeping = Housekeeping(
             state,

@@ -23,7 +23,11 @@ from clusterconsensus.store.validation import end_of
 
 
 async def poll(
-    failover: Failover, address: str, subscriptions: Subscriptions, seconds: float, patience_seconds: float
+    failover: Failover,
+    address: str,
+    subscriptions: Subscriptions,
+    seconds: float,
+    patience_seconds: float,
 ) -> None:
     """Wait up to ``seconds`` for events, and deliver them. Raises as ``Failover.post``."""
     subscriptions.remove_abandoned()
@@ -37,7 +41,9 @@ async def poll(
     follow = Follow(min(firsts), b"\0" if None in ends else max(ends), oldest, seconds)
     request = msgspec.json.encode(calls.Read(question=follow))
     try:
-        answer = await failover.post(address, "read", {}, request, seconds + patience_seconds, math.inf)
+        answer = await failover.post(
+            address, "read", {}, request, seconds + patience_seconds, math.inf
+        )
     except CompactedError as error:
         for cursor in cursors.values():
             if cursor.next == oldest:
@@ -45,7 +51,9 @@ async def poll(
         return
     result = follow_result(msgspec.json.decode(answer.body))
     # Such a member may report a revision twice.
-    events = [(revision, event) for revision, part in dict(result.revisions).items() for event in part]
+    events = [
+        (revision, event) for revision, part in dict(result.revisions).items() for event in part
+    ]
     by_key = sorted(range(len(events)), key=lambda index: events[index][1].kv.key)
     keys = [events[index][1].kv.key for index in by_key]
     for id, (first, end) in bounds.items() if events else ():

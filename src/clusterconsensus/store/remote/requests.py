@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Sequence
 from copy import copy
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -19,11 +19,33 @@ from clusterconsensus import calls
 from clusterconsensus.client.connector import ResponseLostError
 from clusterconsensus.client.failover import MEMBER_ERRORS, PATIENCE, Answer, Failover
 from clusterconsensus.client.session import ClientSession, decode_results
-from clusterconsensus.errors import ApplyError, ConsensusError, InvalidChangeError, NotAppliedError, Outcome, OutcomeUnknownError, ReadFailedError, SessionExpiredError, SettingsError
+from clusterconsensus.errors import (
+    ApplyError,
+    ConsensusError,
+    InvalidChangeError,
+    NotAppliedError,
+    Outcome,
+    OutcomeUnknownError,
+    ReadFailedError,
+    SessionExpiredError,
+    SettingsError,
+)
 from clusterconsensus.shared_retry import answer_to
 from clusterconsensus.store.codec import result_of
-from clusterconsensus.store.errors import BatchLimitError, InvalidOperationError, StoreError, refusal
-from clusterconsensus.store.operations import Change, Range, RangeResult, RenewLease, Result, Transaction
+from clusterconsensus.store.errors import (
+    BatchLimitError,
+    InvalidOperationError,
+    StoreError,
+    refusal,
+)
+from clusterconsensus.store.operations import (
+    Change,
+    Range,
+    RangeResult,
+    RenewLease,
+    Result,
+    Transaction,
+)
 from clusterconsensus.store.remote import wire
 from clusterconsensus.store.remote.batching import GRACE_SECONDS, PENDING, BatchedCall, Batcher
 from clusterconsensus.store.validation import changes_something
@@ -178,7 +200,9 @@ class Requests:
         """Read ranges at one revision; see ``BaseStore.ask_all``."""
         batcher = self._reads.get(consistency)
         if batcher is None:
-            raise SettingsError(f"consistency must be 'linearizable' or 'local', not {consistency!r}")
+            raise SettingsError(
+                f"consistency must be 'linearizable' or 'local', not {consistency!r}"
+            )
         payload = _to_json(list(ranges), _ranges_decoder, InvalidOperationError)[1:-1]
         is_one_key = len(ranges) == 1 and not ranges[0].range_end
         outcome = await batcher.run(BatchedCall(payload, not is_one_key), deadline)
@@ -217,7 +241,9 @@ def _to_json(value: object, decoder: msgspec.msgpack.Decoder[Any], kind: type[Ex
 async def _outcomes(answer: Answer) -> list[Any]:
     """Return the result or the error of each change in a response."""
     try:
-        decoded = await wire.decode_results(answer.body) if answer.is_frames else decode_results(answer)
+        decoded = (
+            await wire.decode_results(answer.body) if answer.is_frames else decode_results(answer)
+        )
     except (ResponseLostError, msgspec.DecodeError) as error:
         raise OutcomeUnknownError(f"cannot decode the response: {error}") from error
     results = (calls.error(each.failure) if type(each) is wire.Failed else each for each in decoded)
@@ -228,7 +254,9 @@ def _refused(error: ConsensusError, count: int) -> list[Any]:
     """Return the outcomes of the calls in a batch that failed as a whole."""
     if count == 1:
         return [error]
-    is_general = isinstance(error, MEMBER_ERRORS) or (error.retryable and not isinstance(error, StoreError))
+    is_general = isinstance(error, MEMBER_ERRORS) or (
+        error.retryable and not isinstance(error, StoreError)
+    )
     if error.outcome is Outcome.NOT_APPLIED and not is_general:
         return [_SEND_ALONE] * count
     return [copy(error) for _ in range(count)]

@@ -17,7 +17,14 @@ import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.client.connector import ConnectError, Response, ResponseLostError
-from clusterconsensus.client.failover import MAX_PAUSE_SECONDS, MEMBER_ERRORS, PATIENCE, PAUSE_SECONDS, UPLOAD_BYTES_PER_SECOND, Failover
+from clusterconsensus.client.failover import (
+    MAX_PAUSE_SECONDS,
+    MEMBER_ERRORS,
+    PATIENCE,
+    PAUSE_SECONDS,
+    UPLOAD_BYTES_PER_SECOND,
+    Failover,
+)
 from clusterconsensus.errors import ConsensusError, NotAppliedError, ParticipantClosedError
 from clusterconsensus.store.operations import Event
 from clusterconsensus.store.remote import wire

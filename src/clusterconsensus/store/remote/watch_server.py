@@ -53,7 +53,7 @@ class WatchServer:
     async def current_revision(self) -> int:
         """Return the local revision, or raise if this member may be stale."""
         return await self._participant.read(
-            lambda _: self._state.space.revision,
+            lambda _: self._state.watches.space.revision,
             consistency="local",
             max_staleness_seconds=HEARTBEAT * self._election_seconds,
             timeout=self._election_seconds,

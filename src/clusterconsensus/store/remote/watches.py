@@ -63,7 +63,9 @@ class Subscriptions:
         """Subscribe a watch at its position."""
         self.remove_abandoned()
         if len(self.active) >= wire.MAX_WATCHES:
-            raise OverloadedError(f"this client has reached its limit of {wire.MAX_WATCHES} watches")
+            raise OverloadedError(
+                f"this client has reached its limit of {wire.MAX_WATCHES} watches"
+            )
         cursor.id = self._last_id = self._last_id + 1
         self.active[cursor.id] = self.added[cursor.id] = cursor
         self._on_added()

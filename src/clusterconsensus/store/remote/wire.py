@@ -17,7 +17,13 @@ from msgspec.structs import replace
 
 from clusterconsensus.calls import Failure
 from clusterconsensus.client.connector import ResponseLostError
-from clusterconsensus.store.operations import Event, KeyValue, RangeResult, Result, TransactionResult
+from clusterconsensus.store.operations import (
+    Event,
+    KeyValue,
+    RangeResult,
+    Result,
+    TransactionResult,
+)
 
 ItemT = TypeVar("ItemT")
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -103,7 +109,7 @@ class FrameReader:
         self._buffer = bytearray()
 
     def feed(self, chunk: bytes) -> Iterator[Frame]:
-        """Yield the frames that a chunk completes; raises ``ResponseLostError`` for a corrupt one."""
+        """Yield the frames that a chunk completes; raises ``ResponseLostError`` if corrupt."""
         buffer = self._buffer
         buffer += chunk
         while len(buffer) >= 4:
@@ -130,7 +136,9 @@ def event_bytes(event: Event) -> int:
     return entry_bytes(event.kv) + (0 if event.previous is None else entry_bytes(event.previous))
 
 
-def slices(items: tuple[ItemT, ...], size_of: Callable[[ItemT], int]) -> Iterator[tuple[ItemT, ...]]:
+def slices(
+    items: tuple[ItemT, ...], size_of: Callable[[ItemT], int]
+) -> Iterator[tuple[ItemT, ...]]:
     """Split items into runs of about ``SLICE_BYTES``."""
     start = size = 0
     for end, item_size in enumerate(map(size_of, items), 1):
