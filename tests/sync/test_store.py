@@ -6,12 +6,11 @@ import signal
 import threading
 import time
 from contextlib import contextmanager, suppress
-from unittest.mock import patch
 
 import pytest
 
 from clusterconsensus import Machine, ParticipantClosedError, sync
-from clusterconsensus.store import BaseStore, LeaseLostError, StoreClient, client
+from clusterconsensus.store import BaseStore, LeaseLostError, StoreClient
 from clusterconsensus.store.operations import RevokeLease
 from clusterconsensus.store.recipes import barrier, counter, election, group, map, queue
 from clusterconsensus.sync import recipes
@@ -166,9 +165,8 @@ def test_a_watch_begins_when_it_is_opened(tmp_path):
 
 
 def test_waiting_lasts_whatever_there_is_to_tell(tmp_path):
-    """Each of several addresses gets more time than a member takes to say that nothing came."""
+    """A wait outlasts several heartbeats of the watch stream."""
     with (
-        patch.multiple(client, FOLLOW_SECONDS=0.2),
         served(tmp_path) as (store, address),
         sync.StoreClient([address] * 3) as outside,
     ):
