@@ -13,7 +13,8 @@ import pytest
 
 from clusterconsensus.cli import main
 from clusterconsensus.simulation.faults.plan import Plan
-from clusterconsensus.simulation.runner import runner, seeds
+from clusterconsensus.simulation.runner import seeds
+from clusterconsensus.simulation.runner.options import lost
 from clusterconsensus.simulation.runner.seeds import Result
 
 QUICK = ["--members", "3", "--seconds", "1", "--faults", "cut,loss,kill"]
@@ -41,7 +42,7 @@ def pretend(monkeypatch: pytest.MonkeyPatch, **changes: Any) -> None:
     """Let every seed end like this."""
 
     def pretended(plan: Plan, **_: object) -> Result:
-        return msgspec.structs.replace(runner.lost(plan, "", ""), violation=None, **changes)
+        return msgspec.structs.replace(lost(plan, "", ""), violation=None, **changes)
 
     monkeypatch.setattr(seeds, "run", pretended)
 

@@ -21,6 +21,7 @@ from clusterconsensus.cli import main, progress
 from clusterconsensus.cli.commands import simulate
 from clusterconsensus.simulation.faults.plan import FAULTS, Plan
 from clusterconsensus.simulation.runner import runner, seeds
+from clusterconsensus.simulation.runner.options import lost
 from clusterconsensus.simulation.runner.seeds import Result
 from clusterconsensus.verification.mutants import MUTANTS
 from tests.cli.simulating import QUICK, child, lines_of, pretend, run
@@ -217,7 +218,7 @@ def test_an_interrupted_run_says_how_far_it_came(
     def pretended(plan: Plan, **_: object) -> Result:
         if next(done) == 4:
             raise KeyboardInterrupt
-        return msgspec.structs.replace(runner.lost(plan, "", ""), violation=None)
+        return msgspec.structs.replace(lost(plan, "", ""), violation=None)
 
     monkeypatch.setattr(seeds, "run", pretended)
     assert run("--seeds", "50") == 130

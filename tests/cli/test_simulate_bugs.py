@@ -76,7 +76,7 @@ def test_a_story_that_catches_a_bug_is_run_first_and_drawn(
     assert "--story promise_survives_a_restart" in html
     (command,) = first_failure(text)
     assert main(shlex.split(command)[1:]) == 1
-    assert "failed: line 7, win c with b: D2: b promises 2:c, durable 1:a" in (
+    assert "failed: line 7, win c with b: D2: b promises 2:c, but its durable promise is 1:a" in (
         " ".join(capsys.readouterr().out.split())
     )
 

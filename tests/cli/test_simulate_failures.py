@@ -16,7 +16,8 @@ import pytest
 from clusterconsensus.cli import main
 from clusterconsensus.simulation import state_checks as kit
 from clusterconsensus.simulation.faults.plan import Plan
-from clusterconsensus.simulation.runner import runner, seeds
+from clusterconsensus.simulation.runner import seeds
+from clusterconsensus.simulation.runner.options import lost
 from clusterconsensus.simulation.runner.seeds import Result, Violation
 from clusterconsensus.simulation.state_checks import Findings
 from clusterconsensus.verification import mutants
@@ -86,7 +87,7 @@ def test_the_gravest_failure_decides(
     def pretended(plan: Plan, **_: object) -> Result:
         kind = kinds[plan.seed]
         violation = None if kind is None else Violation(kind, "I-22", "so it is", 1.0)
-        return msgspec.structs.replace(runner.lost(plan, "", ""), violation=violation)
+        return msgspec.structs.replace(lost(plan, "", ""), violation=violation)
 
     monkeypatch.setattr(seeds, "run", pretended)
     assert run("--seeds", "3", "--keep-going") == status
@@ -106,9 +107,7 @@ def test_a_run_that_goes_another_way_when_it_is_recorded_is_no_proof(
     traces = itertools.count()
 
     def pretended(plan: Plan, **_: object) -> Result:
-        return msgspec.structs.replace(
-            runner.lost(plan, "", ""), violation=None, trace=f"{next(traces)}"
-        )
+        return msgspec.structs.replace(lost(plan, "", ""), violation=None, trace=f"{next(traces)}")
 
     monkeypatch.setattr(seeds, "run", pretended)
     assert run("--seed", "5", "--report", str(tmp_path / "page.html")) == 4

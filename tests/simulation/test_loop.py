@@ -149,7 +149,7 @@ def test_a_run_has_an_end() -> None:
     async def main() -> None:
         await asyncio.sleep(1_000)
 
-    with pytest.raises(StalledError, match="at 10 s"):
+    with pytest.raises(StalledError, match="after 10 s"):
         World().run(main(), until=10)
 
 

@@ -313,7 +313,7 @@ def test_a_snapshot_with_another_label_is_caught(monkeypatch: pytest.MonkeyPatch
     real = ClusterChecker.count_up_to
     cluster = make(settings=SMALL)
     monkeypatch.setattr(ClusterChecker, "count_up_to", lambda self, seq: real(self, seq - 1))
-    with pytest.raises(BrokenError, match=r"I-14: a snapshot of . holds"):
+    with pytest.raises(BrokenError, match=r"I-14: a snapshot of . at \d+ holds"):
         cluster.run(leave_behind(cluster))
 
 
@@ -330,7 +330,7 @@ def test_a_copy_that_a_snapshot_did_not_make_whole_is_caught(
         monkeypatch.setattr(CounterState, "install", install)
         await asyncio.sleep(10)
 
-    with pytest.raises(BrokenError, match="I-14: the copy of c after"):
+    with pytest.raises(BrokenError, match="I-14: the state of c after"):
         cluster.run(main())
 
 
@@ -362,19 +362,19 @@ def test_operators_are_told_the_truth() -> None:
         await cluster.found("abc")
         a, b, c = cluster.machines.values()
         d = cluster.add_machine("d")
-        assert await operators.make_fresh(d)
+        assert await operators.prepare_to_join(d)
         assert await operators.ask(b, Action.ADD_LEARNER, d) == "ok"
-        assert operators.seated(voters=False) == [d]
+        assert operators.in_configuration(voters=False) == [d]
         assert await operators.ask(c, Action.PROMOTE, d) == "ok"
         assert await operators.ask(c, Action.TRANSFER, d) == "ok"
         assert cluster.masters == [d]
         assert await operators.ask(a, Action.REMOVE, d) == "ok"  # which hands over first
-        assert operators.outsiders() == [d]
+        assert operators.non_members() == [d]
         assert await operators.ask(a, Action.TRANSFER, d) == "refused"
         assert await operators.ask(a, Action.PRIORITY, b, priority=3) == "ok"
         # What was removed comes back with an empty disk only.
         assert await operators.ask(a, Action.ADD, d) == "refused"
-        assert await operators.make_fresh(d)
+        assert await operators.prepare_to_join(d)
         assert await operators.ask(a, Action.ADD, d) == "ok"
         assert len(cluster.sound_voters()) == 4
 
@@ -416,7 +416,7 @@ def test_an_achievement_that_is_none_is_caught(monkeypatch: pytest.MonkeyPatch) 
         a, b, _ = cluster.machines.values()
         await operators.ask(a, Action.DEMOTE, b)
 
-    with pytest.raises(BrokenError, match="M6: DEMOTE b is called achieved"):
+    with pytest.raises(BrokenError, match="M6: DEMOTE b succeeded, but"):
         cluster.run(main())
 
 

@@ -13,7 +13,7 @@ import pytest
 from clusterconsensus.cli.main import build_parser
 from clusterconsensus.simulation.faults.plan import draw
 from clusterconsensus.simulation.runner import runner, seeds, worker_pool
-from clusterconsensus.simulation.runner.options import Options, run_seed
+from clusterconsensus.simulation.runner.options import Options, run_seed, shortened
 from clusterconsensus.simulation.runner.patching import Hunk, StaleMutantError
 from clusterconsensus.simulation.runner.runner import REQUIRED, Summary, run_seeds
 from clusterconsensus.simulation.runner.seeds import Result, Violation
@@ -257,7 +257,7 @@ def test_the_command_gives_the_same_plan(options: Options) -> None:
 def test_the_command_names_what_a_smaller_plan_leaves() -> None:
     options = Options(seconds=8.0)
     plan = options.plan(2)
-    smaller = runner.shortened(plan.only(frozenset({1, 3})), 2.5)
+    smaller = shortened(plan.only(frozenset({1, 3})), 2.5)
     assert len(smaller.actions) == 2
     command = options.command(2, smaller)
     assert command == "clusterconsensus simulate --seed 2 --seconds 8 --actions 1,3 --until 2.5"
@@ -268,14 +268,14 @@ def test_the_command_names_what_a_smaller_plan_leaves() -> None:
 def test_an_earlier_end_leaves_out_what_comes_later() -> None:
     plan = draw(0)
     until = plan.actions[9].at
-    shorter = runner.shortened(plan, until)
+    shorter = shortened(plan, until)
     assert shorter.seconds == until
     assert shorter.actions == plan.actions[:9]
-    assert runner.shortened(plan, plan.seconds + 1) == plan
+    assert shortened(plan, plan.seconds + 1) == plan
 
 
 def test_what_there_is_not_is_an_error() -> None:
-    with pytest.raises(ValueError, match="no fault 'rain'"):
+    with pytest.raises(ValueError, match="unknown fault 'rain'"):
         run_seeds([1], Options(faults=("rain",)))
     with pytest.raises(ValueError, match="has no action 999; it has 1 to"):
         run_seed(1, Options(actions=(999,)))

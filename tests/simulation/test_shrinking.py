@@ -72,7 +72,7 @@ def test_a_failure_that_needs_no_fault_is_left_with_none(plan: Plan) -> None:
 
 
 def test_another_violation_does_not_count(plan: Plan) -> None:
-    with pytest.raises(ValueError, match="does not break I-1 again"):
+    with pytest.raises(ValueError, match="did not reproduce the violation of I-1"):
         shrink(plan, OTHER, Pretended(plan, {5}, 0.0))
 
 

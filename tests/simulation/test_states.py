@@ -144,7 +144,7 @@ def test_snapshots_of_another_order_are_a_warning() -> None:
 
 def test_a_process_that_dies() -> None:
     finding = only(check_everywhere("DiesInChild", hash_seeds=(0,)))
-    assert "exit code 9" in finding.seen
+    assert "exited with code 9" in finding.seen
 
 
 def test_a_process_that_takes_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -179,7 +179,7 @@ def test_a_workload_that_raises() -> None:
         raise IndexError("nothing")
 
     finding = only(check_state(lambda: wrong_states.Map(), broken))
-    assert finding.seen == "the workload raises: IndexError: nothing"
+    assert finding.seen == "the workload raised: IndexError: nothing"
 
 
 def test_changes_that_are_all_refused() -> None:
@@ -203,7 +203,7 @@ ASKING = {
     "AsksPath": ("pathlib", "put it into the change"),
     "AsksEnvironmentItself": ("os.environ, an access", "put it into the change"),
     "AsksEnvironment": ("os.getenv, an access", "put it into the change"),
-    "Sleeps": ("time.sleep, a wait", "Do not wait"),
+    "Sleeps": ("time.sleep, a blocking wait", "Do not wait"),
 }
 
 
@@ -321,11 +321,11 @@ def test_a_snapshot_of_text() -> None:
     finding = only(findings)
     assert finding.seen == "snapshot returned '{}', a str, instead of bytes or an iterable of bytes"
     assert ".encode()" in finding.advice
-    assert any("needs snapshot" in text for text in findings.not_checked)
+    assert any("depend on snapshot" in text for text in findings.not_checked)
 
 
 def test_pieces_are_looked_at_while_apply_goes_on() -> None:
-    said = "pieces of snapshots, made in another thread while apply goes on"
+    said = "snapshot chunks, produced in another thread while apply continues"
     assert said in check_here(wrong_states.Pieces).checked
     assert said not in check_here(wrong_states.Map).checked
 
@@ -334,20 +334,20 @@ def test_pieces_are_looked_at_while_apply_goes_on() -> None:
 def test_pieces_of_what_apply_changes(name: str) -> None:
     finding = only(check_here(getattr(wrong_states, name)))
     assert (finding.rule, finding.severity) == ("snapshot", "error")
-    assert "made while apply goes on" in finding.seen or "changed size" in finding.seen
-    assert "no piece is made then, the others 30 changes later" in finding.change
+    assert "read while apply continues" in finding.seen or "changed size" in finding.seen
+    assert "no chunk is produced then, the rest 30 changes later" in finding.change
     assert "through the copy" in finding.advice
     assert FILE in finding.where
 
 
 def test_pieces_that_alter_the_state() -> None:
     finding = only(check_here(wrong_states.PiecesTakeAway))
-    assert "a snapshot was made piece by piece answered" in finding.seen
+    assert "after a lazy snapshot" in finding.seen
 
 
 def test_pieces_of_text() -> None:
     finding = only(check_here(wrong_states.PiecesOfText))
-    assert finding.seen == "piece 0 of a snapshot is '{}', a str, and not bytes"
+    assert finding.seen == "chunk 0 of a snapshot is '{}', a str, instead of bytes"
 
 
 def test_pieces_are_listened_to() -> None:
@@ -363,7 +363,7 @@ def test_an_install_that_wants_bytes() -> None:
     finding = only(check_here(wrong_states.TakesBytes))
     assert finding.rule == "install"
     assert "install raised TypeError" in finding.seen
-    assert "snapshot.read() returned all of it" in finding.advice
+    assert "snapshot.read() returns everything" in finding.advice
 
 
 def test_a_snapshot_that_raises() -> None:
@@ -412,13 +412,13 @@ def test_half_done_is_a_warning() -> None:
     finding = only(check_here(wrong_states.HalfDone))
     assert (finding.rule, finding.severity) == ("raising", "warning")
     assert "raised KeyError" in finding.seen
-    assert "Check first and alter afterwards" in finding.advice
+    assert "Validate before modifying" in finding.advice
     assert "['take', " in finding.change
 
 
 def test_what_is_no_answer() -> None:
     findings = check_here(wrong_states.Leaves)
-    assert "apply raised SystemExit, which is no answer" in only(findings).seen
+    assert "apply raised SystemExit, which stops every member" in only(findings).seen
     assert findings.not_checked
 
 
@@ -468,7 +468,7 @@ def test_the_current_directory_is_looked_in(
     (tmp_path / "raises_here.py").write_text("raise ValueError('at import')\n")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("sys.path", [entry for entry in __import__("sys").path if entry])
-    with pytest.raises(LoadError, match="fails: No module named 'no_such_thing_at_all'"):
+    with pytest.raises(LoadError, match="failed: No module named 'no_such_thing_at_all'"):
         load_state("broken_here:X")
     with pytest.raises(LoadError, match="raises ValueError: at import"):
         load_state("raises_here:X")
