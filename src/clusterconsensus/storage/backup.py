@@ -61,8 +61,7 @@ def save(files: Files, directory: str, target: str) -> BackupReport:
 
     **Consistency:** it holds everything that the member knew to be chosen at its last write. A
     running member notes what is chosen with its next write, and where there is none within a second
-    or two by itself; so the very latest changes may be missing. A follower hears of them a
-    heartbeat later than the master. Stopping in good order leaves none out.
+    or two by itself; so the very latest changes may be missing. A clean stop leaves none out.
 
     Arguments:
         target: The file to write; there must be none.

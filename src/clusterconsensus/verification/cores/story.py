@@ -10,6 +10,7 @@ Commands, with ``a``, ``b`` for members and ``a->b`` for the way from one to the
                                are not
     settings max_batch_bytes=1   other settings, before the cluster
     time stands                replicated time waits for a wall clock that is behind it
+    notices lost               all commit notices are lost from here on (R7)
     cluster a b c              a running cluster of these voters, without a master
     machine d [of c2]          a running member that belongs to no cluster (or to another one)
     elect a [with b c]         a's timer runs out and it becomes a serving master, by these alone
@@ -82,6 +83,7 @@ from collections.abc import Callable
 import msgspec
 
 from clusterconsensus.consensus import events
+from clusterconsensus.consensus.commit_notices import CommitNotices
 from clusterconsensus.consensus.messages import Accept, Action, Group, Message, Prepare, Probe
 from clusterconsensus.consensus.replicated_time import SLOWEST_TIME
 from clusterconsensus.consensus.sessions import encode_requests
@@ -104,6 +106,13 @@ def changed(settings: Settings, words: list[str]) -> Settings:
     return msgspec.structs.replace(settings, **changes)
 
 
+class _LostNotices(CommitNotices):
+    """Schedules no notice, so that followers learn the commit only from other Accepts."""
+
+    def on_commit(self, now: float) -> None:
+        pass
+
+
 class Story:
     """One story while it is told."""
 
@@ -113,12 +122,14 @@ class Story:
         self.said: list[str] = []
         self.stashed: dict[str, tuple[str, Packet]] = {}
         self.is_lenient = False
+        self.loses_notices = False
         self.commands: dict[str, Callable[[list[str]], None]] = {
             "cluster": lambda words: self.cluster.found(words),
             "machine": self.machine,
             "elect": self.elect,
             "win": self.win,
             "lenient": self.lenient,
+            "notices": self.notices,
             "time": self.time,
             "wipe": self.wipe,
             "forge": self.forge,
@@ -203,6 +214,8 @@ class Story:
 
     def command(self, line: str) -> list[str]:
         """Do one command and return what was said."""
+        if self.loses_notices:
+            self._lose_notices()
         name, *words = line.split()
         if name == "expect":
             expectation = self.expectations.get(words[0])
@@ -241,6 +254,15 @@ class Story:
         self.cluster.turn(self.member(member_id), [event])
 
     # -- commands
+
+    def notices(self, words: list[str]) -> None:
+        self.expect(words == ["lost"], "the command is `notices lost`")
+        self.loses_notices = True
+
+    def _lose_notices(self) -> None:
+        for member in self.cluster.by_id.values():
+            if member.replica is not None:
+                member.replica.master.notices = _LostNotices()
 
     def lenient(self, words: list[str]) -> None:
         self.is_lenient = True

@@ -26,6 +26,7 @@ import msgspec
 
 from clusterconsensus.consensus.acceptor import Acceptor
 from clusterconsensus.consensus.catchup import SnapshotReceiver, SnapshotSender, SnapshotTransfer
+from clusterconsensus.consensus.commit_notices import CommitNotices
 from clusterconsensus.consensus.divergence import DivergenceDetector
 from clusterconsensus.consensus.election import Candidacy, Election
 from clusterconsensus.consensus.handover import Handover
@@ -56,6 +57,7 @@ PLACES = (
     "master.reads",
     "master.divergence",
     "master.catch_up",
+    "master.notices",
     "membership",
     "membership.promotion",
     "membership.handover",
@@ -76,6 +78,7 @@ _STANDING = frozenset(
         Reads,
         DivergenceDetector,
         SnapshotSender,
+        CommitNotices,
         Membership,
         Promotion,
         Handover,

@@ -393,6 +393,7 @@ def normalise(replica: Replica) -> None:
     if master.deadline < math.inf:
         master._heartbeat_at = LIMITS.heartbeat_seconds if master.started else 0.0
     master._round_sent_at.clear()  # forgotten rounds count as sent long ago
+    master.notices.reset()  # no bursts: a notice that is held back is like a delayed or lost one
     local.recent_syncs.clear()
     # Tickets: only which batches are unsynced, and whether the NOOP is among them (D6).
     base = local.tickets[0].number - 1 if local.tickets else local._next_ticket - 1

@@ -1,0 +1,51 @@
+"""When a master tells its followers of a commit (R7). This affects latency, never safety.
+
+A follower applies an entry, and so wakes its watchers, only when it learns the commit. The next
+batch carries the commit for free, but a quiet cluster has no next batch. So the master sends a
+*notice*, an Accept without entries, at once.
+
+During a *burst* the next batch follows so soon that notices would only take CPU time from the
+writer. The master then holds the notice back, and sends it only if no batch comes.
+"""
+
+from __future__ import annotations
+
+import math
+
+HOLD_SECONDS = 0.003
+"""The longest pause within a burst, and so the longest delay of a notice."""
+
+BURST_BATCHES = 16
+"""How many batches in quick succession begin a burst. Writers that wait for each other's commits,
+as in a lock queue, look like a burst too; they lose ``HOLD_SECONDS`` once per this many batches."""
+
+
+class CommitNotices:
+    """The schedule of one master's commit notices."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Drop the pending notice and end the burst."""
+        self.due_at = math.inf
+        self._burst_ends = -math.inf
+        self._batches = 0
+
+    def on_commit(self, now: float) -> None:
+        """Schedule a notice for a new commit."""
+        self._burst_ends = now + HOLD_SECONDS
+        self.due_at = min(self.due_at, self._burst_ends if self._batches >= BURST_BATCHES else now)
+
+    def on_batch(self, now: float, *, overlaps: bool) -> None:
+        """Cancel the notice, because a new batch carries the commit.
+
+        Arguments:
+            overlaps: Whether an earlier batch is still uncommitted.
+        """
+        self.due_at = math.inf
+        self._batches = self._batches + 1 if overlaps or now < self._burst_ends else 0
+
+    def on_sent(self) -> None:
+        """Record that the notice was sent."""
+        self.due_at = math.inf
