@@ -1,0 +1,1 @@
+"""Mutation testing: plant small bugs in memory, and list those that no test notices."""
