@@ -64,11 +64,11 @@ def test_a_lock_goes_from_one_to_the_next_in_order(run):
     run(main)
 
 
-def test_an_uncontended_lock_costs_three_changes(run):
+def test_an_uncontended_lock_costs_two_changes(run):
     async def main(store):
         async with store.lock("L"):
             pass
-        assert store.submits == 3
+        assert store.submits == 2
 
     run(main)
 
@@ -76,7 +76,7 @@ def test_an_uncontended_lock_costs_three_changes(run):
 def test_asking_twice_raises_instead_of_waiting_for_ever(run):
     async def main(store):
         async with store.lock("L"):
-            with pytest.raises(RuntimeError, match="held by who asks"):
+            with pytest.raises(RuntimeError, match="not reentrant"):
                 await store.lock("L").acquire()
             async with store.lock("other"):
                 pass
@@ -94,7 +94,7 @@ def test_a_reader_that_wants_to_write_is_told_though_another_reader_has_left(run
 
         async with store.read_lock("R"):
             await asyncio.ensure_future(read())
-            with pytest.raises(RuntimeError, match="held by who asks"):
+            with pytest.raises(RuntimeError, match="not reentrant"):
                 await store.write_lock("R").acquire()
 
     run(main)
@@ -462,9 +462,7 @@ def test_a_double_barrier_begins_anew_when_all_have_died(run):
 
         await asyncio.gather(die(), store.double_barrier("D", 2, "y").__aenter__())
         for lease in tuple(store.leases.values()):
-            await store.change(RevokeLease(lease.id))
-            lease._keeping.cancel()
-        store.leases.clear()
+            await lease.end()
         assert await store.get("barrier/D/ready") is not None
         alone = asyncio.create_task(store.double_barrier("D", 2, "z").__aenter__())
         await asyncio.sleep(5)
@@ -478,7 +476,7 @@ def test_a_double_barrier_begins_anew_when_all_have_died(run):
 def test_a_counter_takes_whole_numbers(run):
     async def main(store):
         for odd in (0.5, "1"):
-            with pytest.raises(TypeError, match="adds whole numbers"):
+            with pytest.raises(TypeError, match="must be an integer"):
                 await store.counter("C").add(odd)
         assert await store.counter("C").add(1) == 1
 
@@ -508,16 +506,18 @@ def test_nobody_has_what_another_task_holds(run):
 
 
 class Frozen(MemoryStore):
-    """To somebody who was frozen between getting a lease and using it."""
+    """A store whose process freezes before it reads its first response."""
 
     was_frozen = False
 
     async def change(self, change, *, timeout=None):
-        if isinstance(change, (Put, Transaction)) and not self.was_frozen:
+        result = await super().change(change, timeout=timeout)
+        if not self.was_frozen:
             self.was_frozen = True
+            await asyncio.sleep(15)
             for lease in list(self.state.leases):
                 await super().change(RevokeLease(lease))
-        return await super().change(change, timeout=timeout)
+        return result
 
 
 @pytest.mark.parametrize(
@@ -566,7 +566,7 @@ def test_a_part_of_a_queue_is_no_queue(run):
     async def main(store):
         assert await store.queue("dead/mails").size() == 0
         for name in ("mails/dead", "mails/entries/x"):
-            with pytest.raises(ValueError, match="is a part of another one"):
+            with pytest.raises(ValueError, match="belong to another queue"):
                 store.queue(name)
 
     run(main)
@@ -604,7 +604,7 @@ def test_who_waits_for_long_is_told_for_whom(run, caplog):
             waiting = asyncio.ensure_future(store.lock("L").acquire())
             await asyncio.sleep(11)
             waiting.cancel()
-        assert "waiting for lock/L/ since 10 s; host-a in this very process has it" in caplog.text
+        assert "waited 10 s for lock 'L', which is held by host-a in this process" in caplog.text
 
     run(main)
 

@@ -1,7 +1,13 @@
-"""etcd's Lock and Election services: the server waits for a client's turn."""
+"""etcd's Lock and Election services, in which the server waits on behalf of a client.
+
+They use etcd's key layout and the store's wait queue, so they exclude clients that run etcd's
+client-side recipes, and the store's own locks.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -10,148 +16,186 @@ from clusterconsensus.etcd import translate
 from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.errors import Code, EtcdError, translated
 from clusterconsensus.etcd.schema import messages
-from clusterconsensus.store.keys import prefix_range
+from clusterconsensus.store.atomic.operations import Enqueue, Position
+from clusterconsensus.store.errors import KeyNotFoundError
+from clusterconsensus.store.limits import MAX_INTEGER
 from clusterconsensus.store.operations import (
     Compare,
     CompareResult,
     CompareTarget,
     Delete,
-    KeyValue,
     Put,
     Range,
-    RangeResult,
+    RevokeLease,
     SortOrder,
     SortTarget,
     Transaction,
     TransactionResult,
 )
+from clusterconsensus.store.recipes.wait_queue import wait_until_admitted
+from clusterconsensus.store.recipes.waiting import next_change
+
+DEFAULT_TTL = 60
+"""A caller without a lease gets one with this TTL, which is never renewed, as in etcd."""
+
+RETRY_SECONDS = 0.5
 
 
-class _Line:
-    """Keys below one name, each on a lease: the oldest has its turn. etcd's own layout, so that
-    those who take turns by themselves and those who have it done here stand in one line."""
+def _created_in(key: bytes, revision: int) -> tuple[Compare]:
+    return (Compare(key, CompareTarget.CREATE, CompareResult.EQUAL, revision),)
 
-    def __init__(self, node: Backend) -> None:
-        self._node = node
 
-    def _first(self, name: bytes) -> Range:
-        """The key that has its turn."""
-        below = prefix_range(name + b"/")
-        return Range(
-            below.key,
-            below.range_end,
-            limit=1,
-            sort_order=SortOrder.ASCEND,
-            sort_target=SortTarget.CREATE,
+class _Waiter:
+    """One Lock or Campaign call. If it fails or is cancelled, it leaves the queue."""
+
+    def __init__(self, backend: Backend, name: bytes, lease: int, value: bytes | None) -> None:
+        self._backend = backend
+        self._store = backend.store
+        self._sets_value = value is not None
+        self.lease = lease or self._store.chance.randint(1, MAX_INTEGER)
+        ttl = 0 if lease else DEFAULT_TTL
+        self._enqueue = Enqueue(
+            name + b"/", b"%x" % self.lease, value or b"", self.lease, ttl, nested=True
         )
+        self.key = self._enqueue.prefix + self._enqueue.name
+        self._is_own: tuple[Compare, ...] = ()
+        """The condition under which leaving deletes the key; empty if it never does."""
 
-    async def _join(self, name: bytes, lease: int, value: bytes) -> KeyValue:
-        """Join the line and wait for one's turn; the key that stands for it."""
-        key = name + b"/%x" % lease
-        is_new = Compare(key, CompareTarget.CREATE, CompareResult.EQUAL, 0)
-        result = await self._node.change(
-            Transaction((is_new,), (Put(key, value, lease), Range(key)), (Range(key),))
-        )
-        assert isinstance(result, TransactionResult)
-        held = result.responses[-1]
-        assert isinstance(held, RangeResult)
-        mine = held.kvs[0]
-        await self._wait(name, mine)
-        return mine
-
-    async def _wait(self, name: bytes, mine: KeyValue) -> None:
-        below = prefix_range(name + b"/")
-        before = Range(
-            below.key,
-            below.range_end,
-            limit=1,
-            sort_order=SortOrder.DESCEND,
-            sort_target=SortTarget.CREATE,
-            max_create_revision=mine.create_revision - 1,
-        )
-        while True:
-            found = await self._node.ask(before)
-            if not found.kvs:
-                break
-            watch = self._node.store.watch_range(
-                Range(found.kvs[0].key, revision=found.revision + 1)
-            )
-            try:
-                while not any(event.deleted for event in (await anext(watch))[1]):
-                    pass
-            except ConsensusError as error:
+    async def acquire(self) -> int:
+        """Wait until the key is the first in its queue, and return its creation revision."""
+        joining = self._store.spawn(self._backend.in_time(self._join))
+        try:
+            await asyncio.wait([joining])
+            position = joining.result()
+            await wait_until_admitted(self._store, self._enqueue, position)
+        except (Exception, asyncio.CancelledError) as error:
+            self._store.spawn(self._leave(joining))
+            if isinstance(error, KeyNotFoundError):
+                raise EtcdError(Code.UNKNOWN, "mutex: session is expired") from error
+            if isinstance(error, ConsensusError):
                 raise translated(error) from error
-            finally:
-                await watch.aclose()
-        if not (await self._node.ask(Range(mine.key))).kvs:
-            raise EtcdError(Code.UNKNOWN, "lock: session expired")
+            raise
+        return position.token
+
+    async def _join(self) -> Position:
+        position = await self._store._atomic(self._enqueue, Position)
+        if position.created:
+            self._own(position.token)
+            return position
+        # The client has repeated its call. Rewriting the key keeps the earlier call, which may
+        # still be waiting on another member, from deleting it.
+        key, value = self.key, self._enqueue.value
+        conditions = list(_created_in(key, position.token))
+        if not position.blockers:
+            if not self._sets_value:
+                return position
+            conditions.append(Compare(key, CompareTarget.VALUE, CompareResult.NOT_EQUAL, 0, value))
+        put = Put(key, value, self.lease, ignore_value=not self._sets_value)
+        result = await self._store.transaction(conditions, [put])
+        if result.succeeded and position.blockers:
+            self._own(result.revision)
+        return position
+
+    def _own(self, revision: int) -> None:
+        self._is_own = (Compare(self.key, CompareTarget.MOD, CompareResult.EQUAL, revision),)
+
+    async def _leave(self, joining: asyncio.Task[Position]) -> None:
+        with contextlib.suppress(EtcdError):
+            await joining
+        if not (self._enqueue.ttl or self._is_own):
+            return
+        delete = Transaction(self._is_own, (Delete(self.key),))
+        while True:  # the client may renew its lease for ever, so the key would not expire
+            try:
+                await self._store.change(RevokeLease(self.lease) if self._enqueue.ttl else delete)
+                return
+            except ConsensusError as error:
+                if not error.retryable:
+                    return
+            await asyncio.sleep(RETRY_SECONDS)
 
 
-class Locks(_Line):
-    """Lock, Unlock."""
+class Locks:
+    """The Lock service."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
 
     async def lock(self, request: Any) -> Any:
-        mine = await self._join(request.name, request.lease, b"")
-        return messages.LockResponse(header=self._node.header(), key=mine.key)
+        """Wait for a lock."""
+        waiter = _Waiter(self._backend, request.name, request.lease, None)
+        await waiter.acquire()
+        header = self._backend.header(self._backend.store.known_revision)
+        return messages.LockResponse(header=header, key=waiter.key)
 
     async def unlock(self, request: Any) -> Any:
-        result = await self._node.change(Delete(request.key))
-        return messages.UnlockResponse(header=self._node.header(result.revision))
+        """Release a lock."""
+        result = await self._backend.change(Delete(request.key))
+        return messages.UnlockResponse(header=self._backend.header(result.revision))
 
 
-class Elections(_Line):
-    """Campaign, Proclaim, Leader, Observe, Resign."""
+class Elections:
+    """The Election service."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
 
     async def campaign(self, request: Any) -> Any:
-        mine = await self._join(request.name, request.lease, request.value)
-        if mine.value != request.value:
-            await self._node.change(Put(mine.key, request.value, request.lease))
+        """Wait to become the leader."""
+        waiter = _Waiter(self._backend, request.name, request.lease, request.value)
+        token = await waiter.acquire()
         leader = messages.LeaderKey(
-            name=request.name, key=mine.key, rev=mine.create_revision, lease=request.lease
+            name=request.name, key=waiter.key, rev=token, lease=waiter.lease
         )
-        return messages.CampaignResponse(header=self._node.header(), leader=leader)
+        header = self._backend.header(self._backend.store.known_revision)
+        return messages.CampaignResponse(header=header, leader=leader)
 
-    async def _while_leading(self, leader: Any, change: Put | Delete) -> int:
-        is_mine = Compare(leader.key, CompareTarget.CREATE, CompareResult.EQUAL, leader.rev)
-        result = await self._node.change(Transaction((is_mine,), (change,)))
+    async def _as_leader(self, request: Any, change: Put | Delete) -> int:
+        if not request.HasField("leader"):
+            raise EtcdError(Code.UNKNOWN, '"leader" field must be provided')
+        is_leader = _created_in(request.leader.key, request.leader.rev)
+        result = await self._backend.change(Transaction(is_leader, (change,)))
         assert isinstance(result, TransactionResult)
         if not result.succeeded and isinstance(change, Put):
             raise EtcdError(Code.UNKNOWN, "election: not leader")
         return result.revision
 
     async def proclaim(self, request: Any) -> Any:
-        leader = request.leader
-        revision = await self._while_leading(leader, Put(leader.key, request.value, leader.lease))
-        return messages.ProclaimResponse(header=self._node.header(revision))
+        """Change the leader's value."""
+        put = Put(request.leader.key, request.value, request.leader.lease)
+        revision = await self._as_leader(request, put)
+        return messages.ProclaimResponse(header=self._backend.header(revision))
 
     async def resign(self, request: Any) -> Any:
-        revision = await self._while_leading(request.leader, Delete(request.leader.key))
-        return messages.ResignResponse(header=self._node.header(revision))
+        """End the leader's term."""
+        revision = await self._as_leader(request, Delete(request.leader.key))
+        return messages.ResignResponse(header=self._backend.header(revision))
 
     async def leader(self, request: Any) -> Any:
-        found = await self._node.ask(self._first(request.name))
+        """Return the current leader."""
+        found = await self._backend.ask(_oldest_key(request.name))
         if not found.kvs:
             raise EtcdError(Code.UNKNOWN, "election: no leader")
         return messages.LeaderResponse(
-            header=self._node.header(found.revision), kv=translate.key_value(found.kvs[0])
+            header=self._backend.header(found.revision), kv=translate.key_value(found.kvs[0])
         )
 
     async def observe(self, request: Any) -> AsyncIterator[Any]:
-        told: KeyValue | None = None
-        below = prefix_range(request.name + b"/")
+        """Yield the current leader, and each later leader or value."""
+        oldest, reported = _oldest_key(request.name), None
         while True:
-            found = await self._node.ask(self._first(request.name))
-            if found.kvs and found.kvs[0] != told:
-                told = found.kvs[0]
+            found = await self._backend.ask(oldest)
+            if found.kvs and found.kvs[0] != reported:
+                reported = found.kvs[0]
                 yield messages.LeaderResponse(
-                    header=self._node.header(found.revision), kv=translate.key_value(told)
+                    header=self._backend.header(found.revision), kv=translate.key_value(reported)
                 )
-            watch = self._node.store.watch_range(
-                Range(below.key, below.range_end, revision=found.revision + 1)
-            )
+            key, end = (found.kvs[0].key, b"") if found.kvs else (oldest.key, oldest.range_end)
             try:
-                await anext(watch)
+                await next_change(self._backend.store, key, end, found.revision)
             except ConsensusError as error:
                 raise translated(error) from error
-            finally:
-                await watch.aclose()
+
+
+def _oldest_key(name: bytes) -> Range:
+    return Range(name + b"/", name + b"0", 1, 0, SortOrder.ASCEND, SortTarget.CREATE)

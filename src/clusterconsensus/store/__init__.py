@@ -1,10 +1,11 @@
-"""A store of keys, and what people build with one: locks, elections, queues, counters, groups.
+"""A replicated key-value store with recipes: locks, elections, queues, counters and groups.
 
-``Store`` is a member of a cluster that keeps a store; ``StoreClient`` (with the extra ``http`` or
-``cli``) uses one from outside. Both have the same verbs and recipes, which are in ``BaseStore``.
+``Store`` is a member of the cluster. ``StoreClient`` (with the extra ``http`` or ``cli``) is an
+external client. Both have the methods of ``BaseStore``.
 
-Reading order: ``operations`` (what can be asked), ``keyspace`` and ``state`` (the state machine),
-``housekeeping`` (what the master does by itself), ``api``, ``lease``, ``recipes``.
+Reading order: ``operations`` (requests and results); ``keyspace``, ``state`` and ``atomic`` (the
+state machine); ``housekeeping`` (the master's background work); ``connection``, ``keeper``,
+``lease``, ``base``, ``recipes`` and ``api`` (the caller's side).
 """
 
 from __future__ import annotations
@@ -12,10 +13,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.atomic.operations import AddResult
 from clusterconsensus.store.codec import StoreCodec
+from clusterconsensus.store.connection import WatchStream
 from clusterconsensus.store.embedded import Store, StoreOnParticipant
 from clusterconsensus.store.errors import (
+    BatchLimitError,
     CompactedError,
+    CostLimitError,
     DuplicateKeyError,
     FutureRevisionError,
     InvalidOperationError,
@@ -23,7 +28,13 @@ from clusterconsensus.store.errors import (
     LeaseExistsError,
     LeaseLostError,
     LeaseNotFoundError,
+    QuotaExceededError,
+    RequestTooLargeError,
+    StaleWatchError,
     StoreError,
+    TooManyOperationsError,
+    UnsupportedOperationError,
+    WaitTimeoutError,
 )
 from clusterconsensus.store.housekeeping import HistoryRetention
 from clusterconsensus.store.lease import Lease
@@ -32,13 +43,37 @@ from clusterconsensus.store.operations import (
     CompareResult,
     CompareTarget,
     Delete,
+    DeleteResult,
     Event,
     KeyValue,
     Put,
+    PutResult,
     Range,
+    RangeResult,
     SortOrder,
     SortTarget,
     Transaction,
+    TransactionResult,
+)
+from clusterconsensus.store.recipes import (
+    Barrier,
+    BaseLock,
+    Contender,
+    Counter,
+    DoubleBarrier,
+    Election,
+    Entry,
+    Group,
+    Lock,
+    Map,
+    MapChange,
+    Presence,
+    Queue,
+    QueueClaim,
+    ReadLock,
+    Semaphore,
+    Term,
+    WriteLock,
 )
 from clusterconsensus.store.state import StoreState
 
@@ -50,15 +85,27 @@ Verbs = BaseStore
 Window = HistoryRetention
 
 __all__ = [
+    "AddResult",
+    "Barrier",
+    "BaseLock",
     "BaseStore",
+    "BatchLimitError",
     "CompactedError",
     "Compare",
     "CompareResult",
     "CompareTarget",
+    "Contender",
+    "CostLimitError",
+    "Counter",
     "Delete",
+    "DeleteResult",
+    "DoubleBarrier",
     "DuplicateKeyError",
+    "Election",
+    "Entry",
     "Event",
     "FutureRevisionError",
+    "Group",
     "HistoryRetention",
     "InvalidOperationError",
     "KeyNotFoundError",
@@ -67,24 +114,44 @@ __all__ = [
     "LeaseExistsError",
     "LeaseLostError",
     "LeaseNotFoundError",
+    "Lock",
+    "Map",
+    "MapChange",
+    "Presence",
     "Put",
+    "PutResult",
+    "Queue",
+    "QueueClaim",
+    "QuotaExceededError",
     "Range",
+    "RangeResult",
+    "ReadLock",
+    "RequestTooLargeError",
+    "Semaphore",
     "SortOrder",
     "SortTarget",
+    "StaleWatchError",
     "Store",
     "StoreClient",
     "StoreCodec",
     "StoreError",
     "StoreOnParticipant",
     "StoreState",
+    "Term",
+    "TooManyOperationsError",
     "Transaction",
+    "TransactionResult",
+    "UnsupportedOperationError",
     "Verbs",
+    "WaitTimeoutError",
+    "WatchStream",
     "Window",
+    "WriteLock",
 ]
 
 
 def __getattr__(name: str) -> Any:
-    """``StoreClient`` needs an extra, so it is imported when it is asked for."""
+    """Import ``StoreClient`` on first use, because it needs an extra."""
     if name == "StoreClient":
         from clusterconsensus.store.client import StoreClient
 

@@ -13,6 +13,7 @@ from typing import Any, cast
 import msgspec
 
 from clusterconsensus.codec import MsgpackCodec
+from clusterconsensus.store.atomic.operations import RESULT_TYPES
 from clusterconsensus.store.operations import (
     Change,
     Compact,
@@ -89,6 +90,12 @@ def _key_values(many: list[Mapping[str, Any]]) -> tuple[KeyValue, ...]:
 def result_of(change: Change | Operation, fields: Mapping[str, Any]) -> Any:
     """What a change has given, from its named fields."""
     revision = fields["revision"]
+    if kind := RESULT_TYPES.get(type(change)):
+        values = [
+            ["position", *each.values()] if isinstance(each, Mapping) else each
+            for each in fields.values()
+        ]
+        return msgspec.convert([kind.__struct_config__.tag, *values], kind)
     if isinstance(change, Range):
         return RangeResult(revision, _key_values(fields["kvs"]), fields["count"], fields["more"])
     if isinstance(change, Put):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from clusterconsensus.store.atomic.execution import ATOMIC_EXECUTORS
 from clusterconsensus.store.draft import Draft, LeaseRecord
 from clusterconsensus.store.errors import KeyNotFoundError
 from clusterconsensus.store.keys import end_of
@@ -167,4 +168,5 @@ EXECUTORS: dict[type, Callable[[Draft, Any], Result]] = {
     RenewLease: _renew,
     RevokeLease: _revoke,
     CheckpointLeases: _checkpoint,
+    **ATOMIC_EXECUTORS,
 }

@@ -6,6 +6,7 @@ events, which ``commit`` turns into a revision and ``roll_back`` undoes.
 
 from __future__ import annotations
 
+from clusterconsensus.store.atomic.indexes import Indexes
 from clusterconsensus.store.errors import CompactedError, FutureRevisionError
 from clusterconsensus.store.history import History, Revision
 from clusterconsensus.store.keys import end_of
@@ -26,6 +27,7 @@ class Keyspace:
         self.size_bytes = 0
         """The size of the committed keys and values, with their overhead."""
         self.history = History()
+        self.indexes = Indexes()
         self.pending: list[Event] = []
         """The uncommitted writes. Each is recorded before it takes effect."""
         self.growth_bytes = 0
@@ -87,6 +89,7 @@ class Keyspace:
         self.revision += 1
         self.size_bytes += self.growth_bytes
         self.pending, self.growth_bytes = [], 0
+        self.indexes.on_revision(committed[1])
         return committed
 
     def roll_back(self) -> None:
@@ -139,3 +142,18 @@ class Keyspace:
             if query.revision < self.current:
                 view.rewind(query.revision, self.history, self.pending, cost)
         return select(view, query, self.current, cost)
+
+    def indexed_range(self, query: Range) -> RangeResult | None:
+        """Read the oldest keys of a wait queue without visiting the others, if it is indexed.
+
+        Changes must not use this: whether an index exists differs between members.
+        """
+        if query.max_create_revision <= 0 or query.revision or self.pending:
+            return None
+        first, end = query.key, query.range_end
+        oldest = self.indexes.created_until(self.keys, first, end, query.max_create_revision)
+        if oldest is None:
+            return None
+        view = RangeView(SortedMap(sorted((kv.key, kv) for kv in oldest)), first, end)
+        view.count = self.keys.count(first, end)
+        return select(view, query, self.revision, Cost())

@@ -1,102 +1,99 @@
-"""A lease as its holder sees it: renewed in time, or known to be lost before anybody else begins.
+"""A lease from its grant to its release.
 
-The holder counts from the moment in which it *sent* the last renewal that succeeded, the store from
-the later moment in which it was applied. So the holder stops first, and no two clocks are ever
-compared; they only have to run about equally fast.
+Every key that a recipe holds or waits with is attached to a lease of its own, so one rule cleans up
+after all of them: ending the lease waits for the request in flight, and then undoes it. Both run in
+tasks of the store, where the caller's cancellation cannot interrupt them.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Any, Self, TypeVar
 
-from clusterconsensus.errors import ConsensusError, Outcome, WrongLoopError
+from clusterconsensus.errors import (
+    ConsensusError,
+    Outcome,
+    OutcomeUnknownError,
+    ParticipantClosedError,
+    WrongLoopError,
+)
+from clusterconsensus.store.arguments import lease_ttl
+from clusterconsensus.store.atomic.operations import (
+    Applied,
+    Release,
+    RenewLeases,
+    RenewResult,
+    Settle,
+)
+from clusterconsensus.store.connection import Connection
 from clusterconsensus.store.errors import LeaseLostError, LeaseNotFoundError
-from clusterconsensus.store.operations import GrantLease, LeaseResult, RenewLease, RevokeLease
+from clusterconsensus.store.keeper import CLOSED, RETRY_AFTER, LeaseState
+from clusterconsensus.store.limits import MAX_INTEGER
+from clusterconsensus.store.operations import GrantLease, RevokeLease
 
-if TYPE_CHECKING:
-    from clusterconsensus.store.api import BaseStore
+ValueT = TypeVar("ValueT")
 
-CLOCKS_DIFFER = 0.01
-"""How much faster one clock may run than another, as a fraction."""
+LATE_RENEWALS = 2
+"""How often a lease is renewed before its first use if the responses arrive too late."""
 
-GRANTS = 3
-"""So many are asked for until one arrives in time."""
-
-RENEWALS = 3
-"""How often a lease is renewed within its time."""
+BRIEF_SECONDS = 0.25
+"""How long a caller that has timed out or was cancelled waits for its cleanup."""
 
 
-class Lease:
-    """Keeps a lease alive from ``start`` (or ``async with``) until ``end``.
+class Lease(LeaseState):
+    """A lease that is kept alive from ``start`` until ``end``, or for an ``async with`` block.
+
+    A lease object can be started only once.
 
     Arguments:
         verbs: The store.
-        ttl: Seconds that the lease outlives its last renewal; rounded up to a whole number.
+        ttl: Seconds that the lease outlives its last renewal, rounded up to a whole number.
     """
 
-    def __init__(self, verbs: BaseStore, ttl: float) -> None:
-        self.id = 0
-        """0 while it is not granted."""
-        self.ttl = max(1, math.ceil(ttl))
-        self._relied_on = self.ttl * (1 - CLOCKS_DIFFER)
-        self._verbs = verbs
-        self._until = -math.inf
-        self._keeping: asyncio.Task[None] | None = None
-        self._lost: list[Callable[[], None]] = []
-        self._is_lost = False
-        self._is_ended = False
-
-    # -- life
+    def __init__(self, verbs: Connection, ttl: float) -> None:
+        super().__init__(verbs._keeper, lease_ttl(ttl))
+        self._store = verbs
+        self._proposed = 0
+        """The id under which the lease is requested."""
+        self._undo: Release | Settle | None = None
+        """The change that ends the lease; by default a plain revocation."""
+        self._in_flight: asyncio.Task[Any] | None = None
+        """The latest request, unless it is known that the lease was never granted."""
+        self._sent_at = 0.0
+        self._ending: asyncio.Task[bool | ConsensusError] | None = None
+        self._bodies: dict[asyncio.Future[None], asyncio.Task[Any]] = {}
+        """The blocks that rely on the lease: a future for the end of each, and its task."""
 
     async def start(self, *, timeout: float | None = None) -> Self:
-        """Get the lease, and renew it from now on.
+        """Request the lease, and renew it from now on.
 
         Raises:
-            LeaseLostError: again and again it was granted more slowly than it surely lives.
+            LeaseLostError: the cluster took longer than the TTL to respond.
         """
-        if self._keeping is not None:
-            raise RuntimeError("a lease is started once")
-        for _ in range(GRANTS):
-            sent = self._verbs.now()
-            asked = GrantLease(1 + self._verbs.chance.randrange(2**63 - 1), self.ttl)
-            result = await self._verbs.change(asked, timeout=timeout)
-            assert isinstance(result, LeaseResult)
-            self.id, self._until = asked.id, sent + self._relied_on
-            if self.alive:
-                break  # else it ends by itself: the first call of all waits for the cluster to form
-        else:
-            raise LeaseLostError(f"the store takes too long to grant a lease of {self.ttl} s")
-        self._verbs.leases[self.id] = self
-        self._keeping = asyncio.create_task(self._keep(), name=f"lease {self.id:x}")
+        if self._proposed:
+            raise RuntimeError("a lease can be started only once; create another with store.lease")
+        grant = GrantLease(self._prepare(), self.ttl)
+        try:
+            await self._request(lambda: self._store.change(grant, timeout=timeout))
+            await self._granted(timeout)
+        except BaseException as error:
+            self._finish()
+            # The lease was never in use, so the caller may try again.
+            self._proposed, self._ending, self._is_stopped, self._loss = 0, None, False, ""
+            if isinstance(error, LeaseNotFoundError):
+                raise LeaseLostError(str(error)) from None
+            raise
         return self
 
     async def end(self, *, timeout: float | None = None) -> None:
-        """End the lease, and with it its keys. Safe to repeat.
+        """End the lease, which deletes its keys. Calling this again has no effect.
 
-        If no member can be reached, the lease ends when its time is over.
+        If no member can be reached, the lease expires after its TTL.
         """
-        if self._keeping is None:
-            return
-        self._is_ended = self._is_ended or self.alive
-        self._keeping.cancel()
-        self._verbs.leases.pop(self.id, None)
-        if not self._is_lost:
-            self._is_lost = True
-            seconds = max(0.0, self._until - self._verbs.now())
-            seconds = seconds if timeout is None else min(seconds, timeout)
-            try:
-                await self._verbs.change(RevokeLease(self.id), timeout=seconds or 0.001)
-            except LeaseNotFoundError:
-                pass
-            except WrongLoopError:
-                raise
-            except ConsensusError as error:
-                if error.outcome is Outcome.APPLIED:
-                    raise
+        if self._proposed:
+            await self._end(timeout)
 
     async def __aenter__(self) -> Self:
         return await self.start()
@@ -107,68 +104,110 @@ class Lease:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        await self.end()
+        await self._end(patience_after(error))
 
-    # -- whether it lives
+    # -- for recipes, whose atomic operations grant and revoke the lease
 
-    @property
-    def alive(self) -> bool:
-        """Whether the lease surely lives, so that its keys and locks belong to this process."""
-        return not self._is_lost and self._verbs.now() < self._until
+    def _prepare(self) -> int:
+        """Choose the lease's id and return it."""
+        self._keeper.register(self)
+        self._proposed = self._store.chance.randint(1, MAX_INTEGER)
+        return self._proposed
 
-    @property
-    def was_lost(self) -> bool:
-        """Whether it may have ended before its holder ended it."""
-        return not (self._is_ended or self.alive)
+    async def _request(self, send: Callable[[], Coroutine[Any, Any, ValueT]]) -> ValueT:
+        """Send a request that may grant the lease or attach keys to it."""
+        self._sent_at = self._store.now()
+        task = self._in_flight = self._store.spawn(send())
+        task.add_done_callback(_retrieve_exception)
+        await asyncio.wait([task])
+        if task.cancelled():
+            raise ParticipantClosedError(CLOSED)
+        return task.result()
 
-    @property
-    def seconds_left(self) -> float:
-        """How many seconds it lives without another renewal."""
-        return max(0.0, self._until - self._verbs.now()) if not self._is_lost else 0.0
-
-    def check(self) -> None:
-        """Raise if the lease may have ended.
-
-        Raises:
-            LeaseLostError: it may have.
-        """
+    async def _granted(self, timeout: float | None) -> None:
+        """Begin to rely on the lease, which the latest request has granted."""
+        sent = self._sent_at
+        # A response can be late because the cluster was still forming, or electing a master.
+        for _ in range(LATE_RENEWALS):
+            if self._store.now() - sent < self.ttl / 2:
+                break
+            sent, renewal = self._store.now(), RenewLeases((self._proposed,))
+            if (await self._store._atomic(renewal, RenewResult, timeout)).missing:
+                raise LeaseNotFoundError(f"lease {self._proposed:x} expired before it was used")
+        if self._loss == CLOSED:
+            raise ParticipantClosedError(CLOSED)
+        self._renewed_at = sent
         if not self.alive:
-            raise LeaseLostError(f"the lease {self.id:x} was not renewed in time")
+            raise LeaseLostError(f"the store took too long to grant a lease of {self.ttl} s")
+        self.id = self._proposed
+        self._keeper.keep(self)
 
-    def on_lost(self, call: Callable[[], None]) -> None:
-        """Call this as soon as the lease is lost; at once if it is already."""
-        if self._is_lost:
-            call()
-        else:
-            self._lost.append(call)
+    def _while_alive(self, delay: float, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Start work after a delay, and cancel it when the lease is lost or ended."""
 
-    async def wait_lost(self) -> None:
-        """Wait until the lease is lost."""
-        lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.on_lost(lambda: None if lost.done() else lost.set_result(None))
-        await lost
+        def begin() -> None:
+            self._on_stop.append(self._store.spawn(work()).cancel)
 
-    async def _keep(self) -> None:
-        """Renew until that fails for too long."""
+        if not self._is_stopped:
+            self._on_stop.append(asyncio.get_running_loop().call_later(delay, begin).cancel)
+
+    def _finish(self) -> asyncio.Task[bool | ConsensusError]:
+        """Begin to end the lease. The task returns whether it was still held, or the error."""
+        if self._ending is None:
+            undo = self._undo or RevokeLease(self._proposed)
+            self._ending = self._store.spawn(self._clean_up(self._in_flight, undo))
+            self._stop()
+        return self._ending
+
+    async def _end(self, timeout: float | None = None) -> bool | ConsensusError:
+        """End the lease, and wait for the outcome while it matters."""
+        seconds = max(self.seconds_left, BRIEF_SECONDS)
+        task = self._finish()
+        await asyncio.wait([task], timeout=seconds if timeout is None else min(seconds, timeout))
+        if not task.done() or task.cancelled():
+            return OutcomeUnknownError(f"the release of lease {self.id:x} was not confirmed")
+        outcome = task.result()
+        if isinstance(outcome, WrongLoopError):
+            raise outcome
+        return outcome
+
+    async def _clean_up(
+        self, request: asyncio.Task[Any] | None, undo: Release | Settle | RevokeLease
+    ) -> bool | ConsensusError:
+        if request is None:
+            return False
+        if not request.done():
+            await asyncio.wait([request])  # or the revocation could overtake the grant
+        store, unknown = self._store, None
+        expiry = store.now() + self.ttl
         while True:
-            left = self._until - self._verbs.now()
-            if left <= 0:
-                break
-            await asyncio.sleep(min(left, self.ttl / RENEWALS))
-            sent = self._verbs.now()
-            if sent >= self._until:
-                break
             try:
-                async with asyncio.timeout(self._until - sent):
-                    result = await self._verbs.change(
-                        RenewLease(self.id), timeout=self.ttl / RENEWALS
-                    )
-            except (ConsensusError, TimeoutError):
-                continue
-            if not isinstance(result, LeaseResult) or not result.ttl:
-                break
-            self._until = max(self._until, sent + self._relied_on)
-        self._is_lost = True
-        self._verbs.leases.pop(self.id, None)
-        for call in self._lost:
-            call()
+                # After an unknown outcome, "not held" may be the effect of the earlier attempt.
+                return await self._send(undo) or unknown or False
+            except ConsensusError as error:
+                if error.outcome is Outcome.UNKNOWN:
+                    unknown = unknown or error
+                if not (error.retryable or error.outcome is Outcome.UNKNOWN) or (
+                    store.now() >= expiry or self._keeper.is_closing
+                ):
+                    return unknown or error
+            await asyncio.sleep(min(1.0, self.ttl * RETRY_AFTER))
+
+    async def _send(self, undo: Release | Settle | RevokeLease) -> bool:
+        if not isinstance(undo, RevokeLease):
+            return (await self._store._atomic(undo, Applied, self.ttl / 2)).succeeded
+        try:
+            await self._store.change(undo, timeout=self.ttl / 2)
+        except LeaseNotFoundError:
+            return False
+        return True
+
+
+def patience_after(error: BaseException | None) -> float | None:
+    """Return how long a block that ended with an error waits for its release to be confirmed."""
+    return None if error is None or isinstance(error, Exception) else BRIEF_SECONDS
+
+
+def _retrieve_exception(task: asyncio.Task[Any]) -> None:
+    if not task.cancelled():
+        task.exception()  # the caller may have left

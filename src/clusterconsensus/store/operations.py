@@ -14,6 +14,8 @@ from enum import IntEnum
 
 import msgspec
 
+from clusterconsensus.store.atomic.operations import AtomicChange, AtomicResult
+
 
 class KeyValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One key as it stood in some revision."""
@@ -201,6 +203,7 @@ Change = (
     | Announce
     | CheckpointLeases
     | SetQuota
+    | AtomicChange
 )
 """What goes through the log."""
 
@@ -254,4 +257,6 @@ class Done(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="done"):
     revision: int
 
 
-Result = RangeResult | PutResult | DeleteResult | TransactionResult | LeaseResult | Done
+Result = (
+    RangeResult | PutResult | DeleteResult | TransactionResult | LeaseResult | Done | AtomicResult
+)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from clusterconsensus.calls import Permission
 from clusterconsensus.errors import DeniedError
+from clusterconsensus.store.atomic.operations import Add, Claim, Enqueue
 from clusterconsensus.store.operations import (
     Announce,
     Change,
@@ -52,4 +53,4 @@ def _reveals_data(part: Change | Range | Compare) -> bool:
     if isinstance(part, Compare):
         # Repeated comparisons find a value, or the keys of a range, by binary search.
         return part.target == CompareTarget.VALUE or bool(part.range_end)
-    return isinstance(part, Range)
+    return isinstance(part, (Range, Add, Claim, Enqueue))

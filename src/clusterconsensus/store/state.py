@@ -217,6 +217,8 @@ class StoreState:
 
     def read_ranges(self, queries: Sequence[Range]) -> list[RangeResult]:
         """Read several ranges at one revision, within the cost limits of one request."""
+        if 0 < len(queries) <= 2 and (oldest := self.space.indexed_range(queries[-1])):
+            return [*map(self.space.range, queries[:-1]), oldest]  # a waiter reads its position
         if len(queries) == 1:  # cannot be larger than the store
             return [self.space.range(queries[0])]
         return list(map(self._reader().range, queries))

@@ -10,6 +10,8 @@ import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 
+from clusterconsensus.store.atomic.operations import AtomicChange
+from clusterconsensus.store.atomic.validation import check_atomic
 from clusterconsensus.store.errors import (
     DuplicateKeyError,
     InvalidOperationError,
@@ -129,6 +131,8 @@ def check_fields(part: Change | Range | Compare) -> None:
         check_key(part.key, part.range_end)
     elif isinstance(part, GrantLease):
         check_lease(part.id, part.ttl)
+    elif isinstance(part, AtomicChange):
+        check_atomic(part)
     else:
         _check_maintenance(part)
 

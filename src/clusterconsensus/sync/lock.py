@@ -33,7 +33,7 @@ class _Grant:
     def __init__(self, lock: BaseLock) -> None:
         self.token = lock.token
         self.key = lock.key
-        self.lease = lock.place_of(lock._asker()).lease  # type: ignore[union-attr]
+        self.lease = lock.lease
 
 
 @described_by(BaseLock)

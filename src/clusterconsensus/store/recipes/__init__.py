@@ -1,1 +1,31 @@
-"""What people build with a store, from its verbs alone."""
+"""The recipes of a store. Programs obtain them from its methods, such as ``store.lock(name)``."""
+
+from clusterconsensus.store.recipes.barrier import Barrier, DoubleBarrier
+from clusterconsensus.store.recipes.contenders import Contender
+from clusterconsensus.store.recipes.counter import Counter
+from clusterconsensus.store.recipes.election import Election, Term
+from clusterconsensus.store.recipes.group import Group, Presence
+from clusterconsensus.store.recipes.lock import BaseLock, Lock, ReadLock, Semaphore, WriteLock
+from clusterconsensus.store.recipes.map import Map, MapChange
+from clusterconsensus.store.recipes.queue import Entry, Queue, QueueClaim
+
+__all__ = [
+    "Barrier",
+    "BaseLock",
+    "Contender",
+    "Counter",
+    "DoubleBarrier",
+    "Election",
+    "Entry",
+    "Group",
+    "Lock",
+    "Map",
+    "MapChange",
+    "Presence",
+    "Queue",
+    "QueueClaim",
+    "ReadLock",
+    "Semaphore",
+    "Term",
+    "WriteLock",
+]

@@ -1,95 +1,115 @@
-"""Waiting for each other."""
+"""Barriers."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Any, Self
 
-from clusterconsensus.store.errors import CompactedError
+from clusterconsensus.errors import ConsensusError
+from clusterconsensus.store.arguments import lease_ttl, positive_count, text_key, wait_timeout
+from clusterconsensus.store.atomic.layout import end_of_directory, is_child
+from clusterconsensus.store.base import KeyStore
+from clusterconsensus.store.errors import WaitTimeoutError
 from clusterconsensus.store.keys import Text, encoded
+from clusterconsensus.store.lease import BRIEF_SECONDS
 from clusterconsensus.store.operations import (
     Compare,
     CompareResult,
     CompareTarget,
     Delete,
+    KeyValue,
+    Put,
     Range,
 )
-from clusterconsensus.store.recipes.group import Group
-
-if TYPE_CHECKING:
-    from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.recipes.group import Presence
+from clusterconsensus.store.recipes.waiting import Deadline, any_deletion, first_of, next_change
 
 
 class Barrier:
-    """Holds everybody up who waits, from ``raise_`` until ``lower``."""
+    """A barrier that blocks its waiters from ``raise_`` until ``lower``."""
 
-    def __init__(self, verbs: BaseStore, name: Text) -> None:
-        self._verbs = verbs
+    def __init__(self, verbs: KeyStore, name: Text) -> None:
+        self._store = verbs
         self._key = b"barrier/" + encoded(name)
+        self._label = _label(name)
 
     async def raise_(self) -> None:
-        """Make later calls of ``wait`` wait."""
-        await self._verbs.put(self._key, b"")
+        """Make later calls of ``wait`` block."""
+        await self._store.put(self._key, b"")
 
     async def lower(self) -> None:
-        """Let all that wait continue."""
-        await self._verbs.delete(self._key)
+        """Let all waiters continue."""
+        await self._store.delete(self._key)
 
-    async def wait(self) -> None:
-        """Return as soon as the barrier is down, or was for a moment."""
-        while True:
-            found = await self._verbs.ask(Range(self._key))
-            if not found.kvs:
-                return
-            async with contextlib.aclosing(
-                self._verbs.watch(self._key, revision=found.revision + 1)
-            ) as watch:
-                try:
-                    _, events = await anext(watch)
-                except CompactedError:
-                    continue  # a snapshot took the place of the history: look again
-            if any(event.deleted for event in events):
-                return
+    async def wait(self, *, timeout: float | None = None) -> None:
+        """Wait until the barrier is down, or has been down for a moment.
+
+        Raises:
+            WaitTimeoutError: the barrier stayed up for ``timeout`` seconds.
+        """
+        store, deadline = self._store, Deadline(timeout)
+        found = await store.ask(Range(self._key), timeout=deadline.request_timeout)
+        began = found.revision
+        try:
+            while found.kvs and found.kvs[0].create_revision <= began:
+                async with deadline.limit():
+                    if await next_change(store, self._key, b"", found.revision, any_deletion):
+                        return
+                    found = await store.ask(Range(self._key))
+        except TimeoutError:
+            raise WaitTimeoutError(f"{self._label} was not lowered within {timeout:g} s") from None
 
 
 class DoubleBarrier:
-    """``count`` processes begin together and end together.
+    """A block that ``count`` processes enter together and leave together.
 
     ::
 
         async with store.double_barrier("round", count=3, name="host-a"):
-            ...  # runs only once three are here, and no one leaves before all are done
+            ...  # starts when three have arrived; none leaves before all are done
+
+    ``timeout`` limits each of the two waits, which then raises ``WaitTimeoutError``. A block that
+    is cancelled leaves without waiting. The object can be entered again for the next round.
     """
 
-    # The key ``ready`` stands for a round: whoever finds all gone removes it, and only then can be
-    # here again. So one who looks later knows that its round is over, whoever has come meanwhile.
+    # The key ``ready`` represents a round, which is identified by the key's creation revision. The
+    # round is over when no party is left that arrived before it began. A party that finds it over
+    # deletes the key before it can arrive again, so a slower party never confuses two rounds.
 
     def __init__(
-        self, verbs: BaseStore, barrier: Text, count: int, name: str, ttl: float = 10.0
+        self,
+        verbs: KeyStore,
+        barrier: Text,
+        count: int,
+        name: str,
+        ttl: float = 10.0,
+        *,
+        timeout: float | None = None,
     ) -> None:
-        if count < 1:
-            raise ValueError(f"a barrier is for at least 1, not {count}")
-        self._verbs = verbs
+        self._store = verbs
+        self._label = _label(barrier)
+        self._count = positive_count("count", count)
+        self._timeout = wait_timeout(timeout)
         self._ready = b"barrier/" + encoded(barrier) + b"/ready"
-        self._group = Group(verbs, b"barrier/" + encoded(barrier), ttl)
-        self._count = count
-        self._presence = self._group.join(name)
+        self._prefix = b"group/barrier/" + encoded(barrier) + b"/"
+        self._key = self._prefix + text_key("a party's name", name)
+        # If the name contains a slash, only the value shows which barrier the key belongs to.
+        value = self._prefix if "/" in name else b""
+        self._presence = Presence(verbs, self._key, value, lease_ttl(ttl))
         self._round = 0
 
     async def __aenter__(self) -> Self:
-        await self._presence.__aenter__()
+        deadline = Deadline(self._timeout)
+        await self._presence._enter(deadline.request_timeout)
         try:
-            async with contextlib.aclosing(self._group.watch()) as watch:
-                async for present in watch:
-                    self._round = await self._current_round()
-                    if not self._round and len(present) >= self._count:
-                        await self._verbs.put(self._ready, b"")
-                        self._round = await self._current_round()
-                    if self._round:
-                        break  # all are here, or were and one has gone on already
-        except BaseException:
-            self._verbs.spawn(self._presence.__aexit__(None, None, None))
+            self._round = await self._wait_for_round(deadline)
+        except TimeoutError:
+            await asyncio.wait([self._abandon()], timeout=BRIEF_SECONDS)
+            raise self._timed_out("arrive at") from None
+        except (Exception, asyncio.CancelledError):
+            self._abandon()
             raise
         return self
 
@@ -99,25 +119,80 @@ class DoubleBarrier:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        await self._presence.__aexit__(kind, error, traceback)
-        async with contextlib.aclosing(self._group.watch()) as watch:
-            async for present in watch:
-                if not present or await self._current_round() != self._round:
-                    break
-        await self._end(self._round)
+        if error is not None and not isinstance(error, Exception):
+            self._abandon()
+            return
+        deadline, own_round, lease = Deadline(self._timeout), self._round, self._presence._leave()
+        try:
+            await lease._end(deadline.request_timeout)
+            await self._wait_for_end(own_round, deadline)
+        except TimeoutError:
+            if error is None:
+                raise self._timed_out("leave") from None
+        except asyncio.CancelledError:
+            self._store.spawn(self._tidy_after(lease._finish()))
+            raise
 
-    async def _current_round(self) -> int:
-        """The revision in which it began; 0 if none has. One of which nobody is left, because all
-        have died, is over."""
-        ready, present = await self._verbs.ask_all([Range(self._ready), self._group.all_of_it])
-        if not ready.kvs:
-            return 0
-        began = ready.kvs[0].create_revision
-        if any(kv.create_revision < began for kv in present.kvs):
-            return began
-        await self._end(began)
-        return 0
+    def _timed_out(self, action: str) -> WaitTimeoutError:
+        return WaitTimeoutError(
+            f"the other parties did not {action} {self._label} within {self._timeout:g} s"
+        )
 
-    async def _end(self, began: int) -> None:
-        still = Compare(self._ready, CompareTarget.CREATE, CompareResult.EQUAL, began)
-        await self._verbs.transaction([still], [Delete(self._ready)])
+    def _abandon(self) -> asyncio.Task[None]:
+        return self._store.spawn(self._tidy_after(self._presence._leave()._finish()))
+
+    async def _tidy_after(self, leaving: asyncio.Task[Any]) -> None:
+        await asyncio.wait([leaving])
+        with contextlib.suppress(ConsensusError):  # the next party will do it
+            await self._read(None)
+
+    async def _wait_for_round(self, deadline: Deadline) -> int:
+        store = self._store
+        while True:
+            began, parties, revision = await self._read(deadline.request_timeout)
+            if began:
+                return began
+            if len(parties) >= self._count and any(kv.key == self._key for kv in parties):
+                is_new = Compare(self._ready, CompareTarget.CREATE, CompareResult.EQUAL, 0)
+                is_here = Compare(self._key, CompareTarget.CREATE, CompareResult.GREATER, 0)
+                await store.transaction(
+                    [is_new, is_here], [Put(self._ready)], timeout=deadline.request_timeout
+                )
+                continue
+            # The last party to arrive begins the round. After rejoining, that may be this one.
+            async with deadline.limit():
+                await first_of(
+                    *(next_change(store, key, b"", revision) for key in (self._ready, self._key))
+                )
+
+    async def _wait_for_end(self, own_round: int, deadline: Deadline) -> None:
+        while True:
+            began, parties, revision = await self._read(deadline.request_timeout)
+            if began != own_round:
+                return
+            # On average, half of the parties leave before a random one does.
+            other = self._store.chance.choice([kv for kv in parties if kv.create_revision < began])
+            async with deadline.limit():
+                await next_change(self._store, other.key, b"", revision, any_deletion)
+
+    async def _read(self, timeout: float | None) -> tuple[int, list[KeyValue], int]:
+        """Return the current round (0 if none), the parties, and the revision of that view."""
+        prefix = self._prefix
+        ready, present = await self._store.ask_all(
+            [Range(self._ready), Range(prefix, end_of_directory(prefix))], timeout=timeout
+        )
+        parties = [
+            kv
+            for kv in present.kvs
+            if (kv.value == prefix if kv.value else is_child(kv.key, prefix))
+        ]
+        began = ready.kvs[0].create_revision if ready.kvs else 0
+        if began and not any(kv.create_revision < began for kv in parties):
+            same = Compare(self._ready, CompareTarget.CREATE, CompareResult.EQUAL, began)
+            await self._store.transaction([same], [Delete(self._ready)], timeout=timeout)
+            began = 0
+        return began, parties, ready.revision
+
+
+def _label(name: Text) -> str:
+    return f"barrier {encoded(name).decode(errors='replace')!r:.200}"

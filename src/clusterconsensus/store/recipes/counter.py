@@ -1,73 +1,46 @@
-"""A number that everybody can add to; each addition counts once and tells its sum."""
+"""A shared counter."""
 
 from __future__ import annotations
 
-import asyncio
-from typing import TYPE_CHECKING
-
+from clusterconsensus.store.arguments import key_ttl
+from clusterconsensus.store.atomic.layout import MAX_DIGITS, expiry_lease
+from clusterconsensus.store.atomic.operations import Add, AddResult
+from clusterconsensus.store.base import KeyStore
+from clusterconsensus.store.errors import InvalidOperationError
 from clusterconsensus.store.keys import Text, encoded
-from clusterconsensus.store.operations import Compare, CompareResult, CompareTarget, Put
 
-if TYPE_CHECKING:
-    from clusterconsensus.store.api import BaseStore
+_TOO_LARGE = 10**MAX_DIGITS
 
 
 class Counter:
-    """
+    """An integer that any process can add to. Each addition counts once and returns the sum.
+
     ::
 
         number = await store.counter("orders").add(1)
 
-    Additions that wait here at the same time go into one transaction, so that many of them do not
-    stand in each other's way.
+    With a ``ttl`` the counter returns to 0 that many seconds (rounded up) after its first addition.
+    Later additions do not extend that time, so it can serve as a rate limit.
     """
 
-    def __init__(self, verbs: BaseStore, name: Text) -> None:
-        self._verbs = verbs
+    def __init__(self, verbs: KeyStore, name: Text, *, ttl: float | None = None) -> None:
+        self._store = verbs
         self._key = b"counter/" + encoded(name)
-        self._waiting: list[tuple[int, asyncio.Future[int]]] = []
-        self._adding: asyncio.Task[None] | None = None
+        self._ttl = 0 if ttl is None else key_ttl(ttl)
 
-    async def value(self) -> int:
-        """The current sum; 0 at first."""
-        return int(await self._verbs.get(self._key) or 0)
+    async def value(self, *, timeout: float | None = None) -> int:
+        """Return the current sum, which is 0 at first."""
+        return int(await self._store.get(self._key, timeout=timeout) or 0)
 
-    async def add(self, amount: int = 1) -> int:
-        """Add, and return the sum right after that.
+    async def add(self, amount: int = 1, *, timeout: float | None = None) -> int:
+        """Add ``amount``, and return the sum directly after the addition.
 
-        **Cancellation**: it may have been added, or may yet be.
+        If the call is cancelled, the addition may still be applied.
         """
         if not isinstance(amount, int):
-            raise TypeError(f"a counter adds whole numbers, not {amount!r:.80}")
-        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._waiting.append((amount, future))
-        if self._adding is None or self._adding.done():
-            self._adding = asyncio.create_task(self._add_waiting())
-        return await asyncio.shield(future)
-
-    async def _add_waiting(self) -> None:
-        while self._waiting:
-            taken, self._waiting = self._waiting, []
-            try:
-                total = await self._add(sum(amount for amount, _ in taken))
-            except Exception as error:
-                for _, future in taken:
-                    if not future.cancelled():
-                        future.set_exception(error)
-                        future.exception()  # whoever waited may have left
-                continue
-            for amount, future in reversed(taken):
-                if not future.cancelled():
-                    future.set_result(total)
-                total -= amount
-
-    async def _add(self, amount: int) -> int:
-        """Add all at once; again whenever somebody else was quicker."""
-        while True:
-            entry = await self._verbs.entry(self._key)
-            total = amount + (int(entry.value) if entry else 0)
-            seen = entry.mod_revision if entry else 0
-            same = Compare(self._key, CompareTarget.MOD, CompareResult.EQUAL, seen)
-            result = await self._verbs.transaction([same], [Put(self._key, str(total).encode())])
-            if result.succeeded:
-                return total
+            raise TypeError(f"the amount must be an integer, got {amount!r:.80}")
+        if abs(amount) >= _TOO_LARGE:
+            raise InvalidOperationError(f"the amount exceeds the limit of {MAX_DIGITS} digits")
+        lease = expiry_lease(self._key, self._store.chance.getrandbits(64)) if self._ttl else 0
+        add = Add(self._key, f"{amount:d}", lease, self._ttl)
+        return (await self._store._atomic(add, AddResult, timeout)).value

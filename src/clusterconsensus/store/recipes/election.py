@@ -1,36 +1,29 @@
-"""One leader at a time, and everybody else is told who it is."""
+"""Leader election."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from typing import TYPE_CHECKING
 
-from clusterconsensus.store.errors import CompactedError
+from clusterconsensus.store.arguments import lease_ttl
+from clusterconsensus.store.atomic.layout import end_of_directory
+from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.keys import Text, encoded
-from clusterconsensus.store.operations import (
-    KeyValue,
-    Range,
-    RangeResult,
-    SortOrder,
-    SortTarget,
-)
 from clusterconsensus.store.recipes.lock import BaseLock
-
-if TYPE_CHECKING:
-    from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.recipes.wait_queue import read_queue
+from clusterconsensus.store.recipes.waiting import next_change
 
 
 class Term(BaseLock):
-    """One term as the leader, for as long as its ``async with`` lasts.
+    """A term as the leader, which lasts for its ``async with`` block.
 
-    The body is cancelled if the term ends before. ``token`` is higher in each later term.
+    The body is cancelled if leadership is lost. ``token`` is higher in each later term.
     """
 
-    line = b"election/"
+    _kind = "election"
 
 
 class Election:
-    """Candidates lead one after the other, in the order in which they came.
+    """An election whose candidates lead one at a time, in the order of their arrival.
 
     ::
 
@@ -38,51 +31,37 @@ class Election:
             await run_jobs(fence=term.token)
     """
 
-    def __init__(self, verbs: BaseStore, name: Text, ttl: float = 10.0) -> None:
-        self._verbs = verbs
+    def __init__(self, verbs: KeyStore, name: Text, ttl: float = 10.0) -> None:
+        self._store = verbs
         self._name = encoded(name)
-        self._ttl = ttl
-        line = Term.line + self._name + b"/"
-        self._line = Range(
-            line,
-            line[:-1] + b"0",
-            sort_order=SortOrder.ASCEND,
-            sort_target=SortTarget.CREATE,
-        )
+        self._ttl = lease_ttl(ttl)
+        self._prefix = b"election/" + self._name + b"/"
 
-    def lead(self, value: Text = b"") -> Term:
-        """Stand for election, and show ``value`` to the others while leading."""
-        return Term(self._verbs, self._name, self._ttl, value)
+    def lead(self, value: Text = b"", *, timeout: float | None = None) -> Term:
+        """Stand for election, and publish ``value`` while leading.
+
+        Entering the term raises ``WaitTimeoutError`` if others lead for ``timeout`` seconds.
+        """
+        return Term(self._store, self._name, self._ttl, value, timeout=timeout)
 
     async def leader(self) -> bytes | None:
-        """The value of the current leader, or None if there is none."""
-        first = self._first_of(await self._verbs.ask(self._line))
-        return None if first is None else first.value
-
-    def _first_of(self, found: RangeResult) -> KeyValue | None:
-        """Who leads. What has another slash is of an election with a longer name."""
-        skip = len(self._line.key)
-        return next((kv for kv in found.kvs if b"/" not in kv.key[skip:]), None)
+        """Return the value of the current leader, or None if there is no leader."""
+        first, _ = await read_queue(self._store, self._prefix, 1)
+        return first[0].value if first else None
 
     async def observe(self) -> AsyncGenerator[bytes | None, None]:
-        """The current leader's value, then each later one's; None while there is no leader.
+        """Yield the value of the current leader and of each later one; None while there is none.
 
-        A very short term may be left out.
+        A very short term may be skipped.
         """
-        told: KeyValue | None = None
-        is_told = False
+        reported = None
         while True:
-            found = await self._verbs.ask(self._line)
-            leader = self._first_of(found)
-            if not is_told or leader != told:
-                told, is_told = leader, True
-                yield None if leader is None else leader.value
-            # The next one leads as soon as this key has gone; without one, when any key comes.
-            key, end = (leader.key, b"") if leader else (self._line.key, self._line.range_end)
-            watch = self._verbs.watch_range(Range(key, end, revision=found.revision + 1))
-            try:
-                await anext(watch)
-            except CompactedError:
-                pass  # a snapshot took the place of the history: look again
-            finally:
-                await watch.aclose()
+            first, revision = await read_queue(self._store, self._prefix, 1)
+            if first != reported:
+                reported = first
+                yield first[0].value if first else None
+            if first:
+                await next_change(self._store, first[0].key, b"", revision)
+            else:
+                end = end_of_directory(self._prefix)
+                await next_change(self._store, self._prefix, end, revision)

@@ -1,24 +1,31 @@
-"""Who is there: each present process with something to say about itself, and gone when it is."""
+"""Group membership: the processes that are alive, each with data about itself."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator
+from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
-from clusterconsensus.errors import ConsensusError
-from clusterconsensus.store.errors import CompactedError, LeaseNotFoundError
+from clusterconsensus.errors import ConsensusError, ParticipantClosedError
+from clusterconsensus.store.arguments import lease_ttl, text_key
+from clusterconsensus.store.atomic.operations import Applied, PutExpiring
+from clusterconsensus.store.base import KeyStore
+from clusterconsensus.store.errors import CompactedError
+from clusterconsensus.store.keeper import CLOSED
 from clusterconsensus.store.keys import Text, encoded, prefix_range
-from clusterconsensus.store.lease import Lease
+from clusterconsensus.store.lease import Lease, patience_after
 from clusterconsensus.store.operations import Range
+from clusterconsensus.store.recipes.lease_guard import monitor_key, obtain
 
-if TYPE_CHECKING:
-    from clusterconsensus.store.api import BaseStore
+logger = logging.getLogger("clusterconsensus.store")
 
 
 class Group:
-    """
+    """A group of live processes. A process that dies leaves it after ``ttl`` seconds.
+
     ::
 
         async with store.group("workers").join("host-a", b"10.0.0.1:8000"):
@@ -27,62 +34,69 @@ class Group:
         print(await store.group("workers").members())
     """
 
-    def __init__(self, verbs: BaseStore, name: Text, ttl: float = 10.0) -> None:
-        self._verbs = verbs
+    def __init__(self, verbs: KeyStore, name: Text, ttl: float = 10.0) -> None:
+        self._store = verbs
         self._prefix = b"group/" + encoded(name) + b"/"
-        self._ttl = ttl
+        self._ttl = lease_ttl(ttl)
 
     @property
     def all_of_it(self) -> Range:
-        """All keys of the group."""
+        """The range of the group's keys."""
         return prefix_range(self._prefix)
 
     def join(self, name: str, data: Text = b"") -> Presence:
-        """Belong to the group for as long as the ``async with`` lasts."""
-        return Presence(self._verbs, self._prefix + name.encode(), encoded(data), self._ttl)
+        """Belong to the group for the duration of the block."""
+        key = self._prefix + text_key("a member's name", name)
+        return Presence(self._store, key, encoded(data), self._ttl)
+
+    def _name(self, key: bytes) -> str:
+        return key[len(self._prefix) :].decode(errors="backslashreplace")
 
     async def members(self) -> dict[str, bytes]:
-        """The members by name, each with its data."""
-        found = await self._verbs.range(self._prefix)
-        return {kv.key[len(self._prefix) :].decode(): kv.value for kv in found.kvs}
+        """Return the data of each member, by name."""
+        found = await self._store.range(self._prefix)
+        return {self._name(kv.key): kv.value for kv in found.kvs}
 
     async def watch(self) -> AsyncGenerator[dict[str, bytes], None]:
-        """The members, now and after each change."""
+        """Yield the members now and after each change."""
         while True:
-            found = await self._verbs.range(self._prefix)
-            present = {kv.key[len(self._prefix) :].decode(): kv.value for kv in found.kvs}
+            found = await self._store.range(self._prefix)
+            present = {self._name(kv.key): kv.value for kv in found.kvs}
             yield dict(present)
-            watch = self._verbs.watch(self._prefix, prefix=True, revision=found.revision + 1)
+            watch = self._store.watch(self._prefix, prefix=True, revision=found.revision + 1)
             try:
                 async for _, events in watch:
                     for event in events:
-                        name = event.kv.key[len(self._prefix) :].decode()
                         if event.deleted:
-                            present.pop(name, None)
+                            present.pop(self._name(event.kv.key), None)
                         else:
-                            present[name] = event.kv.value
+                            present[self._name(event.kv.key)] = event.kv.value
                     yield dict(present)
             except CompactedError:
-                pass  # a snapshot took the place of the history: look again
+                pass  # events were missed: read the members again
             finally:
                 await watch.aclose()
 
 
 class Presence:
-    """Being in a group. Should the lease be lost, because the process was frozen or nobody could be
-    reached for too long, it joins again as soon as it can."""
+    """A process's membership of a group.
 
-    def __init__(self, verbs: BaseStore, key: bytes, data: bytes, ttl: float) -> None:
-        self._verbs = verbs
+    If it is lost, because the process was frozen or partitioned or its key was deleted, the process
+    joins again as soon as it can. The object can be entered again after its block has ended.
+    """
+
+    _lease: Lease
+
+    def __init__(self, store: KeyStore, key: bytes, data: bytes, ttl: float) -> None:
+        self._store = store
         self._key = key
         self._data = data
         self._ttl = ttl
-        self._lease: Lease | None = None
-        self._staying: asyncio.Task[None] | None = None
+        self._is_in_use = False
+        self._rejoining: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        await self._enter()
-        self._staying = asyncio.create_task(self._stay())
+        await self._enter(None)
         return self
 
     async def __aexit__(
@@ -91,31 +105,48 @@ class Presence:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if self._staying is not None:
-            self._staying.cancel()
-        if self._lease is not None:
-            await self._lease.end()
+        await self._leave()._end(patience_after(error))
 
-    async def _enter(self) -> None:
+    async def _enter(self, timeout: float | None) -> None:
+        if self._is_in_use:
+            raise RuntimeError("this object is already in use; create one for each member")
+        self._is_in_use = True
+        try:
+            await self._join(timeout)
+        except BaseException:
+            self._is_in_use = False
+            raise
+
+    def _leave(self) -> Lease:
+        """Stop rejoining, and return the lease, which the caller must end."""
+        self._is_in_use = False
+        if self._rejoining is not None:
+            self._rejoining.cancel()
+        return self._lease
+
+    async def _join(self, timeout: float | None) -> None:
+        self._lease = await obtain(self._store, self._ttl, partial(self._attempt, timeout))
+        self._lease.on_lost(self._on_lost)
+
+    async def _attempt(self, timeout: float | None, lease: Lease, id: int) -> Lease:
+        put = PutExpiring(self._key, self._data, id, lease.ttl)
+        result = await lease._request(lambda: self._store._atomic(put, Applied, timeout))
+        await lease._granted(timeout)
+        monitor_key(self._store, lease, self._key, result.revision)
+        return lease
+
+    def _on_lost(self) -> None:
+        if self._lease._loss != CLOSED:
+            self._rejoining = self._store.spawn(self._rejoin())
+
+    async def _rejoin(self) -> None:
+        self._lease._finish()
         while True:
-            lease = self._lease = Lease(self._verbs, self._ttl)
-            await lease.start()
             try:
-                await self._verbs.put(self._key, self._data, lease=lease)
-            except LeaseNotFoundError:  # the process was frozen since: begin again
-                self._verbs.spawn(lease.end())
-            except BaseException:
-                self._verbs.spawn(lease.end())
-                raise
-            else:
-                return
-
-    async def _stay(self) -> None:
-        while True:
-            assert self._lease is not None
-            await self._lease.wait_lost()
-            while not self._lease.alive:
-                try:
-                    await self._enter()
-                except ConsensusError:
-                    await asyncio.sleep(self._ttl / 10)
+                return await self._join(None)
+            except ParticipantClosedError:
+                if self._store._keeper.is_closing:
+                    return None
+            except ConsensusError as error:
+                logger.debug("failed to rejoin as %r: %s", self._key, error)
+            await asyncio.sleep(min(1.0, self._ttl / 10))

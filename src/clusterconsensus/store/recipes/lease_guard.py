@@ -1,36 +1,60 @@
-"""What must not outlive a lease."""
+"""Ties the waits and blocks of recipes to a lease."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
+from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import Self
+from typing import Any, Self, TypeVar
 
-from clusterconsensus.store.errors import LeaseLostError
-from clusterconsensus.store.lease import Lease
+from clusterconsensus.errors import ConsensusError, ParticipantClosedError
+from clusterconsensus.store.base import KeyStore
+from clusterconsensus.store.errors import KeyNotFoundError, LeaseLostError, LeaseNotFoundError
+from clusterconsensus.store.keeper import CLOSED
+from clusterconsensus.store.lease import BRIEF_SECONDS, Lease
+from clusterconsensus.store.operations import Range
+from clusterconsensus.store.recipes.waiting import any_deletion, next_change, read_at_least
+
+logger = logging.getLogger("clusterconsensus.store")
+
+ValueT = TypeVar("ValueT")
+
+MONITOR_AFTER_SECONDS = 0.05
+"""A key is watched only after this time, so that holding it briefly costs no watch."""
+
+DELETED = "its key was deleted, or its lease was revoked"
 
 
-class Guarded:
-    """A block whose task is cancelled when a lease is lost. It ends with a ``LeaseLostError`` then,
-    in the way of ``asyncio.timeout``."""
+class LeaseGuard:
+    """A block whose task is cancelled when a lease is lost.
 
-    def __init__(self, lease: Lease) -> None:
+    The block then raises ``LeaseLostError``, just as ``asyncio.timeout`` raises ``TimeoutError``.
+    ``subject`` names what was lost.
+    """
+
+    def __init__(self, lease: Lease, subject: str) -> None:
         self._lease = lease
-        self._task: asyncio.Task[object] | None = None
+        self._subject = subject
+        self._task: asyncio.Task[Any] | None = None
         self._cancelling = 0
-        self._lost = False
+        self._has_cancelled = False
 
     def __enter__(self) -> Self:
-        self._task = asyncio.current_task()
-        assert self._task is not None
-        self._cancelling = self._task.cancelling()
-        self._lease.on_lost(self._on_lost)
+        if self._lease._is_stopped or self._lease.was_lost:
+            raise self._lease._error(self._subject)
+        task = self._task = asyncio.current_task()
+        assert task is not None
+        self._cancelling = task.cancelling()
+        self._ended: asyncio.Future[None] = task.get_loop().create_future()
+        self._lease._bodies[self._ended] = task
+        self._lease.on_lost(self._cancel)
         return self
 
-    def _on_lost(self) -> None:
-        if self._task is not None:
-            self._lost = True
-            self._task.cancel()
+    def _cancel(self) -> None:
+        # A block that closes the store itself must be able to finish closing it.
+        if self._task is not None and self._task is not asyncio.current_task():
+            self._has_cancelled = self._task.cancel()
 
     def __exit__(
         self,
@@ -41,14 +65,60 @@ class Guarded:
         task, self._task = self._task, None
         if task is None:
             return
-        if not self._lost:
-            # A body that held up the event loop ends before the loss is noticed.
-            is_hidden = error is None and self._lease.was_lost
+        del self._lease._bodies[self._ended]
+        self._ended.set_result(None)
+        is_ours = self._has_cancelled and task.uncancel() <= self._cancelling
+        # A block that stalls the event loop can end before the keeper notices the loss.
+        if self._lease.was_lost and (
+            error is None or (is_ours and isinstance(error, asyncio.CancelledError))
+        ):
+            raise self._lease._error(self._subject) from error
+
+
+async def obtain(
+    store: KeyStore, ttl: float, attempt: Callable[[Lease, int], Awaitable[ValueT]]
+) -> ValueT:
+    """Call ``attempt`` with a new lease and its id, and return its result with the lease alive.
+
+    If the lease is lost meanwhile, because the process was frozen or partitioned, the attempt
+    starts over with another lease. If it fails or is cancelled, the lease is ended.
+    """
+    while True:
+        lease = Lease(store, ttl)
+        id = lease._prepare()
+        try:
+            with LeaseGuard(lease, "the lease"):
+                return await attempt(lease, id)
+        except (LeaseLostError, LeaseNotFoundError, KeyNotFoundError) as error:
+            lease._finish()
+            if lease._loss == CLOSED:
+                raise ParticipantClosedError(CLOSED) from None
+            if isinstance(error, LeaseLostError) and not lease.id:
+                raise  # the cluster is too slow for this TTL
+        except TimeoutError:
+            await lease._end(BRIEF_SECONDS)
+            raise
+        except GeneratorExit:
+            raise  # the event loop is gone
+        except BaseException:
+            lease._finish()
+            raise
+
+
+def monitor_key(store: KeyStore, lease: Lease, key: bytes, written: int) -> None:
+    """Treat a lease as lost as soon as a key that was put in revision ``written`` is deleted."""
+
+    async def monitor() -> None:
+        revision = written
+        try:
+            while not await next_change(store, key, b"", revision, any_deletion):
+                [found] = await read_at_least(store, [Range(key, keys_only=True)], 0)
+                if not found.kvs or found.kvs[0].create_revision > written:
+                    break
+                revision = found.revision
+        except ConsensusError as error:  # for example without the permission to read
+            logger.debug("failed to watch %r; only renewals will detect a loss: %s", key, error)
         else:
-            is_hidden = task.uncancel() <= self._cancelling and (
-                error is None or isinstance(error, asyncio.CancelledError)
-            )
-        if is_hidden:
-            raise LeaseLostError(
-                f"the lease {self._lease.id:x} was lost while something hung on it"
-            ) from error
+            lease._lose(DELETED)
+
+    lease._while_alive(MONITOR_AFTER_SECONDS, monitor)

@@ -1,174 +1,268 @@
-"""Taking turns: locks, semaphores, locks for readers and writers."""
+"""Locks, semaphores and read-write locks."""
 
 from __future__ import annotations
 
 import asyncio
-import threading
+import contextlib
+import logging
+from collections.abc import Coroutine
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import Any, Self, TypeVar
 
-from clusterconsensus.store.errors import LeaseLostError
+import msgspec
+
+from clusterconsensus.errors import ConsensusError
+from clusterconsensus.printable import printable
+from clusterconsensus.store.arguments import lease_ttl, positive_count, wait_timeout
+from clusterconsensus.store.atomic.layout import READER, OwnerRecord, owner_key, waiter_name
+from clusterconsensus.store.atomic.operations import Enqueue, Position, Release
+from clusterconsensus.store.base import KeyStore
+from clusterconsensus.store.errors import LeaseLostError, WaitTimeoutError
 from clusterconsensus.store.keys import Text, encoded
-from clusterconsensus.store.operations import KeyValue
-from clusterconsensus.store.recipes.lease_guard import Guarded
-from clusterconsensus.store.recipes.wait_queue import Place, everybody_in
+from clusterconsensus.store.lease import Lease, patience_after
+from clusterconsensus.store.recipes.contenders import Contender, describe_queue
+from clusterconsensus.store.recipes.holders import Hold, Holders, current_task
+from clusterconsensus.store.recipes.lease_guard import DELETED, LeaseGuard, monitor_key, obtain
+from clusterconsensus.store.recipes.wait_queue import read_queue, wait_until_admitted
+from clusterconsensus.store.recipes.waiting import Deadline
 
-if TYPE_CHECKING:
-    from clusterconsensus.store.api import BaseStore
+logger = logging.getLogger("clusterconsensus.store")
 
+LOG_WAIT_SECONDS = 10.0
+"""A longer wait is logged."""
 
-ASK_SECONDS = 1.0
+AGE_PRECISION_SECONDS = 2.0
+"""A holder corrects its owner record only if it has both waited and held for this long."""
 
 
 class BaseLock:
-    """Something that one holder after the other has, in the order of requests.
+    """Base class of locks and semaphores. Waiters acquire in FIFO order.
 
-    It is free again ``ttl`` seconds after its holder was last heard.
+    The lock is released ``ttl`` seconds after its holder last renewed it. If it is lost, the body
+    of its ``async with`` is cancelled and ``LeaseLostError`` is raised.
 
-    The body of its ``async with`` is cancelled when it is lost, and ``LeaseLostError`` is raised.
-    A process that was frozen can still act for a moment before it notices. Where that matters hand
-    ``token`` to whatever is protected, and have that refuse a lower one than it has seen.
+    A process that was frozen can still act for a moment before it notices the loss. Where that
+    matters, pass ``token`` to the protected resource, which must reject a token lower than the
+    highest it has seen.
+
+    A lock object can be reused, and shared between tasks: each task has its own hold.
     """
 
-    line = b""
-    """What the keys of all lines of this kind begin with."""
+    _kind = "lock"
+    _limit = 1
+    _is_shared = False
+    _excludes_itself = True
+    """Whether a task could wait for itself by acquiring through a second object."""
 
-    alone = True
-    """Whether a task that asks again for what it holds would wait for itself."""
-
-    def __init__(self, verbs: BaseStore, name: Text, ttl: float = 10.0, value: Text = b"") -> None:
-        self._verbs = verbs
-        self._line = self.line + encoded(name) + b"/"
-        self._ttl = ttl
+    def __init__(
+        self,
+        verbs: KeyStore,
+        name: Text,
+        ttl: float = 10.0,
+        value: Text = b"",
+        *,
+        timeout: float | None = None,
+    ) -> None:
+        self._store = verbs
+        self._prefix = b"%b/%b/" % (self._kind.encode(), encoded(name))
+        self._label = f"{self._kind} {encoded(name).decode(errors='replace')!r:.200}"
+        self._ttl = lease_ttl(ttl)
         self._value = encoded(value)
-        self.holder: object = None
-        """Who asks, for telling one from the other: by default the task. One object serves several
-        at a time."""
-        self._places: dict[object, Place] = {}
-        self._bodies: dict[object, Holding[Self]] = {}
+        self._timeout = wait_timeout(timeout)
+        self._holders = Holders()
+        self._blocks: dict[asyncio.Task[Any] | None, list[HeldLock[Self]]] = {}
 
-    def _admits(self, ahead: list[KeyValue]) -> bool:
-        return not ahead
+    # -- acquiring
 
-    # -- holding
+    def acquire(self, *, timeout: float | None = None) -> Coroutine[Any, Any, bool]:
+        """Wait for the lock; return False if others hold it for ``timeout`` seconds.
 
-    async def acquire(self, *, timeout: float | None = None) -> bool:
-        """Wait for a turn; returns False if others have it for ``timeout`` seconds. With 0 it asks
-        once.
+        A timeout of 0 makes one attempt. The default is the lock's own ``timeout``. A call that is
+        cancelled leaves the wait queue.
 
         Raises:
-            ConsensusError: nobody could tell in time whether it is free.
-
-        **Cancellation** leaves no trace.
+            ConsensusError: the cluster did not respond in time.
+            RuntimeError: this task holds the lock already.
         """
-        holder = self._asker()
-        if holder in self._places or (self._line, holder) in self._verbs.held:
-            raise RuntimeError(f"{self._line.decode()} is held by who asks for it already")
-        began = asyncio.get_running_loop().time()
-        limit = asyncio.timeout(None)
+        hold = Hold(self._holders)
+        hold.add_owner()  # now, because the coroutine may run in another task
+        return self._acquire(hold, self._timeout if timeout is None else timeout)
 
-        def joined() -> None:
-            if timeout is not None:
-                limit.reschedule(began + timeout)
-
+    async def _acquire(self, hold: Hold, timeout: float | None) -> bool:
+        task, state = current_task(), self._store._recipe_state
+        identity = ("holder", self._prefix if self._excludes_itself else self, task)
+        if identity in state:
+            raise RuntimeError(
+                f"{self._label} is already held by this task; locks are not reentrant"
+            )
+        hold.add_owner()
         try:
-            async with limit:
-                place = await Place.take(
-                    self._verbs,
-                    self._line,
-                    self._value,
-                    self._ttl,
-                    self._admits,
-                    joined,
-                    # To ask takes a moment even where nobody has to wait.
-                    None if timeout is None else max(timeout, ASK_SECONDS),
-                )
-        except TimeoutError:
-            return False
-        self._places[holder] = place
-        if self.alone:
-            self._verbs.held.add((self._line, holder))
+            await obtain(self._store, self._ttl, partial(self._attempt, hold, Deadline(timeout)))
+        except BaseException as error:
+            self._holders.fail(hold)
+            if isinstance(error, TimeoutError):
+                return False
+            raise
+        for stale in [each for each in self._holders.owned(task) if each.lease._is_stopped]:
+            self._holders.remove(stale)
+        self._holders.add(hold)
+        state[identity] = hold.lease
+        hold.lease._on_stop.append(lambda: state.pop(identity, None))
         return True
 
-    def _asker(self) -> object:
-        return self.holder or asyncio.current_task()
+    async def _attempt(self, hold: Hold, deadline: Deadline, lease: Lease, id: int) -> None:
+        store = self._store
+        waiter = Enqueue(
+            self._prefix,
+            waiter_name(id),
+            self._value,
+            id,
+            lease.ttl,
+            self._limit,
+            self._is_shared,
+            owner=store._owner_name(),
+        )
+        key, timeout = waiter.prefix + waiter.name, deadline.request_timeout
+        lease._undo = Release(key, id)
+        position = await lease._request(lambda: store._atomic(waiter, Position, timeout))
+        await lease._granted(timeout)
+        monitor_key(store, lease, key, position.token)
+        if position.blockers:
+            async with deadline.limit():
+                await self._wait(lease, waiter, position)
+        hold.lease, hold.key, hold.token = lease, key, position.token
 
-    def place_of(self, holder: object) -> Place | None:
-        """What a task or thread holds; where it holds nothing, what one has left behind that has
-        ended, as ``asyncio.wait_for`` asks in a task of its own. Never what another one holds."""
-        found = self._places.get(holder)
-        if found is None:
-            found = next((held for name, held in self._places.items() if _has_ended(name)), None)
-        return found
+    async def _wait(self, lease: Lease, waiter: Enqueue, position: Position) -> None:
+        store, began = self._store, self._store.now()
+        timer = asyncio.get_running_loop().call_later(LOG_WAIT_SECONDS, self._report_wait, lease)
+        try:
+            await wait_until_admitted(store, waiter, position)
+        finally:
+            timer.cancel()
+        waited = store.now() - began
 
-    async def release(self) -> None:
-        """Free it for the next one."""
-        place = self.place_of(self._asker())
-        if place is None:
-            raise RuntimeError(f"{self._line.decode()} is not held")
-        await self._leave(place)
+        async def record_acquisition() -> None:
+            record = msgspec.json.encode(OwnerRecord(waiter.owner, position.time + waited))
+            with contextlib.suppress(ConsensusError):  # the record is only informative
+                await store.put(owner_key(lease.id), record, lease=lease)
 
-    async def _leave(self, place: Place) -> None:
-        for holder in [name for name, held in self._places.items() if held is place]:
-            del self._places[holder]
-            self._verbs.held.discard((self._line, holder))
-        await place.leave()
+        if position.time and waiter.owner and waited >= AGE_PRECISION_SECONDS:
+            lease._while_alive(AGE_PRECISION_SECONDS, record_acquisition)
 
-    def token_of(self, holder: object) -> int:
-        """As ``token``, for a task or thread."""
-        place = self.place_of(holder)
-        if place is None:
-            raise LeaseLostError(f"{self._line.decode()} is not held")
-        return place.revision
+    def _report_wait(self, lease: Lease) -> None:
+        """Log who holds the lock, which helps to find a deadlock. Only one local waiter does."""
+        state, identity = self._store._recipe_state, ("reporter", self._prefix)
 
-    def is_held_by(self, holder: object) -> bool:
-        """As ``held``, for a task or thread."""
-        place = self.place_of(holder)
-        return place is not None and place.lease.alive
+        async def report() -> None:
+            with contextlib.suppress(ConsensusError):
+                for holder in await self.describe(limit=1):
+                    name = holder.value[:200].decode(errors="replace") or holder.owner
+                    logger.info(
+                        "waited %.0f s for %s, which is held by %s%s",
+                        LOG_WAIT_SECONDS,
+                        self._label,
+                        printable(name) or "another client",
+                        " in this process" if holder.lease in self._store.leases else "",
+                    )
 
-    async def contenders(self, *, timeout: float | None = None) -> list[bytes]:
-        """What those say of themselves (``value``) who have it or wait for it, in their order."""
-        found = await self._verbs.ask(everybody_in(self._line), timeout=timeout)
-        return [kv.value for kv in found.kvs if b"/" not in kv.key[len(self._line) :]]
+        if logger.isEnabledFor(logging.INFO) and identity not in state and lease.alive:
+            state[identity] = lease
+            lease._on_stop.append(lambda: state.pop(identity, None))
+            lease._while_alive(0, report)
+
+    # -- releasing
+
+    def release(self) -> Coroutine[Any, Any, None]:
+        """Release the lock. The release continues if this call is cancelled.
+
+        Raises:
+            RuntimeError: this task did not acquire the lock.
+        """
+        return self._release(current_task())
+
+    async def _release(self, caller: asyncio.Task[Any] | None) -> None:
+        await self.end(self._releasable(caller or current_task()))
+
+    def _releasable(self, task: asyncio.Task[Any] | None) -> Hold:
+        hold = self._holders.releasable(task)
+        if hold is None:
+            raise RuntimeError(f"{self._label} is not held by this task")
+        return hold
+
+    async def end(self, place: Hold, timeout: float | None = None) -> bool:
+        """Release a hold unless it is released; return False if its key was found deleted."""
+        if place.is_over:
+            return True
+        self._holders.remove(place)
+        outcome = await place.lease._end(timeout)
+        # A release that was delayed beyond the TTL says nothing about the time before it.
+        return outcome is not False or self._store.now() >= place.lease._deadline
+
+    # -- inspecting
+
+    def _hold(self) -> Hold:
+        hold = self._holders.visible(current_task())
+        if hold is None:
+            raise LeaseLostError(f"{self._label} is not held")
+        return hold
+
+    @property
+    def held(self) -> bool:
+        """Whether the caller holds the lock. Subtasks and threads of the holder see the same."""
+        hold = self._holders.visible(current_task())
+        return hold is not None and hold.lease.alive
 
     @property
     def token(self) -> int:
-        """A number that is higher for each later holder: a fencing token.
+        """The fencing token: a number that is higher for each later holder.
 
         Raises:
             LeaseLostError: the lock is not held.
         """
-        return self.token_of(self._asker())
+        return self._hold().token
+
+    @property
+    def lease(self) -> Lease:
+        """The holder's lease. Keys that are put on it are deleted when the lock is released.
+
+        Raises:
+            LeaseLostError: the lock is not held.
+        """
+        return self._hold().lease
 
     @property
     def key(self) -> bytes:
-        """The key of this holder in the store, while it is held."""
-        place = self.place_of(self._asker())
-        return b"" if place is None else place.key
+        """The holder's key in the store; empty if the lock is not held."""
+        hold = self._holders.visible(current_task())
+        return b"" if hold is None else hold.key
 
-    @property
-    def held(self) -> bool:
-        """Whether it surely is still held."""
-        return self.is_held_by(self._asker())
+    async def contenders(self, *, timeout: float | None = None) -> list[bytes]:
+        """Return the ``value`` of each holder and waiter, in queue order."""
+        queue, _ = await read_queue(self._store, self._prefix, timeout=timeout)
+        return [kv.value for kv in queue]
 
-    def holding(self) -> Holding[Self]:
-        """What was acquired, for as long as the body lasts, which is cancelled when it is lost; a
-        ``LeaseLostError`` tells that then."""
-        place = self.place_of(self._asker())
-        if place is None:
-            raise RuntimeError(f"{self._line.decode()} is not held")
-        return Holding(self, place)
+    async def describe(self, *, limit: int = 100, timeout: float | None = None) -> list[Contender]:
+        """Return the first ``limit`` holders and waiters with their processes, in queue order."""
+        return await describe_queue(self._store, self._prefix, self._limit, limit, timeout)
 
-    async def end(self, place: Place) -> None:
-        """Free a place, unless that was done."""
-        if place in self._places.values():
-            await self._leave(place)
+    # -- blocks
+
+    def holding(self) -> HeldLock[Self]:
+        """Return a block for a lock that is acquired already.
+
+        Like the lock's own ``async with``, it is cancelled on a loss and releases at its end.
+        """
+        return HeldLock(self, self._releasable(current_task()))
 
     async def __aenter__(self) -> Self:
-        await self.acquire()
-        body = self._bodies[self._asker()] = self.holding()
-        return await body.__aenter__()
+        if not await self.acquire():
+            raise WaitTimeoutError(f"{self._label} was not acquired within {self._timeout:g} s")
+        block = self.holding()
+        await block.__aenter__()
+        self._blocks.setdefault(current_task(), []).append(block)
+        return self
 
     async def __aexit__(
         self,
@@ -176,38 +270,44 @@ class BaseLock:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        entered = self._asker()
-        if entered not in self._bodies:  # a generator, or a fixture, may end in another task
-            ended = (asker for asker in self._bodies if _has_ended(asker))
-            entered = next(ended, next(reversed(self._bodies)))
+        entered = current_task()
+        if entered not in self._blocks:  # a generator or a fixture may end in another task
+            ended = (task for task in self._blocks if task is not None and task.done())
+            entered = next(ended, next(reversed(self._blocks)))
+        block = self._blocks[entered].pop()
+        if not self._blocks[entered]:
+            del self._blocks[entered]
+        # The body may have released the lock and acquired it again.
+        again = self._holders.owned(entered)[-1:] if block.hold.is_over else []
         try:
-            await self._bodies.pop(entered).__aexit__(kind, error, traceback)
+            await block.__aexit__(kind, error, traceback)
         finally:
-            if entered in self._places:  # released in the body, and acquired again
-                await self._leave(self._places[entered])
+            for hold in again:
+                await self.end(hold, patience_after(error))
 
 
-def _has_ended(holder: object) -> bool:
-    """Whether a task or thread is no more."""
-    if isinstance(holder, asyncio.Task):
-        return holder.done()
-    return all(thread.ident != holder for thread in threading.enumerate())
+LockT = TypeVar("LockT", bound=BaseLock)
 
 
-TurnT = TypeVar("TurnT", bound=BaseLock)
+class HeldLock(AbstractAsyncContextManager[LockT]):
+    """The block in which a lock is held. It can be entered only once."""
 
+    def __init__(self, lock: LockT, hold: Hold) -> None:
+        self.hold = hold
+        self._lock = lock
+        self._guard = LeaseGuard(hold.lease, lock._label)
+        self._was_entered = False
 
-class Holding(AbstractAsyncContextManager[TurnT]):
-    """The body in which a turn is had."""
-
-    def __init__(self, turn: TurnT, place: Place) -> None:
-        self._turn = turn
-        self._place = place
-        self._guard = Guarded(place.lease)
-
-    async def __aenter__(self) -> TurnT:
-        self._guard.__enter__()
-        return self._turn
+    async def __aenter__(self) -> LockT:
+        if self._was_entered:
+            raise RuntimeError("the result of holding() can be entered only once")
+        self._was_entered = True
+        try:
+            self._guard.__enter__()
+        except LeaseLostError:
+            await self._lock.end(self.hold)
+            raise
+        return self._lock
 
     async def __aexit__(
         self,
@@ -218,55 +318,60 @@ class Holding(AbstractAsyncContextManager[TurnT]):
         try:
             self._guard.__exit__(kind, error, traceback)
         finally:
-            await self._turn.end(self._place)
+            was_held = await self._lock.end(self.hold, patience_after(error))
+        if not was_held and error is None:
+            raise LeaseLostError(f"{self._lock._label} was lost: {DELETED}")
 
 
 class Lock(BaseLock):
-    """One holder in the whole cluster.
+    """A lock with one holder in the whole cluster.
 
     ::
 
         async with store.lock("nightly-import") as lock:
             await upload(rows, fence=lock.token)
 
-    Not re-entrant: a task that asks again for what it holds gets a ``RuntimeError``.
+    It is not reentrant: a task that acquires it a second time gets a ``RuntimeError``.
     """
-
-    line = b"lock/"
 
 
 class Semaphore(BaseLock):
-    """At most ``limit`` holders in the whole cluster; everybody must name the same limit."""
+    """A lock with at most ``limit`` holders. All of its users must give the same limit."""
 
-    line = b"semaphore/"
-    alone = False
+    _kind = "semaphore"
+    _excludes_itself = False
 
-    def __init__(self, verbs: BaseStore, name: Text, limit: int, ttl: float = 10.0) -> None:
-        super().__init__(verbs, name, ttl)
-        if limit < 1:
-            raise ValueError(f"a semaphore has a limit of at least 1, not {limit}")
-        self._limit = limit
-
-    def _admits(self, ahead: list[KeyValue]) -> bool:
-        return len(ahead) < self._limit
+    def __init__(
+        self,
+        verbs: KeyStore,
+        name: Text,
+        limit: int,
+        ttl: float = 10.0,
+        *,
+        timeout: float | None = None,
+    ) -> None:
+        super().__init__(verbs, name, ttl, timeout=timeout)
+        self._limit = positive_count("the limit of a semaphore", limit)
 
 
 class ReadLock(BaseLock):
-    """Shared with other readers, but with no writer; behind a writer that waits, readers wait."""
+    """A lock that readers share. A reader waits for every writer that asked before it."""
 
-    line = b"rwlock/"
+    _kind = "rwlock"
+    _is_shared = True
 
-    def __init__(self, verbs: BaseStore, name: Text, ttl: float = 10.0) -> None:
-        super().__init__(verbs, name, ttl, b"read")
-
-    def _admits(self, ahead: list[KeyValue]) -> bool:
-        return all(kv.value == b"read" for kv in ahead)
+    def __init__(
+        self, verbs: KeyStore, name: Text, ttl: float = 10.0, *, timeout: float | None = None
+    ) -> None:
+        super().__init__(verbs, name, ttl, READER, timeout=timeout)
 
 
 class WriteLock(BaseLock):
-    """Shared with nobody."""
+    """A lock that excludes all readers and all other writers."""
 
-    line = b"rwlock/"
+    _kind = "rwlock"
 
-    def __init__(self, verbs: BaseStore, name: Text, ttl: float = 10.0) -> None:
-        super().__init__(verbs, name, ttl, b"write")
+    def __init__(
+        self, verbs: KeyStore, name: Text, ttl: float = 10.0, *, timeout: float | None = None
+    ) -> None:
+        super().__init__(verbs, name, ttl, b"write", timeout=timeout)

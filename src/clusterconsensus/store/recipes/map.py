@@ -1,24 +1,23 @@
-"""A dict that all hosts share, with values of a type."""
+"""A shared dictionary with typed values."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import Generic, TypeVar
 
 import msgspec
 
+from clusterconsensus.store.arguments import text_key
+from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import CompactedError
 from clusterconsensus.store.keys import Text, encoded
 from clusterconsensus.store.operations import Compare, CompareResult, CompareTarget, Put
-
-if TYPE_CHECKING:
-    from clusterconsensus.store.api import BaseStore
 
 ValueT = TypeVar("ValueT")
 
 
 class MapChange(msgspec.Struct, Generic[ValueT], frozen=True):
-    """A key of a map has another value, or none (``value`` is None and ``deleted`` true)."""
+    """A change of one key of a map. After a deletion, ``value`` is None and ``deleted`` true."""
 
     key: str
     value: ValueT | None
@@ -27,75 +26,89 @@ class MapChange(msgspec.Struct, Generic[ValueT], frozen=True):
 
 
 class Map(Generic[ValueT]):
-    """
+    """A dictionary that all processes share, with values of one type.
+
     ::
 
         flags = store.map("flags", value_type=Flag)
         await flags.set("dark-mode", Flag(on=True))
         async for change in flags.watch(): ...
 
-    Values travel as JSON: whatever ``msgspec`` can make of ``value_type`` and back.
+    Values are stored as JSON. ``value_type`` can be any type that ``msgspec`` supports.
     """
 
-    def __init__(self, verbs: BaseStore, name: Text, value_type: type[ValueT]) -> None:
-        self._verbs = verbs
+    def __init__(self, verbs: KeyStore, name: Text, value_type: type[ValueT]) -> None:
+        self._store = verbs
         self._prefix = b"map/" + encoded(name) + b"/"
-        self._encode = msgspec.json.Encoder().encode
         self._decode = msgspec.json.Decoder(value_type).decode
 
     def _key(self, key: str) -> bytes:
-        return self._prefix + key.encode()
+        return self._prefix + text_key("a map's key", key)
+
+    def _encode(self, value: ValueT) -> bytes:
+        data = msgspec.json.encode(value)
+        try:
+            self._decode(data)
+        except msgspec.DecodeError as error:
+            raise ValueError(
+                f"readers of the map could not decode the value {value!r:.80}: {error}"
+            ) from None
+        return data
 
     async def get(self, key: str, default: ValueT | None = None) -> ValueT | None:
-        """The value of a key, or ``default``."""
-        value = await self._verbs.get(self._key(key))
+        """Return the value of a key, or ``default``."""
+        value = await self._store.get(self._key(key))
         return default if value is None else self._decode(value)
 
     async def get_with_revision(self, key: str) -> tuple[ValueT | None, int]:
-        """The value of a key and the revision in which it was set, for ``replace``.
+        """Return the value of a key and the revision in which it was set, for ``replace``.
 
         The revision is 0 if there is no such key.
         """
-        entry = await self._verbs.entry(self._key(key))
+        entry = await self._store.entry(self._key(key))
         return (None, 0) if entry is None else (self._decode(entry.value), entry.mod_revision)
 
     async def set(self, key: str, value: ValueT) -> int:
-        """Set a key; returns the revision."""
-        return await self._verbs.put(self._key(key), self._encode(value))
+        """Set a key, and return the revision of the change.
+
+        Raises:
+            ValueError: the value cannot be read back as ``value_type``; nothing was stored.
+        """
+        return await self._store.put(self._key(key), self._encode(value))
 
     async def replace(self, key: str, value: ValueT, revision: int) -> bool:
-        """Set a key if it was not touched since a revision; returns whether it was set.
+        """Set a key if it was last set in ``revision``, and return whether it was.
 
-        Revision 0: if there is no such key.
+        With revision 0, set the key only if it does not exist.
         """
         name = self._key(key)
         same = Compare(name, CompareTarget.MOD, CompareResult.EQUAL, revision)
-        result = await self._verbs.transaction([same], [Put(name, self._encode(value))])
+        result = await self._store.transaction([same], [Put(name, self._encode(value))])
         return result.succeeded
 
     async def delete(self, key: str) -> bool:
-        """Remove a key; returns whether there was one."""
-        return await self._verbs.delete(self._key(key))
+        """Delete a key, and return whether it existed."""
+        return await self._store.delete(self._key(key))
 
     async def items(self) -> dict[str, ValueT]:
-        """All keys and values, as at one instant."""
-        found = await self._verbs.range(self._prefix)
+        """Return all keys and values at one revision."""
+        found = await self._store.range(self._prefix)
         skip = len(self._prefix)
         return {kv.key[skip:].decode(): self._decode(kv.value) for kv in found.kvs}
 
     async def watch(self) -> AsyncGenerator[MapChange[ValueT], None]:
-        """First the current values, then every change."""
+        """Yield the current values, and then every change."""
         skip, known = len(self._prefix), dict[bytes, int]()
         while True:
-            found = await self._verbs.range(self._prefix)
+            found = await self._store.range(self._prefix)
             present = {kv.key: kv.mod_revision for kv in found.kvs}
-            for gone in known.keys() - present.keys():
+            for gone in sorted(known.keys() - present.keys()):
                 yield MapChange(gone[skip:].decode(), None, found.revision, True)
             for kv in found.kvs:
                 if known.get(kv.key) != kv.mod_revision:
                     yield MapChange(kv.key[skip:].decode(), self._decode(kv.value), kv.mod_revision)
             known = present
-            watch = self._verbs.watch(self._prefix, prefix=True, revision=found.revision + 1)
+            watch = self._store.watch(self._prefix, prefix=True, revision=found.revision + 1)
             try:
                 async for revision, events in watch:
                     for event in events:
@@ -107,6 +120,6 @@ class Map(Generic[ValueT]):
                         key = event.kv.key[skip:].decode()
                         yield MapChange(key, value, revision, event.deleted)
             except CompactedError:
-                pass  # a snapshot took the place of the history: look again
+                pass  # events were missed: read the map again
             finally:
                 await watch.aclose()

@@ -1,255 +1,203 @@
-"""A queue that loses nothing when a consumer dies.
+"""A work queue that loses no entry when a consumer dies.
 
-An entry stands under ``entries/`` until it is done. Whoever takes it puts a key with its name under
-``claims/``, on a lease: if the consumer dies the claim goes, and the entry is free again. How often
-it was taken is the version of its key under ``tries/``. Each step is one transaction.
+An entry stays in the store until it is done. A consumer claims it with a key on a lease, so the
+entry becomes available again if the consumer dies. ``atomic.layout.QueueKeys`` has the keys.
 """
 
 from __future__ import annotations
 
 from types import TracebackType
-from typing import TYPE_CHECKING
 
-import msgspec
-
-from clusterconsensus.store.errors import CompactedError, LeaseLostError, LeaseNotFoundError
-from clusterconsensus.store.keys import Text, encoded, prefix_range
-from clusterconsensus.store.lease import Lease
+from clusterconsensus.errors import ConsensusError
+from clusterconsensus.store.arguments import lease_ttl, positive_count, seconds, wait_timeout
+from clusterconsensus.store.atomic.layout import QueueKeys, end_of_directory
+from clusterconsensus.store.atomic.operations import Applied, QueuePut, Settle, Verdict
+from clusterconsensus.store.base import KeyStore
+from clusterconsensus.store.errors import LeaseLostError, WaitTimeoutError
+from clusterconsensus.store.keys import Text, encoded
+from clusterconsensus.store.lease import Lease, patience_after
 from clusterconsensus.store.operations import (
     Compare,
     CompareResult,
     CompareTarget,
     Delete,
-    KeyValue,
-    Operation,
     Put,
     Range,
-    RangeResult,
-    Transaction,
-    TransactionResult,
 )
-from clusterconsensus.store.recipes.lease_guard import Guarded
+from clusterconsensus.store.recipes.consumer import Consumer
+from clusterconsensus.store.recipes.lease_guard import LeaseGuard, monitor_key, obtain
+from clusterconsensus.store.recipes.waiting import Deadline
 
-if TYPE_CHECKING:
-    from clusterconsensus.store.api import BaseStore
+REVIVE_PAGE = 16
+"""Dead letters that ``revive`` reads at a time."""
 
-LOOK_AT = 32
-"""Entries that a consumer looks at to find a free one; twice as many if all are taken."""
-
-
-_PARTS = frozenset((b"entries", b"claims", b"tries", b"dead"))
-"""Of a queue's keys."""
+_RESERVED = frozenset((b"entries", b"claims", b"tries", b"dead"))
 
 
 class Queue:
-    """
+    """A work queue with priorities, delays and dead letters.
+
     ::
 
         await store.queue("mails").put(b"...")
 
         async with store.queue("mails").take() as mail:
-            send(mail.value)          # back in the queue if this fails, or the host dies
+            send(mail.value)  # back in the queue if this fails, or if the process dies
 
-    An entry is taken once at a time. It may be taken again after a consumer was lost, so that what
-    is done with it should bear being done twice; ``token`` is higher at each taking.
+    An entry has one consumer at a time. Delivery is at least once, so processing must be
+    idempotent.
 
     Arguments:
         verbs: The store.
         name: The queue's name.
-        ttl: How long after its consumer was last heard an entry is free again.
-        max_tries: An entry that was taken so often without success goes to ``dead``.
+        ttl: Seconds after which an entry is available again if its consumer stops renewing it.
+        max_tries: An entry that was delivered this many times without success goes to ``dead``.
+        backoff: Seconds until an entry is delivered again after its block has failed. The time
+            doubles with each further try.
+        max_backoff: The upper limit of that time.
     """
 
-    def __init__(self, verbs: BaseStore, name: Text, ttl: float = 30.0, max_tries: int = 5) -> None:
-        if max_tries < 1:
-            raise ValueError(f"an entry is tried at least once, not {max_tries} times")
-        taken = _PARTS.intersection(encoded(name).split(b"/")[1:])
-        if taken:
+    def __init__(
+        self,
+        verbs: KeyStore,
+        name: Text,
+        ttl: float = 30.0,
+        max_tries: int = 5,
+        *,
+        backoff: float = 0.0,
+        max_backoff: float = 3600.0,
+    ) -> None:
+        self._store = verbs
+        self._name = encoded(name)
+        self._label = f"queue {self._name.decode(errors='replace')!r:.200}"
+        if reserved := _RESERVED.intersection(self._name.split(b"/")[1:]):
             raise ValueError(
-                f"a queue cannot be called {encoded(name).decode()!r}: what ends in "
-                f"'/{min(taken).decode()}' is a part of another one"
+                f"the name of {self._label} must not contain '/{min(reserved).decode()}': "
+                "those keys belong to another queue"
             )
-        self._verbs = verbs
-        self._ttl = ttl
-        self._max_tries = max_tries
-        top = b"queue/" + encoded(name) + b"/"
-        self.entries, self.claims, self.tries, self.graves = (
-            top + part for part in (b"entries/", b"claims/", b"tries/", b"dead/")
-        )
+        self._ttl = lease_ttl(ttl)
+        self._max_tries = positive_count("max_tries", max_tries)
+        self._backoff = seconds("backoff", backoff)
+        self._max_backoff = seconds("max_backoff", max_backoff)
+        keys = QueueKeys(self._name)
+        self.entries, self.claims = keys.entries, keys.claims
+        self.tries, self.graves = keys.tries, keys.dead
 
-    async def put(self, value: Text, *, priority: int = 100) -> None:
-        """Add an entry; a lower ``priority`` (0 to 999) is taken first, equal ones in order."""
+    async def put(
+        self, value: Text, *, priority: int = 100, delay: float = 0.0, timeout: float | None = None
+    ) -> None:
+        """Add an entry, which can be taken after ``delay`` seconds.
+
+        A lower ``priority`` (0 to 999) is taken first. Equal priorities are taken in FIFO order.
+        """
         if type(priority) is not int or not 0 <= priority <= 999:
-            raise ValueError(f"a priority is a whole number from 0 to 999, not {priority!r:.80}")
-        # The store's revision orders entries that come one after the other; those that come at the
-        # same time have no order anyway.
-        now = await self._verbs.ask(Range(self.entries, count_only=True))
-        name = f"{priority:03}/{now.revision:016x}-{self._verbs.chance.getrandbits(64):016x}"
-        await self._verbs.put(self.entries + name.encode(), value)
+            raise ValueError(f"priority must be an integer from 0 to 999, got {priority!r:.80}")
+        put = QueuePut(self._name, encoded(value), priority, seconds("delay", delay))
+        await self._store._atomic(put, Applied, timeout)
 
-    def take(self) -> Taking:
-        """Wait for a free entry, and hold it for as long as the ``async with`` lasts."""
-        return Taking(self)
+    def take(self, *, timeout: float | None = None) -> QueueClaim:
+        """Wait for an entry, and hold it for the duration of the block.
+
+        Entering the block raises ``WaitTimeoutError`` if no entry is available for ``timeout``
+        seconds. A timeout of 0 makes one attempt.
+        """
+        return QueueClaim(self, wait_timeout(timeout))
 
     async def size(self) -> int:
-        """How many entries are not done, taken or not."""
-        return (await self._verbs.ask(_count(self.entries))).count
+        """Return the number of entries that are not done, including taken and delayed ones."""
+        entries = Range(self.entries, end_of_directory(self.entries), count_only=True)
+        return (await self._store.ask(entries)).count
 
     async def dead(self) -> list[bytes]:
-        """The values of entries that were given up."""
-        return [kv.value for kv in (await self._verbs.range(self.graves)).kvs]
+        """Return the values of the dead letters: the entries that have used up their tries."""
+        return [kv.value for kv in (await self._store.range(self.graves)).kvs]
 
     async def revive(self) -> int:
-        """Put all that were given up back into the queue; returns how many."""
-        found = (await self._verbs.range(self.graves)).kvs
-        for kv in found:
-            name = kv.key[len(self.graves) :]
-            still = Compare(kv.key, CompareTarget.MOD, CompareResult.EQUAL, kv.mod_revision)
-            await self._verbs.transaction(
-                [still],
-                [Delete(kv.key), Delete(self.tries + name), Put(self.entries + name, kv.value)],
-            )
-        return len(found)
-
-    # -- what a taking does
-
-    async def _claim(self, lease: Lease) -> Entry:
-        """Claim a free entry; wait until there is one."""
-        was_beaten = False
+        """Put all dead letters back into the queue, and return their number."""
+        revived, start = 0, self.graves
         while True:
-            free, revision = await self._free()
-            if not free:
-                await self._change_after(revision)
-                continue
-            # Who was beaten to the first one does not run for the next one with all the others.
-            equal = [kv for kv in free if _priority(kv) == _priority(free[0])]
-            kv = self._verbs.chance.choice(equal) if was_beaten else free[0]
-            entry = await self._try_to_claim(kv, lease)
-            if entry is not None:
-                return entry
-            was_beaten = True
+            page = await self._store.ask(Range(start, end_of_directory(self.graves), REVIVE_PAGE))
+            for kv in page.kvs:
+                name, start = kv.key[len(self.graves) :], kv.key + b"\0"
+                result = await self._store.transaction(
+                    [Compare(kv.key, CompareTarget.MOD, CompareResult.EQUAL, kv.mod_revision)],
+                    [Delete(kv.key), Delete(self.tries + name), Put(self.entries + name, kv.value)],
+                )
+                revived += result.succeeded
+            if not page.more:
+                return revived
 
-    async def _free(self) -> tuple[list[KeyValue], int]:
-        """Some entries that nobody has, the first ones first, and the revision of that view."""
-        limit = LOOK_AT
-        while True:
-            entries, claims = await self._verbs.ask_all(
-                [
-                    msgspec.structs.replace(prefix_range(self.entries), limit=limit),
-                    msgspec.structs.replace(prefix_range(self.claims), keys_only=True),
-                ]
-            )
-            taken = {kv.key[len(self.claims) :] for kv in claims.kvs}
-            free = [kv for kv in entries.kvs if kv.key[len(self.entries) :] not in taken]
-            if free or not entries.more:
-                return free, entries.revision
-            limit *= 2
-
-    async def _change_after(self, revision: int) -> None:
-        """Wait until an entry comes, or a claim goes."""
-        top = self.entries[: -len(b"entries/")]
-        watch = self._verbs.watch(top, prefix=True, revision=revision + 1)
-        try:
-            async for _, events in watch:
-                for event in events:
-                    if event.kv.key.startswith(self.claims if event.deleted else self.entries):
-                        return
-        except CompactedError:
-            pass  # a snapshot took the place of the history: whoever waits looks again
-        finally:
-            await watch.aclose()
-
-    async def _try_to_claim(self, kv: KeyValue, lease: Lease) -> Entry | None:
-        """Claim one entry, or bury it if it was tried too often; None if that came to nothing."""
-        name = kv.key[len(self.entries) :]
-        is_there = Compare(kv.key, CompareTarget.MOD, CompareResult.EQUAL, kv.mod_revision)
-        is_free = Compare(self.claims + name, CompareTarget.CREATE, CompareResult.EQUAL, 0)
-        tired = Compare(
-            self.tries + name, CompareTarget.VERSION, CompareResult.GREATER, self._max_tries - 1
-        )
-        bury: list[Operation] = [
-            Delete(kv.key),
-            Delete(self.tries + name),
-            Put(self.graves + name, kv.value),
-        ]
-        claim: list[Operation] = [
-            Put(self.claims + name, b"", lease.id),
-            Put(self.tries + name),
-            Range(self.tries + name),
-        ]
-        result = await self._verbs.transaction(
-            [is_there, is_free], [Transaction((tired,), tuple(bury), tuple(claim))]
-        )
-        if not result.succeeded:
-            return None
-        nested = result.responses[0]
-        assert isinstance(nested, TransactionResult)
-        if nested.succeeded:
-            return None
-        tries = nested.responses[-1]
-        assert isinstance(tries, RangeResult)
-        return Entry(name, kv.value, tries.kvs[0].version, result.revision, lease)
-
-    async def _finish(self, entry: Entry) -> None:
-        """Remove an entry, if it is still this consumer's."""
-        mine = Compare(
-            self.claims + entry.name, CompareTarget.CREATE, CompareResult.EQUAL, entry.token
-        )
-        result = await self._verbs.transaction(
-            [mine],
-            [Delete(top + entry.name) for top in (self.entries, self.tries, self.claims)],
-        )
-        if not result.succeeded:
-            raise LeaseLostError("the entry was lost before it was done; it is free again")
+    def _retry_delay(self, tries: int) -> float:
+        if tries >= self._max_tries:
+            return 0.0  # the next claim makes it a dead letter
+        return min(self._backoff * 2.0 ** min(tries - 1, 100), self._max_backoff)
 
 
 class Entry:
-    """An entry that was taken."""
+    """A queue entry that a consumer has taken."""
 
     __slots__ = ("_lease", "name", "token", "tries", "value")
 
     def __init__(self, name: bytes, value: bytes, tries: int, token: int, lease: Lease) -> None:
         self.name = name
+        """Identifies the entry within its queue; the same in each delivery."""
         self.value = value
+        """The value that was put."""
         self.tries = tries
-        """How often it was taken, this time included."""
+        """How often the entry was delivered, including this time."""
         self.token = token
-        """A number that is higher each time it is taken: a fencing token."""
+        """The fencing token: a number that is higher in each later delivery."""
         self._lease = lease
 
     @property
     def held(self) -> bool:
-        """Whether nobody else can have it now."""
+        """Whether this consumer still holds the entry."""
         return self._lease.alive
 
 
-class Taking:
-    """``Queue.take``: done at the end of its body, back in the queue if that raises."""
+class QueueClaim:
+    """The block of ``Queue.take``. The entry is done at its end, and requeued if it raises.
 
-    def __init__(self, queue: Queue) -> None:
+    The object can be entered again after the block has ended, and then takes another entry.
+    """
+
+    _entry: Entry
+    _guard: LeaseGuard
+
+    def __init__(self, queue: Queue, timeout: float | None = None) -> None:
         self._queue = queue
-        self._lease: Lease
-        self._guard: Guarded
-        self._entry: Entry | None = None
+        self._timeout = timeout
+        self._is_in_use = False
+        self._is_abandoned = False
 
     async def __aenter__(self) -> Entry:
-        verbs = self._queue._verbs
-        while self._entry is None:
-            lease = self._lease = Lease(verbs, self._queue._ttl)
-            await lease.start()
-            try:
-                with Guarded(lease):
-                    self._entry = await self._queue._claim(lease)
-                lease.check()
-            except (LeaseLostError, LeaseNotFoundError):  # as by who was frozen: begin again
-                self._entry = None
-                verbs.spawn(lease.end())
-            except BaseException:
-                verbs.spawn(lease.end())
-                raise
-        self._guard = Guarded(self._lease)
-        self._guard.__enter__()
+        if self._is_in_use:
+            raise RuntimeError("this take() is already in use; call take() once for each consumer")
+        self._is_in_use, self._is_abandoned = True, False
+        try:
+            self._entry = await self._take()
+        except BaseException:
+            self._is_in_use = False
+            raise
         return self._entry
+
+    async def _take(self) -> Entry:
+        queue, store = self._queue, self._queue._store
+        consumer = Consumer(store, queue._name, queue._max_tries, Deadline(self._timeout))
+        try:
+            lease, claim = await obtain(store, queue._ttl, consumer.attempt)
+        except TimeoutError:
+            raise WaitTimeoutError(
+                f"{queue._label} had no entry available within {self._timeout:g} s"
+            ) from None
+        self._guard = LeaseGuard(lease, f"the entry of {queue._label}").__enter__()
+        lease._undo = Settle(queue._name, claim.name, lease.id, Verdict.FAILED)
+        monitor_key(store, lease, queue.claims + claim.name, claim.revision)
+        return Entry(claim.name, claim.value, claim.tries, claim.revision, lease)
+
+    def abandon(self) -> None:
+        """Requeue the entry at the end of the block, without counting this try."""
+        self._is_abandoned = True
 
     async def __aexit__(
         self,
@@ -257,17 +205,21 @@ class Taking:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        queue, entry, lease = self._queue, self._entry, self._entry._lease
+        verdict = Verdict.UNSEEN if self._is_abandoned else Verdict.FAILED
         try:
             self._guard.__exit__(kind, error, traceback)
-            if error is None and self._entry is not None:
-                await self._queue._finish(self._entry)
+            if error is None and not self._is_abandoned:
+                verdict = Verdict.DONE
         finally:
-            self._queue._verbs.spawn(self._lease.end())
-
-
-def _priority(entry: KeyValue) -> bytes:
-    return entry.key.rpartition(b"/")[0]
-
-
-def _count(prefix: bytes) -> Range:
-    return msgspec.structs.replace(prefix_range(prefix), count_only=True)
+            self._is_in_use = False
+            delay = queue._retry_delay(entry.tries)
+            lease._undo = Settle(queue._name, entry.name, lease.id, verdict, delay)
+            outcome = await lease._end(patience_after(error))
+        if verdict is Verdict.DONE and outcome is not True:
+            if isinstance(outcome, ConsensusError):
+                raise outcome
+            raise LeaseLostError(
+                f"the entry of {queue._label} was lost before it was done; "
+                "it may be delivered again"
+            )

@@ -1,170 +1,98 @@
-"""Waiting in line: the order of all who want something that not everybody can have at once.
+"""The wait queue behind locks, semaphores, elections, idle consumers and etcd's Lock service.
 
-Each who waits has a key of its own, on a lease of its own. The order of the keys' creation is the
-order of the line, the same for everybody who looks; and as keys only ever vanish from the line or
-are added at its end, who has once come to the front stays there. So each can decide by itself
-whether it is its turn, from any one view of the line, and all agree.
+Each waiter has a key below the queue's prefix, and the keys are ordered by creation. Keys are only
+deleted or appended, so the set of keys ahead of a waiter only shrinks. A waiter can therefore
+decide from any view that contains its own key, however stale, and stays admitted once it is.
+
+A waiter watches only its *blockers*: the ``limit`` conflicting keys directly ahead, one of which
+must go before it can be admitted. Releasing a lock thus wakes one waiter, however many there are.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
-from clusterconsensus.printable import printable
-from clusterconsensus.store.errors import CompactedError, LeaseLostError, LeaseNotFoundError
-from clusterconsensus.store.lease import Lease
-from clusterconsensus.store.operations import (
-    Compare,
-    CompareResult,
-    CompareTarget,
-    KeyValue,
-    Put,
-    Range,
-    RangeResult,
-    SortOrder,
-    SortTarget,
+from clusterconsensus.store.atomic import layout
+from clusterconsensus.store.atomic.layout import end_of_directory
+from clusterconsensus.store.atomic.operations import Enqueue, Position
+from clusterconsensus.store.base import KeyStore
+from clusterconsensus.store.errors import KeyNotFoundError
+from clusterconsensus.store.operations import KeyValue, Range, SortOrder, SortTarget
+from clusterconsensus.store.recipes.waiting import (
+    any_deletion,
+    first_of,
+    next_change,
+    read_at_least,
 )
-from clusterconsensus.store.recipes.lease_guard import Guarded
-
-if TYPE_CHECKING:
-    from clusterconsensus.store.api import BaseStore
-
-logger = logging.getLogger("clusterconsensus.store")
-
-TELL_SECONDS = 10.0
-"""Who waits for longer is told for whom."""
-
-Admits = Callable[[list[KeyValue]], bool]
-"""Whether it is one's turn, given those who are before one in the line, the first one first."""
 
 
-def everybody_in(line: bytes) -> Range:
-    """All places of a line, the first one first, and of lines with a longer name."""
-    return Range(
-        line,
-        line[:-1] + b"0",  # a line ends in "/", which is followed by "0"
-        sort_order=SortOrder.ASCEND,
-        sort_target=SortTarget.CREATE,
+async def read_queue(
+    store: KeyStore, prefix: bytes, count: int = 0, timeout: float | None = None
+) -> tuple[list[KeyValue], int]:
+    """Return the first ``count`` keys of a wait queue (0: all), and the revision of that view."""
+    limit = count
+    while True:
+        keys = Range(
+            prefix, end_of_directory(prefix), limit, 0, SortOrder.ASCEND, SortTarget.CREATE
+        )
+        found = await store.ask(keys, timeout=timeout)
+        queue = [kv for kv in found.kvs if layout.is_child(kv.key, prefix)]
+        if len(queue) >= count or not found.more:
+            return queue[: count or None], found.revision
+        limit *= 8  # the other keys belong to queues with longer names
+
+
+async def wait_until_admitted(store: KeyStore, waiter: Enqueue, position: Position) -> None:
+    """Wait until a waiter has no blockers.
+
+    Raises:
+        KeyNotFoundError: the waiter's own key was deleted.
+    """
+    over = asyncio.Event()
+    if waiter.limit > 1:
+        store._recipe_state["waiter", waiter.prefix + waiter.name, waiter.limit] = over
+    try:
+        while position.blockers:
+            revision = await _blocker_leaves(store, waiter, position)
+            position = await _locate(store, waiter, position, revision)
+    finally:
+        over.set()
+
+
+async def _blocker_leaves(store: KeyStore, waiter: Enqueue, position: Position) -> int:
+    """Wait until the position may have improved; return a revision that shows it, or 0."""
+    after = position.revision
+    # A semaphore admits in order, so only the first of consecutive local waiters needs to watch.
+    local = store._recipe_state.get(("waiter", position.blockers[0], waiter.limit))
+    if local is not None and not local.is_set():
+        await local.wait()
+        return after
+    if waiter.limit > len(position.blockers):  # too many to watch one by one
+        end = end_of_directory(waiter.prefix)
+        return await next_change(store, waiter.prefix, end, after, any_deletion)
+    return await first_of(
+        *(next_change(store, key, b"", after, any_deletion) for key in position.blockers)
     )
 
 
-class Place:
-    """A place in a line: kept by a lease until ``leave``."""
-
-    def __init__(self, verbs: BaseStore, line: bytes, value: bytes, lease: Lease) -> None:
-        self.lease = lease
-        self.key = line + f"{lease.id:016x}".encode()
-        self.value = value
-        self.revision = 0
-        """In which revision this place was taken. It only grows along the line: a fencing token."""
-        self._verbs = verbs
-        self._line = line
-
-    @classmethod
-    async def take(
-        cls,
-        verbs: BaseStore,
-        line: bytes,
-        value: bytes,
-        ttl: float,
-        admits: Admits,
-        joined: Callable[[], None],
-        ask_seconds: float | None = None,
-    ) -> Place:
-        """Join the end of the line and wait for one's turn. Who loses the place meanwhile, because
-        the process was frozen or cut off, joins again.
-
-        Arguments:
-            joined: Is called where one has to wait.
-            ask_seconds: How long each call may take that asks for the place.
-
-        **Cancellation** leaves the line.
-        """
-        while True:
-            lease = Lease(verbs, ttl)
-            await lease.start(timeout=ask_seconds)
-            place = cls(verbs, line, value, lease)
-            try:
-                await place._wait(admits, joined, ask_seconds)
-                lease.check()
-            except (LeaseLostError, LeaseNotFoundError):
-                verbs.spawn(lease.end())
-            except BaseException:
-                verbs.spawn(lease.end())
-                raise
-            else:
-                return place
-
-    async def leave(self) -> None:
-        """Let the next one go on."""
-        await self.lease.end()
-
-    def _ahead_in(self, line: Sequence[KeyValue]) -> list[KeyValue]:
-        """Who is before this place."""
-        ahead: list[KeyValue] = []
-        for kv in line:
-            if kv.key == self.key:
-                self.revision = kv.create_revision
-                return ahead
-            if b"/" not in kv.key[len(self._line) :]:  # else it is of a line with a longer name
-                ahead.append(kv)
-        raise LeaseLostError(f"the place {self.key.decode()} was taken away")
-
-    async def _wait(
-        self, admits: Admits, joined: Callable[[], None], ask_seconds: float | None
-    ) -> None:
-        free = Compare(self.key, CompareTarget.CREATE, CompareResult.EQUAL, 0)
-        everybody = everybody_in(self._line)
-        found = await self._verbs.transaction(
-            [free],
-            [Put(self.key, self.value, self.lease.id), everybody],
-            [everybody],
-            timeout=ask_seconds,
+async def _locate(store: KeyStore, waiter: Enqueue, before: Position, revision: int) -> Position:
+    """Read a waiter's position at ``revision`` or later."""
+    key, limit = waiter.prefix + waiter.name, waiter.limit
+    while True:
+        nearest = Range(
+            waiter.prefix,
+            end_of_directory(waiter.prefix),
+            limit,
+            sort_order=SortOrder.DESCEND,
+            sort_target=SortTarget.CREATE,
+            keys_only=not waiter.shared,
+            max_create_revision=before.horizon,
         )
-        line = found.responses[-1]
-        assert isinstance(line, RangeResult)
-        revision, ahead = found.revision, self._ahead_in(line.kvs)
-        if admits(ahead):
-            return
-        joined()
-        telling = asyncio.get_running_loop().call_later(TELL_SECONDS, lambda: self._tell(ahead[0]))
-        try:
-            with Guarded(self.lease):
-                while not admits(ahead):
-                    revision, ahead = await self._next_view(everybody, revision, ahead, admits)
-        finally:
-            telling.cancel()
-
-    async def _next_view(
-        self, everybody: Range, revision: int, ahead: list[KeyValue], admits: Admits
-    ) -> tuple[int, list[KeyValue]]:
-        """Follow the line until it admits this place, or history no longer reaches back."""
-        asked = Range(everybody.key, everybody.range_end, revision=revision + 1)
-        watch = self._verbs.watch_range(asked)
-        try:
-            while not admits(ahead):
-                revision, events = await anext(watch)
-                gone = {event.kv.key for event in events if event.deleted}
-                if self.key in gone:
-                    raise LeaseLostError(f"the place {self.key.decode()} was taken away")
-                ahead = [kv for kv in ahead if kv.key not in gone]
-        except CompactedError:  # a snapshot took the place of the history: look again
-            now = await self._verbs.ask(everybody)
-            revision, ahead = now.revision, self._ahead_in(now.kvs)
-        finally:
-            await watch.aclose()
-        return revision, ahead
-
-    def _tell(self, first: KeyValue) -> None:
-        """Whoever waits for what it holds itself, by another task, waits for ever."""
-        is_here = first.lease in self._verbs.leases
-        logger.info(
-            "waiting for %s since %.0f s; %s%s has it",
-            printable(self._line.decode(errors="replace")),
-            TELL_SECONDS,
-            printable(first.value.decode(errors="replace")) or "somebody",
-            " in this very process" if is_here else "",
-        )
+        own, ahead = await read_at_least(store, [Range(key, keys_only=True), nearest], revision)
+        if not own.kvs or own.kvs[0].create_revision != before.token:
+            raise KeyNotFoundError(f"the waiter's key {key!r:.200} was deleted")
+        conflicting = (kv for kv in ahead.kvs if layout.conflicts(kv, waiter))
+        blockers, horizon = layout.blockers_among(conflicting, waiter.limit)
+        if blockers or not ahead.more:
+            return Position(ahead.revision, before.token, blockers, horizon)
+        limit *= 8

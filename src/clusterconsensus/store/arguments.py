@@ -1,0 +1,55 @@
+"""Checks of the arguments that programs pass to a store and its recipes."""
+
+from __future__ import annotations
+
+import math
+
+from clusterconsensus.store.atomic.validation import MAX_COUNT
+from clusterconsensus.store.errors import InvalidOperationError
+from clusterconsensus.store.limits import MAX_TTL_SECONDS
+
+
+def seconds(what: str, value: float) -> float:
+    """Return a duration after checking that it is finite and not negative."""
+    if not isinstance(value, int | float):
+        raise TypeError(f"{what} must be a number of seconds, got {value!r:.80}")
+    if not 0 <= value < math.inf:
+        raise ValueError(f"{what} must be finite and not negative, got {value}")
+    if value > MAX_TTL_SECONDS:
+        raise InvalidOperationError(f"{what} exceeds the limit of {MAX_TTL_SECONDS} seconds")
+    return float(value)
+
+
+def lease_ttl(ttl: float) -> int:
+    """Return a TTL rounded up to whole seconds, and to at least one."""
+    return max(1, math.ceil(seconds("ttl", ttl)))
+
+
+def key_ttl(ttl: float) -> int:
+    """Return the TTL of a key. 0 is rejected, because it could mean "at once" or "never"."""
+    if ttl == 0:
+        raise ValueError("ttl must be positive; omit it for a key that does not expire")
+    return lease_ttl(ttl)
+
+
+def wait_timeout(timeout: float | None) -> float | None:
+    """Return the timeout of a wait: None for no limit, and 0 if the time is already up."""
+    if timeout is None or timeout == math.inf:
+        return None
+    if isinstance(timeout, int | float) and timeout < 0:
+        return 0.0
+    return seconds("timeout", timeout)
+
+
+def positive_count(what: str, value: int) -> int:
+    """Return a count of at least 1. A count that can never be reached is capped."""
+    if not value >= 1:
+        raise ValueError(f"{what} must be at least 1, got {value}")
+    return math.ceil(min(value, MAX_COUNT))
+
+
+def text_key(what: str, key: str) -> bytes:
+    """Encode a name that readers will decode again."""
+    if not isinstance(key, str):
+        raise TypeError(f"{what} must be a str, got {key!r:.80}")
+    return key.encode()

@@ -1,0 +1,155 @@
+"""Caches that keep the cost of an operation independent of the length of its queue.
+
+They are derived from committed keys, built on first use and never stored. Members may hold
+different caches, so a result must never depend on whether one exists. An operation must consult
+them before its first write, because its writes may be rolled back.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from heapq import heappop, heappush
+from itertools import takewhile
+from operator import attrgetter
+
+from clusterconsensus.store.atomic.layout import READER, QueueKeys, end_of_directory, is_child
+from clusterconsensus.store.operations import Event, KeyValue
+from clusterconsensus.store.sorted_map import SortedMap
+
+WORTH_INDEXING = 16
+"""Fewer waiters or claims than this are scanned instead."""
+
+MAX_INDEXES = 1024
+"""Of each kind; the oldest is dropped first."""
+
+MAX_CANDIDATES = 10_000
+"""A cursor with more candidates than this is dropped."""
+
+_token = attrgetter("create_revision")
+
+
+class _Waiters:
+    """The keys of a wait queue in order of creation."""
+
+    def __init__(self, ordered: Iterable[KeyValue]) -> None:
+        self.all = OrderedDict((kv.key, kv) for kv in ordered)
+        self.writers = OrderedDict((kv.key, kv) for kv in self.all.values() if kv.value != READER)
+
+    def update(self, event: Event) -> bool:
+        """Apply an event; return False if the index is empty or must be rebuilt."""
+        kv, known = event.kv, self.all.get(event.kv.key)
+        if event.deleted:
+            self.all.pop(kv.key, None)
+            self.writers.pop(kv.key, None)
+            return bool(self.all)
+        if known is None:
+            if next(reversed(self.all.values())).create_revision == kv.create_revision:
+                return False  # keys of one revision are ordered by name, not by event
+        elif (known.value == READER) != (kv.value == READER):
+            return False
+        self.all[kv.key] = kv
+        if kv.value != READER:
+            self.writers[kv.key] = kv
+        return True
+
+
+class _Cursor:
+    """Every available entry of a work queue is at or after ``start``, or in ``candidates``."""
+
+    def __init__(self) -> None:
+        self.start = b""
+        self.candidates: list[bytes] = []
+        """A heap of names before ``start``, possibly repeated or no longer available."""
+
+
+class Indexes:
+    """The caches of one state machine."""
+
+    def __init__(self) -> None:
+        self._waiters: dict[bytes, _Waiters] = {}
+        self._cursors: dict[bytes, _Cursor] = {}
+
+    def on_revision(self, events: Iterable[Event]) -> None:
+        """Update the caches with the events of a committed revision."""
+        if not (self._waiters or self._cursors):
+            return
+        for event in events:
+            key = event.kv.key
+            prefix = key[: key.rfind(b"/") + 1]
+            waiters = self._waiters.get(prefix)
+            if waiters is not None and not waiters.update(event):
+                del self._waiters[prefix]
+            if self._cursors and key.startswith(b"queue/"):
+                self._note_candidate(key, b"/claims/" if event.deleted else b"/entries/")
+
+    def _note_candidate(self, key: bytes, part: bytes) -> None:
+        offset = key.find(part, len(b"queue/"))
+        top, name = key[: offset + 1], key[offset + len(part) :]
+        cursor = self._cursors.get(top)
+        if cursor is not None and name < cursor.start:
+            heappush(cursor.candidates, name)
+            if len(cursor.candidates) > MAX_CANDIDATES:
+                del self._cursors[top]
+
+    def conflicting(
+        self, keys: SortedMap[KeyValue], prefix: bytes, *, shared: bool, nested: bool
+    ) -> Iterator[KeyValue]:
+        """Iterate over the keys of a wait queue that conflict with a waiter, newest first."""
+        end = end_of_directory(prefix)
+        waiters = self._waiters.get(prefix)
+        if waiters is None or (nested and len(waiters.all) != keys.count(prefix, end)):
+            found = sorted(keys.values(prefix, end), key=_token)
+            children = [kv for kv in found if is_child(kv.key, prefix)]
+            if waiters is None and len(children) >= WORTH_INDEXING:
+                self._waiters[prefix] = _Waiters(children)
+                if len(self._waiters) > MAX_INDEXES:
+                    del self._waiters[next(iter(self._waiters))]
+            queue = reversed(found if nested else children)
+            return (kv for kv in queue if not shared or kv.value != READER)
+        return reversed((waiters.writers if shared else waiters.all).values())
+
+    def created_until(
+        self, keys: SortedMap[KeyValue], first: bytes, end: bytes, revision: int
+    ) -> list[KeyValue] | None:
+        """Return the keys of a range that were created up to a revision, oldest first.
+
+        Returns None unless the range is exactly an indexed wait queue.
+        """
+        waiters = self._waiters.get(first)
+        if waiters is None or end != end_of_directory(first):
+            return None
+        if len(waiters.all) != keys.count(first, end):
+            return None
+        return list(takewhile(lambda kv: kv.create_revision <= revision, waiters.all.values()))
+
+    def available(self, keys: SortedMap[KeyValue], queue: QueueKeys, count: int) -> list[bytes]:
+        """Return the names of the first ``count`` entries of a work queue that have no claim."""
+        cursor = self._cursor(keys, queue)
+        found: list[bytes] = []
+        while cursor.candidates and len(found) < count:
+            name = heappop(cursor.candidates)
+            is_free = keys.get(queue.claims + name) is None
+            if name and is_free and name not in found and keys.get(queue.entries + name):
+                found.append(name)
+        for kv in keys.values(queue.entries + cursor.start, end_of_directory(queue.entries)):
+            if len(found) == count:
+                break
+            name = kv.key[len(queue.entries) :]
+            cursor.start = name + b"\0"
+            if name and keys.get(queue.claims + name) is None:
+                found.append(name)
+        for name in found:
+            heappush(cursor.candidates, name)
+        return found
+
+    def _cursor(self, keys: SortedMap[KeyValue], queue: QueueKeys) -> _Cursor:
+        cursor = self._cursors.pop(queue.top, None) or _Cursor()
+        name = queue.top[len(b"queue/") :]
+        is_ambiguous = b"/claims/" in name or b"/entries/" in name  # for _note_candidate
+        claims = keys.count(queue.claims, end_of_directory(queue.claims))
+        if claims >= WORTH_INDEXING and not is_ambiguous:
+            self._cursors[queue.top] = cursor
+            if len(self._cursors) > MAX_INDEXES:
+                del self._cursors[next(iter(self._cursors))]
+        return cursor

@@ -1,0 +1,198 @@
+"""The atomic operations and their results.
+
+They are top-level changes, not parts of transactions. They write ordinary keys and leases, so
+watches, snapshots and older clients need to know nothing about them.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+import msgspec
+
+ATOMIC_LEVEL = 4
+"""The feature level from which members execute these operations."""
+
+
+class _Struct(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    pass
+
+
+class Add(_Struct, frozen=True, tag="add"):
+    """Add to the decimal integer in a key; a missing key counts as 0.
+
+    ``amount`` is decimal text because sums may exceed 64 bits. With a ``ttl``, a key that has no
+    lease yet is attached to the new lease ``lease``.
+    """
+
+    key: bytes
+    amount: str
+    lease: int = 0
+    ttl: int = 0
+
+
+class PutExpiring(_Struct, frozen=True, tag="put_expiring"):
+    """Grant a lease and put a key on it. The lease of an earlier ``PutExpiring`` is revoked."""
+
+    key: bytes
+    value: bytes
+    lease: int
+    ttl: int
+
+
+class Enqueue(_Struct, frozen=True, tag="enqueue"):
+    """Append the key ``prefix + name`` to a wait queue, unless it is in the queue already."""
+
+    prefix: bytes
+    name: bytes
+    value: bytes
+    lease: int
+    ttl: int = 0
+    """Grant the lease with this TTL; 0 if it exists already."""
+    limit: int = 1
+    """The waiter is admitted when fewer than this many conflicting keys precede it."""
+    shared: bool = False
+    """Whether the waiter is a reader, which does not conflict with other readers."""
+    nested: bool = False
+    """Whether keys below a further slash belong to the queue, as they do in etcd."""
+    owner: str = ""
+    """Identifies the process to operators; if empty, no owner record is written."""
+
+
+class Release(_Struct, frozen=True, tag="release"):
+    """Revoke a lease if it exists, and report whether ``key`` was still attached to it."""
+
+    key: bytes
+    lease: int
+
+
+class QueuePut(_Struct, frozen=True, tag="queue_put"):
+    """Append an entry to a work queue. It can be claimed after ``delay`` seconds."""
+
+    queue: bytes
+    value: bytes
+    priority: int = 100
+    delay: float = 0.0
+
+
+class Claim(_Struct, frozen=True, tag="claim"):
+    """Claim the first available entry of a work queue and count the try.
+
+    Entries that have used up ``max_tries`` become dead letters on the way. If no entry is
+    available and ``wait`` is set, the consumer joins the wait queue of idle consumers.
+    """
+
+    queue: bytes
+    max_tries: int
+    lease: int
+    ttl: int = 0
+    """Grant the lease with this TTL if a key is attached to it; 0 if it exists already."""
+    wait: bool = False
+
+
+class Verdict(IntEnum):
+    """How a claim ends."""
+
+    DONE = 0
+    """The entry is removed."""
+    FAILED = 1
+    """The entry returns to the queue."""
+    UNSEEN = 2
+    """The entry returns to the queue, and the try is not counted."""
+
+
+class Settle(_Struct, frozen=True, tag="settle"):
+    """End the claim that is attached to a lease, if there is one, and revoke the lease."""
+
+    queue: bytes
+    name: bytes
+    """The entry; empty if the consumer never learned what it claimed."""
+    lease: int
+    verdict: Verdict
+    delay: float = 0.0
+    """Seconds until a failed entry can be claimed again."""
+
+
+class RenewLeases(_Struct, frozen=True, tag="renew_leases"):
+    """Renew several leases."""
+
+    ids: tuple[int, ...]
+
+
+AtomicChange = Add | PutExpiring | Enqueue | Release | QueuePut | Claim | Settle | RenewLeases
+
+
+class Applied(_Struct, frozen=True, tag="applied"):
+    """``succeeded`` is false if the key or claim to be released was lost before."""
+
+    revision: int
+    succeeded: bool = True
+
+
+class AddResult(_Struct, frozen=True, tag="add"):
+    """The result of adding to a counter, as ``store.retry`` returns it."""
+
+    revision: int
+    digits: str
+
+    @property
+    def value(self) -> int:
+        """The sum directly after the addition."""
+        return int(self.digits)
+
+    @property
+    def succeeded(self) -> bool:
+        """Whether the addition was counted; an atomic addition always is."""
+        return True
+
+
+class Position(_Struct, frozen=True, tag="position"):
+    """A waiter's position in a wait queue at ``revision``."""
+
+    revision: int
+    token: int
+    """The revision in which the waiter's key was created."""
+    blockers: tuple[bytes, ...] = ()
+    """The conflicting keys directly ahead, nearest first; empty if the waiter is admitted."""
+    horizon: int = 0
+    """The token of the nearest blocker. No later key can block this waiter."""
+    time: float = 0.0
+    """The replicated clock; 0 if unknown."""
+    created: bool = False
+    """Whether this operation created the waiter's key."""
+
+
+class ClaimResult(_Struct, frozen=True, tag="claim"):
+    """The claimed entry, whose token is ``revision``; ``name`` is empty if there is none."""
+
+    revision: int
+    name: bytes = b""
+    value: bytes = b""
+    tries: int = 0
+    more: bool = False
+    """Whether another claim may succeed at once."""
+    position: Position | None = None
+    """The consumer's position among the idle consumers, if it has joined them."""
+    due: float = 0.0
+    """When the next delayed entry is due, by the replicated clock; 0 if there is none."""
+
+
+class RenewResult(_Struct, frozen=True, tag="renew_leases"):
+    """``missing`` lists the leases that no longer exist."""
+
+    revision: int
+    missing: tuple[int, ...] = ()
+
+
+AtomicResult = Applied | AddResult | Position | ClaimResult | RenewResult
+
+RESULT_TYPES: dict[type, type[AtomicResult]] = {
+    Add: AddResult,
+    PutExpiring: Applied,
+    Enqueue: Position,
+    Release: Applied,
+    QueuePut: Applied,
+    Claim: ClaimResult,
+    Settle: Applied,
+    RenewLeases: RenewResult,
+}

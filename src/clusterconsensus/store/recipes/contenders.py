@@ -1,0 +1,66 @@
+"""Describes the holders and waiters of a lock, for operators."""
+
+from __future__ import annotations
+
+import contextlib
+
+import msgspec
+
+from clusterconsensus.store.arguments import positive_count
+from clusterconsensus.store.atomic.layout import READER, OwnerRecord, owner_key
+from clusterconsensus.store.base import KeyStore
+from clusterconsensus.store.operations import Range, RangeResult
+from clusterconsensus.store.recipes.wait_queue import read_queue
+
+RECORDS_PER_READ = 128
+
+
+class Contender(msgspec.Struct, frozen=True):
+    """A holder of a lock, or a waiter.
+
+    Arguments:
+        key: Its key. Deleting the key of a holder breaks the lock.
+        value: The ``value`` that it gave.
+        token: Its fencing token.
+        lease: The id of its lease.
+        holds: Whether it holds the lock.
+        owner: Its process, as ``host:pid``. Empty for clients of etcd and of earlier versions.
+        since: The Unix time at which it began to hold, or else to wait; None if unknown. For two
+            seconds after a hand-over, and after a shorter wait, this is the start of the wait.
+    """
+
+    key: bytes
+    value: bytes
+    token: int
+    lease: int
+    holds: bool
+    owner: str = ""
+    since: float | None = None
+
+
+async def describe_queue(
+    store: KeyStore, prefix: bytes, holders: int, limit: int, timeout: float | None
+) -> list[Contender]:
+    """Describe the first ``limit`` keys of a wait queue that admits ``holders`` at a time."""
+    queue, _ = await read_queue(store, prefix, positive_count("limit", limit), timeout)
+    records: list[RangeResult] = []
+    for start in range(0, len(queue), RECORDS_PER_READ):
+        keys = [Range(owner_key(kv.lease)) for kv in queue[start : start + RECORDS_PER_READ]]
+        records += await store.ask_all(keys, timeout=timeout)
+    found: list[Contender] = []
+    only_readers = prefix.startswith(b"rwlock/")
+    for kv, record in zip(queue, records, strict=True):
+        only_readers = only_readers and kv.value == READER
+        holds = only_readers or len(found) < holders
+        found.append(
+            Contender(kv.key, kv.value, kv.create_revision, kv.lease, holds, *_parse(record))
+        )
+    return found
+
+
+def _parse(found: RangeResult) -> tuple[str, float | None]:
+    for kv in found.kvs:
+        with contextlib.suppress(msgspec.DecodeError, UnicodeError, RecursionError):
+            record = msgspec.json.decode(kv.value, type=OwnerRecord)
+            return record.owner, record.since
+    return "", None

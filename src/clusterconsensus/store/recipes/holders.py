@@ -1,0 +1,116 @@
+"""Determines which hold a caller means when several tasks share one lock object.
+
+A hold is *owned* by the task that called ``acquire`` and by the task that ran it; they differ under
+``wait_for``, ``shield`` and ``gather``. Only an owner may release it. Subtasks and threads inherit
+a view of it through their context.
+
+A hold whose owners have all ended, as after a helper function in a task of its own, may be adopted
+by any task. That ends once another ``acquire`` on the object has failed, because the adopter could
+then be the caller that failed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+from typing import Any
+from weakref import WeakSet
+
+from clusterconsensus.store.lease import Lease
+
+MAX_INHERITED = 64
+"""A context remembers this many of its latest holds."""
+
+_inherited: ContextVar[tuple[Hold, ...]] = ContextVar("clusterconsensus.holds", default=())
+
+
+def current_task() -> asyncio.Task[Any] | None:
+    """Return the running task, or None in a thread without one."""
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return None
+
+
+class Hold:
+    """One call of ``acquire``. It has a lease, a key and a token once it has succeeded."""
+
+    lease: Lease
+    key: bytes
+    token: int
+
+    def __init__(self, holders: Holders) -> None:
+        self.holders = holders
+        self.owners: list[asyncio.Task[Any]] = []
+        self.is_over = False
+        self.failures_before = holders.failures
+
+    def add_owner(self) -> None:
+        """Make the running task an owner, and let its later subtasks see the hold."""
+        task = current_task()
+        if task is not None and task not in self.owners:
+            self.owners.append(task)
+            others = [hold for hold in _inherited.get() if not hold.is_over and hold is not self]
+            _inherited.set((*others[1 - MAX_INHERITED :], self))
+
+    @property
+    def is_orphaned(self) -> bool:
+        """Whether all of its owners have ended."""
+        return all(task.done() for task in self.owners)
+
+
+class Holders:
+    """The holds of one lock object. Other threads may call ``visible``."""
+
+    def __init__(self) -> None:
+        self.failures = 0
+        self._holds: dict[Hold, None] = {}
+        self._owned: dict[asyncio.Task[Any] | None, list[Hold]] = {}
+        self._outsiders: WeakSet[asyncio.Task[Any]] = WeakSet()
+        """Tasks that have finished an ``acquire`` of their own. They inherit no hold."""
+
+    def add(self, hold: Hold) -> None:
+        """Record a successful ``acquire``."""
+        self._holds[hold] = None
+        for task in hold.owners:
+            self._owned.setdefault(task, []).append(hold)
+
+    def fail(self, hold: Hold) -> None:
+        """Record an ``acquire`` that timed out, failed or was cancelled."""
+        self.failures += 1
+        self._outsiders.update(hold.owners)
+        hold.is_over, hold.owners = True, []
+
+    def remove(self, hold: Hold) -> None:
+        """Record a release."""
+        del self._holds[hold]
+        self._outsiders.update(hold.owners)
+        for task in hold.owners:
+            self._owned[task].remove(hold)
+            if not self._owned[task]:
+                del self._owned[task]
+        hold.is_over, hold.owners = True, []
+
+    def owned(self, task: asyncio.Task[Any] | None) -> list[Hold]:
+        """Return the holds that a task owns, oldest first."""
+        return self._owned.get(task, []) if task else []
+
+    def releasable(self, task: asyncio.Task[Any] | None) -> Hold | None:
+        """Return the hold that a task may release."""
+        if owned := self.owned(task):
+            return owned[-1]
+        hold = self.visible(task)
+        return hold if hold is not None and hold.is_orphaned else None
+
+    def visible(self, task: asyncio.Task[Any] | None) -> Hold | None:
+        """Return the hold that ``held`` and ``token`` describe to a task, or to a thread (None)."""
+        if owned := self.owned(task):
+            return owned[-1]
+        inherited = [hold for hold in _inherited.get() if hold.holders is self]
+        if inherited and task not in self._outsiders:
+            return next((hold for hold in reversed(inherited) if hold in self._holds), None)
+        holds = list(self._holds)
+        if task is None and len(holds) == 1:  # a thread that was started without a context
+            return holds[0]
+        undisputed = (hold for hold in holds if hold.failures_before == self.failures)
+        return next((hold for hold in undisputed if hold.is_orphaned), None)

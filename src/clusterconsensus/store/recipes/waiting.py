@@ -1,0 +1,108 @@
+"""How recipes wait: for an event, for the first of several things, and until a deadline."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from clusterconsensus.errors import ConsensusError
+from clusterconsensus.store.arguments import wait_timeout
+from clusterconsensus.store.base import KeyStore
+from clusterconsensus.store.errors import CompactedError
+from clusterconsensus.store.operations import Event, Range, RangeResult
+
+ValueT = TypeVar("ValueT")
+
+REQUEST_SECONDS = 1.0
+"""The least time that a request is given, so that a timeout of 0 still makes one attempt."""
+
+RETRY_SECONDS = 0.1
+
+
+class Deadline:
+    """The end of a wait that may have a timeout."""
+
+    def __init__(self, timeout: float | None) -> None:
+        self.timeout = wait_timeout(timeout)
+        self._loop = asyncio.get_running_loop()
+        self._when = None if self.timeout is None else self._loop.time() + self.timeout
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether the time is up."""
+        return self._when is not None and self._loop.time() >= self._when
+
+    @property
+    def request_timeout(self) -> float | None:
+        """The timeout for a request that is sent now."""
+        return None if self._when is None else max(self._when - self._loop.time(), REQUEST_SECONDS)
+
+    def limit(self) -> asyncio.Timeout:
+        """Return a block that raises ``TimeoutError`` at the deadline."""
+        if self.has_passed:
+            raise TimeoutError
+        return asyncio.timeout_at(self._when)
+
+
+def any_deletion(events: tuple[Event, ...]) -> bool:
+    """Return whether a revision deleted a key."""
+    return any(event.deleted for event in events)
+
+
+async def next_change(
+    store: KeyStore,
+    key: bytes,
+    end: bytes,
+    after: int,
+    wanted: Callable[[tuple[Event, ...]], bool] = bool,
+) -> int:
+    """Wait for a revision later than ``after`` with wanted events in a range, and return it.
+
+    Returns 0 if the watch was interrupted, by compaction or by an outage. The caller must then read
+    the current state, because it may have missed the event.
+    """
+    watch = store.watch_range(Range(key, end, revision=after + 1))
+    try:
+        while True:
+            revision, events = await anext(watch)
+            if wanted(events):
+                return revision
+    except CompactedError:
+        return 0
+    except ConsensusError as error:
+        if not error.retryable:
+            raise
+        await asyncio.sleep(RETRY_SECONDS)
+        return 0
+    finally:
+        await watch.aclose()
+
+
+async def read_at_least(store: KeyStore, ranges: list[Range], revision: int) -> list[RangeResult]:
+    """Read ranges at ``revision`` or later, or linearizably if it is 0. Retry during outages."""
+    while True:
+        try:
+            if revision:
+                found = await store.ask_all(ranges, consistency="local")
+                if found[0].revision >= revision:
+                    return found
+            return await store.ask_all(ranges)
+        except ConsensusError as error:
+            if not error.retryable:
+                raise
+        await asyncio.sleep(RETRY_SECONDS)
+
+
+async def first_of(*waits: Coroutine[Any, Any, ValueT]) -> ValueT:
+    """Return the result of the coroutine that ends first, and cancel the others."""
+    if len(waits) == 1:
+        return await waits[0]
+    tasks = [asyncio.create_task(each) for each in waits]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(task for task in tasks if task.done()).result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
