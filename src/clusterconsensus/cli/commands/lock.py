@@ -57,7 +57,7 @@ async def _hold(store: StoreClient, options: argparse.Namespace) -> int:
     try:
         async with lock.holding():
             environment = {**os.environ, "CLUSTERCONSENSUS_TOKEN": str(lock.token)}
-            lease = lock.place_of(task).lease  # type: ignore[union-attr]
+            lease = lock.lease
             return await run_supervised(options.program, environment, lease, options.grace)
     except LeaseLostError:
         _report(f"lock {name!r} was lost; the command was stopped")

@@ -23,12 +23,12 @@ class Held:
         self.name = name
         self.turn = turn
         self.token = turn.token
-        self.holder = asyncio.current_task()
+        self.lease = turn.lease
 
     @property
     def is_believed(self) -> bool:
         """Whether its process lives and would act upon it now."""
-        return self.store.runs and self.turn.is_held_by(self.holder)
+        return self.store.runs and self.lease.alive
 
     def __str__(self) -> str:
         return f"{self.name} (token {self.token})"
