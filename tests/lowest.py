@@ -38,6 +38,7 @@ TESTS = [
     "tests/http/test_clients.py",
     "tests/http/test_listener.py",
     "tests/http/test_transport.py",
+    "tests/machine",
     "tests/monitoring",
     "tests/storage/test_snapshot_format.py",
     "tests/sync/test_participant.py",

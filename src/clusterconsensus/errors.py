@@ -35,6 +35,7 @@
     │   └── StoragePoisonedError   a write or sync failed; the participant has stopped for good
     ├── TransportError             an address cannot be listened on, or a certificate not be used
     └── BrokenInvariantError       a defect or a divergence: the participant has stopped
+        ├── ReplayError            this version of the program cannot reproduce the history
         └── DivergedError          this member's state differs from the majority's
 
 Three attributes tell a caller what to do without looking at the class: ``code`` is a short stable
@@ -341,6 +342,15 @@ class BrokenInvariantError(ConsensusError):
 
     code = "broken_invariant"
     outcome = Outcome.UNKNOWN
+
+
+class ReplayError(BrokenInvariantError):
+    """This version of the state machine would lose or rewrite acknowledged changes.
+
+    The member did not start, or has stopped, and its data is intact. The message has the remedy.
+    """
+
+    code = "replay"
 
 
 class DivergedError(BrokenInvariantError):

@@ -135,6 +135,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     paranoid: bool = False
     """Treat a damaged last batch of the journal as damage of acknowledged data even where it looks
     like a write that a crash tore (W3)."""
+    verify_replay: bool = True
+    """Refuse to start if a changed state machine cannot reproduce the logged history."""
 
     @property
     def lease_seconds(self) -> float:

@@ -74,11 +74,11 @@ def canonical(value: Any) -> Any:
             # msgspec leaves out what an object has only from its class, as one that was decoded.
             if better is not part or name not in getattr(held, "__dict__", (name,)):
                 found = copy.copy(held) if found is held else found
-                _put(found, name, better)
+                force_setattr(found, name, better)
     return value if found is held else found
 
 
-def _put(holder: Any, name: str, value: Any) -> None:
+def force_setattr(holder: Any, name: str, value: Any) -> None:
     """Set an attribute, also of what is frozen."""
     if isinstance(holder, msgspec.Struct):
         msgspec.structs.force_setattr(holder, name, value)

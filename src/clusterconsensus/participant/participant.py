@@ -188,6 +188,7 @@ class Participant(Generic[StateT]):
             WrongDirectoryError: it belongs to another member or cluster.
             DamagedError: acknowledged data in it is damaged, and no other member can have it, or
                 ``repair`` is switched off.
+            ReplayError: this version of the state machine would lose or rewrite saved data.
             TransportError: the address cannot be listened on.
         """
         await start_when_free(self._start, self._directory_timeout)
@@ -578,6 +579,9 @@ class Participant(Generic[StateT]):
                 check_nesting(arrives)
             except NestingError as error:
                 raise InvalidChangeError(f"{what}: {error}: {_shortened(change)}") from error
+        if isinstance(self._state, machine.Machine):
+            limit = self._settings.max_change_bytes
+            return machine.screen(self._state, self._codec, data, self.feature_level, limit)
         return data
 
     # -- reads

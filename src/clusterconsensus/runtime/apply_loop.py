@@ -21,7 +21,7 @@ from typing import Any
 from clusterconsensus.consensus import events, messages
 from clusterconsensus.consensus.sessions import CloseSessions
 from clusterconsensus.consensus.types import ITSELF, Role
-from clusterconsensus.errors import BrokenInvariantError, SnapshotError
+from clusterconsensus.errors import BrokenInvariantError, ReplayError, SnapshotError
 from clusterconsensus.runtime.events import EventPublisher
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.monitors.histograms import EntrySizes, Histogram
@@ -73,6 +73,7 @@ class ApplyLoop:
         self._local = parts.replica.local
         self._master = parts.replica.master
         self._applier = parts.applier
+        self._recorder = parts.recorder
         self._submits = submits
         self._clients = clients
         self._reads = reads
@@ -115,6 +116,12 @@ class ApplyLoop:
         before, began = applier.applied, self._clock()
         try:
             finished = applier.run(local.log.entry, local.apply_asked)
+        except ReplayError as error:
+            remedy = "Members run incompatible versions: start one that accepts the calls of both"
+            self._host.fail(
+                ReplayError(f"cannot apply entry {applier.applied + 1}: {error}. {remedy}")
+            )
+            return
         except BaseException as error:
             if not isinstance(error, Exception):
                 self._host.fail(BrokenInvariantError(repr(error)))
@@ -128,8 +135,13 @@ class ApplyLoop:
             # The core hears of it in the next turn, whenever that is: nothing waits for it there.
             self._host.enter(events.Applied(applier.applied, applier.checksum, applier.level))
             self._reads.on_applied(applier.applied)
-            if not self._tried and applier.level and applier.is_between_entries:
+            if self._recorder is not None:
+                self._recorder.on_applied()
+        if not self._tried and applier.level and applier.is_between_entries:
+            if applier.prepare_capture():
                 self._try_snapshot()
+            else:
+                finished = False
         self._snapshots.snapshotter.take()
         self.busy = not finished
         if not finished:
@@ -141,10 +153,17 @@ class ApplyLoop:
         self._tried = True
         try:
             content = self._applier.capture().state
-            if not isinstance(content, bytes):
-                deque(islice(checked_pieces(content), TRIED_PIECES), maxlen=0)
         except SnapshotError as error:
             self._snapshots.on_unfit(error)
+            return
+
+        def done(_: object, error: Exception | None) -> None:
+            if isinstance(error, SnapshotError):
+                self._snapshots.on_unfit(error)
+
+        if not isinstance(content, bytes):
+            chunks = islice(checked_pieces(content), TRIED_PIECES)
+            self._host.parts.archiver.call(lambda: deque(chunks, maxlen=0), done)
 
     # -- what the applier tells
 

@@ -15,6 +15,7 @@ from clusterconsensus.runtime.envelope import EnvelopeValidator
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.logger import MemberLog
 from clusterconsensus.runtime.messenger import Messenger
+from clusterconsensus.runtime.replay.recorder import Recorder
 from clusterconsensus.runtime.status import ParticipantEvent
 from clusterconsensus.runtime.worker import Worker
 from clusterconsensus.settings import Settings
@@ -57,6 +58,8 @@ class MemberComponents:
     """Makes durable whether this member is the only voter; blocks."""
     founding: Callable[[], bool]
     """Whether this member's cluster, if it has one, was founded here."""
+    recorder: Recorder | None = None
+    """Records checkpoints for the replay check; None for the library's own states."""
 
 
 class Host(Protocol):

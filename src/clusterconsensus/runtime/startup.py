@@ -16,15 +16,14 @@ from clusterconsensus.consensus import events
 from clusterconsensus.consensus.restart import DurableState, known_commit, restart
 from clusterconsensus.consensus.types import (
     Configuration,
-    Entry,
     Member,
     SnapshotId,
     incarnation,
 )
 from clusterconsensus.errors import (
-    DamagedError,
     DirectoryNotEmptyError,
     DiskFullError,
+    DivergedError,
     InvalidChangeError,
     StoragePoisonedError,
 )
@@ -35,6 +34,7 @@ from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.host import MemberComponents
 from clusterconsensus.runtime.logger import MemberLog
 from clusterconsensus.runtime.membership.bootstrap import look_seconds, replacement_of
+from clusterconsensus.runtime.replay.verifier import Replay
 from clusterconsensus.runtime.snapshots.restore import restore
 from clusterconsensus.runtime.worker import Worker, call
 from clusterconsensus.settings import Settings
@@ -43,9 +43,6 @@ from clusterconsensus.storage.identity import Directory, open_directory
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 from clusterconsensus.storage.snapshot_store import SnapshotStore
 from clusterconsensus.transport.base import Transport
-
-REPLAY_BYTES = 4 * 1024 * 1024
-"""How much of the journal is in memory at a time while it is applied again."""
 
 
 @dataclass(frozen=True)
@@ -151,6 +148,10 @@ class OpenedMember:
             sound = not driver.failed and not local.quarantined
             await driver.snapshots.snapshotter.aclose(take=sound)
             await driver.journal_writer.aclose()
+            if parts.recorder is not None:
+                if local.quarantined or isinstance(driver.error, DivergedError):
+                    parts.recorder.discard()
+                await parts.recorder.aclose(record=sound)
 
         is_free = local.now >= local.bound_until
 
@@ -221,6 +222,21 @@ async def open_member(
         raise
 
 
+async def _install(
+    applier: Applier, store: SnapshotStore, snapshot: SnapshotId, reader: Worker
+) -> SnapshotHead:
+    def install() -> tuple[SnapshotHead, Installed]:
+        head, sessions, content = store.load(snapshot)
+        return head, applier.install(
+            snapshot.seq, head.checksum, head.time, sessions, content, head.level, head.tokens
+        )
+
+    applier.begin_install()
+    head, installed = await call(reader, install)
+    applier.end_install(installed)
+    return head
+
+
 async def _open(
     held: Directory,
     member: Member,
@@ -239,38 +255,19 @@ async def _open(
         workers.writer, lambda: restore(files, held.path, identity, settings, store)
     )
     journal, recovered, snapshot = restored.journal, restored.found, restored.snapshot
-    commit = known_commit(recovered.commit_hint, recovered.last_seq, snapshot)
     clock = asyncio.get_running_loop().time
     applier = Applier(state, codec, NullListener(), clock, settings.apply_slice_seconds)
     configuration = (0, Configuration())
-    if snapshot is not None:
-        applier.begin_install()
-
-        def install(newest: SnapshotId = snapshot) -> tuple[SnapshotHead, Installed]:
-            head, sessions, content = store.load(newest)
-            return head, applier.install(
-                newest.seq, head.checksum, head.time, sessions, content, head.level, head.tokens
-            )
-
-        head, installed = await call(reader, install)
-        applier.end_install(installed)
-        configuration = (head.configuration_seq, head.configuration)
-
-    async def read(first: int, last: int) -> list[Entry]:
-        entries = await call(reader, lambda: journal.read(first, last, REPLAY_BYTES))
-        if not entries:
-            raise DamagedError(f"{held.path}: entries {first} to {last} cannot be read back")
-        return entries
-
-    while applier.applied < commit:
-        entries = {entry.seq: entry for entry in await read(applier.applied + 1, commit)}
-        finished = False
-        while not finished:
-            finished = applier.run(entries.__getitem__, max(entries))
-            await asyncio.sleep(0)
-    rest: list[Entry] = []
-    while commit + len(rest) < recovered.last_seq:
-        rest += await read(commit + len(rest) + 1, recovered.last_seq)
+    try:
+        replay = Replay(files, held.path, journal, reader, applier, codec)
+        if snapshot is not None:
+            head = await _install(applier, store, snapshot, reader)
+            configuration = (head.configuration_seq, head.configuration)
+        commit = known_commit(recovered.commit_hint, recovered.last_seq, snapshot)
+        rest = await replay.run(commit, recovered.last_seq, verify=settings.verify_replay)
+    except Exception:
+        await call(workers.writer, journal.abandon)
+        raise
     bound = held.identity.lease_seconds
     if bound is None:
         # The version before did not write it, and had the same E on all members.
@@ -293,13 +290,15 @@ async def _open(
         identity.cluster_id,
         settings,
         durable,
-        commit,
+        applier.applied,
         rest,
         time=applier.time,
         checksum=applier.checksum,
     )
     local = replica.local
     local.rules_level = applier.level
+    # A member that lags this far gets a snapshot, not entries that its program may not accept.
+    local.log.compact(replay.since_seq)
     if environment.watch is not None:
         environment.watch(replica)
     envelopes = EnvelopeValidator(member, identity.disk_id, identity.cluster_id)
@@ -328,5 +327,6 @@ async def _open(
         found=held.found,
         note_alone=held.note_alone,
         founding=lambda: held.identity.founder,
+        recorder=replay.recorder,
     )
     return OpenedMember(parts, held)

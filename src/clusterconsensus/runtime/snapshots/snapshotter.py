@@ -238,6 +238,8 @@ class Snapshotter:
             and applier.is_between_entries
             and applier.applied > self._since_seq
         ):
+            while not applier.prepare_capture():  # noqa: ASYNC110  # each call does a slice of work
+                await asyncio.sleep(0)
             self._begin()
             self._pacer.hurries = True
             await self._settle()
@@ -262,6 +264,10 @@ class Snapshotter:
             _end(
                 waiting, SnapshotError("there is nothing to take a snapshot of: nothing is applied")
             )
+            return
+        if not applier.prepare_capture():
+            self._waiting = waiting
+            self._wake_at(self._clock())
             return
         try:
             capture = applier.capture()

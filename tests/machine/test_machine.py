@@ -98,7 +98,7 @@ def test_an_attribute_that_the_class_got_since_begins_with_its_value():
     [
         (Till.sell, (), "missing a required argument: 'sale'"),
         (Till.sell, (Sale("tea", "two"),), "Expected `int`, got `str`"),
-        (Till.sell, (object(),), "cannot be called so"),
+        (Till.sell, (object(),), "invalid arguments"),
         (Till._hidden, (), "no method '_hidden'"),
         (Till.apply, (), "no method 'apply'"),
         (len, (), "no method 'len'"),
@@ -110,7 +110,7 @@ def test_what_cannot_be_called_is_refused_where_it_is_called(function, args, tol
 
 
 def test_only_a_machine_is_called():
-    with pytest.raises(InvalidChangeError, match="object is no Machine"):
+    with pytest.raises(InvalidChangeError, match="object is not a Machine"):
         call(object(), Till.sell, (), {})
 
 
@@ -122,7 +122,7 @@ def test_an_attribute_that_would_be_lost_is_refused():
 
 
 def test_a_result_that_is_not_what_its_method_says_is_told():
-    with pytest.raises(ApplyError, match="returned what it does not say"):
+    with pytest.raises(ApplyError, match="does not match its annotation"):
         through(Till(), Till.lie)
 
 
@@ -130,7 +130,7 @@ def test_an_attribute_needs_a_value_to_begin_with():
     class Bare(Machine):
         count: int
 
-    with pytest.raises(TypeError, match="needs a value to begin with"):
+    with pytest.raises(TypeError, match="needs an initial value"):
         Bare()
 
 
@@ -197,12 +197,12 @@ def test_a_restart_changes_no_result():
 def test_what_could_not_be_read_again_is_not_saved():
     hall = Hall()
     result(hall, Hall.sell, None)
-    with pytest.raises(TypeError, match=r"Hall\.owner holds what its annotation does not say"):
+    with pytest.raises(TypeError, match=r"Hall\.owner does not match its annotation"):
         hall.snapshot()
 
 
 def test_a_reserved_name_is_told():
-    with pytest.raises(InvalidChangeError, match="every Machine has one of that name for itself"):
+    with pytest.raises(InvalidChangeError, match="reserved by Machine"):
         call(Till(), Till.install, (), {})
 
 
@@ -232,8 +232,8 @@ class Shelf(Machine):
     [
         (lambda shelf: shelf.sales.append(Wholesale("tea", 9, 1)), "sales holds a Wholesale"),
         (lambda shelf: setattr(shelf, "ordered", Counter("a")), "ordered holds a Counter"),
-        (lambda shelf: shelf.prices.update(tea=4), "prices has changed, and is no part"),
-        (lambda shelf: shelf.shared.update(tea=4), "shared has changed, and is no part"),
+        (lambda shelf: shelf.prices.update(tea=4), "prices has changed but is not part"),
+        (lambda shelf: shelf.shared.update(tea=4), "shared has changed but is not part"),
     ],
 )
 def test_what_a_restart_would_lose_is_not_saved(change, told):
@@ -312,7 +312,7 @@ class Made(Machine):
         (Repository, "without type variables"),
         (Queue, "waiting cannot be saved"),
         (Unknown, "annotations of Unknown.move need"),
-        (Made, "items needs a value to begin with"),
+        (Made, "items needs an initial value"),
     ],
 )
 def test_a_class_that_cannot_work_is_refused_before_anything_starts(kind, told, tmp_path):

@@ -1,0 +1,12 @@
+"""A plain class as a state machine: its methods are the changes, its attributes the state.
+
+``base`` has the class, ``methods`` the calls, and ``attributes`` the snapshot format. ``encoder``
+and ``repairs`` make snapshots exact. ``fields`` and ``guard`` detect a new version of a class that
+would lose or rewrite the data of an earlier one.
+"""
+
+from clusterconsensus.machine.base import Machine, call, check_machine
+from clusterconsensus.machine.guard import screen
+from clusterconsensus.machine.methods import Method
+
+__all__ = ["Machine", "Method", "call", "check_machine", "screen"]

@@ -1,0 +1,185 @@
+"""The state of a ``Machine``: its annotated attributes, and the format of their snapshot.
+
+A snapshot is a MessagePack map from attribute name to value. One more key holds the ``Metadata`` of
+the attributes that need any; older versions of the library ignore it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Collection, Generator, Mapping
+from copy import copy, deepcopy
+from typing import Any, ClassVar, Final, TypeVar, get_origin
+
+import msgspec
+
+from clusterconsensus.codec.models import decoder, encode
+from clusterconsensus.machine.encoder import Encoder, header
+from clusterconsensus.machine.fields import Fields, check_fields, fields_in, hints_of
+from clusterconsensus.machine.repairs import Repair, apply_repairs
+
+METADATA_KEY = "(metadata)"
+
+_CONSTANT = frozenset((ClassVar, Final))
+_CONTAINERS = (dict, list, set, bytearray, deque)
+_EMPTY = tuple(map(encode, (None, False, 0, 0.0, "", b"", [], {})))
+DECODE_ERRORS = (msgspec.MsgspecError, TypeError, ValueError, KeyError)
+
+
+class Metadata(msgspec.Struct, omit_defaults=True):
+    """What a snapshot records about an attribute besides its value."""
+
+    fields: Fields | None = None
+    repairs: list[bytes] = []
+    removed: bool = False
+    """Whether the class that wrote the snapshot no longer had the attribute."""
+
+
+class Loaded(msgspec.Struct, frozen=True):
+    """What a machine remembers of the snapshot that it installed last."""
+
+    names: frozenset[str] = frozenset()
+    removed: dict[str, tuple[bytes, Metadata]] = {}
+    """Attributes that the class no longer has. Later snapshots keep them for a rollback."""
+
+
+_decode_map = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
+_decode_metadata = msgspec.msgpack.Decoder(dict[str, Metadata]).decode
+_decode_repairs = msgspec.msgpack.Decoder(list[Repair]).decode
+
+
+class Attributes:
+    """The attributes of one class that belong to the state.
+
+    Arguments:
+        owner: The class.
+        reserved: Names that do not belong to the state.
+        retired: Attributes and fields whose saved data may be discarded.
+
+    Raises:
+        TypeError: an attribute has no initial value, or its type cannot be decoded.
+    """
+
+    def __init__(
+        self, owner: type[Any], reserved: Collection[str], retired: Collection[str]
+    ) -> None:
+        self.owner = owner.__name__
+        self.initial: dict[str, Any] = {}
+        self.annotations: dict[str, Any] = {}
+        self._retired = retired
+        for name, wanted in hints_of(owner, self.owner).items():
+            if name in reserved or _CONSTANT.intersection((wanted, get_origin(wanted))):
+                continue
+            if not hasattr(owner, name):
+                raise TypeError(f"{self.owner}.{name} needs an initial value: '{name}: … = …'")
+            if isinstance(wanted, TypeVar) or (get_origin(wanted) and wanted.__parameters__):
+                raise TypeError(f"{self.owner}.{name} needs an annotation without type variables")
+            try:
+                decoder(wanted)
+            except TypeError as error:
+                raise TypeError(f"{self.owner}.{name} cannot be saved: {error}") from None
+            self.annotations[name] = wanted
+            self.initial[name] = deepcopy(getattr(owner, name))
+        self.fields = {name: fields_in(each) for name, each in self.annotations.items()}
+        self._numbers = [each for each in self.annotations.items() if each[1] in (int, float)]
+        self.convert_numbers(self.initial)
+        self._class_variables = {
+            name: (value, copy(value))
+            for kind in owner.__mro__
+            for name, value in vars(kind).items()
+            if isinstance(value, _CONTAINERS) and not (name in reserved or name in self.initial)
+        }
+        """Containers that all instances share, each with its original content."""
+
+    def convert_numbers(self, values: dict[str, Any]) -> None:
+        """Give each ``int`` and ``float`` attribute exactly its annotated type."""
+        for name, kind in self._numbers:
+            value = values.get(name)
+            if type(value) is not kind and isinstance(value, int):
+                values[name] = kind(value)
+
+    def encode(
+        self, values: Mapping[str, Any], loaded: Loaded
+    ) -> Generator[None, None, list[bytes]]:
+        """Encode a snapshot in steps, and return its chunks.
+
+        Raises:
+            TypeError: a restart would lose or change something.
+        """
+        for name, (value, original) in self._class_variables.items():
+            if value != original:
+                raise TypeError(
+                    f"{self.owner}.{name} has changed but is not part of the state: annotate it in "
+                    f"the class, '{name}: … = …', and not as a ClassVar"
+                )
+        encoder = Encoder()
+        metadata = {name: Metadata(fields or None) for name, fields in self.fields.items()}
+        for name, annotation in self.annotations.items():
+            encoder.chunks.append(encode(name))
+            encoder.repairs = metadata[name].repairs
+            try:
+                yield from encoder.add(values[name], annotation)
+            except TypeError as error:
+                raise TypeError(f"{self.owner}.{name} {error}") from None
+        for name in self.annotations:
+            encoder.repairs = metadata[name].repairs
+            yield from encoder.add_references(values[name])
+        for name, (data, kept) in loaded.removed.items():
+            encoder.chunks += (encode(name), data)
+            metadata[name] = kept
+        needed = {name: each for name, each in metadata.items() if each != Metadata()}
+        if needed:
+            encoder.chunks += (encode(METADATA_KEY), encode(needed))
+        return [header(len(metadata) + bool(needed), is_map=True), *encoder.chunks]
+
+    def decode(self, data: bytes) -> tuple[dict[str, Any], Loaded]:
+        """Decode a snapshot. Attributes that it lacks get their initial value.
+
+        Raises:
+            TypeError: this version of the class would lose or change saved data.
+        """
+        saved = _decode_map(data)
+        metadata = _decode_metadata(saved.pop(METADATA_KEY)) if METADATA_KEY in saved else {}
+        values: dict[str, Any] = {}
+        shared: dict[int, Any] = {}
+        for name in self.annotations:
+            if name not in saved:
+                values[name] = deepcopy(self.initial[name])
+                continue
+            about = metadata.get(name, Metadata())
+            try:
+                # The references of a removed attribute were numbered for an earlier snapshot.
+                values[name] = self._decode(
+                    name, saved[name], about, {} if about.removed else shared
+                )
+            except DECODE_ERRORS as error:
+                raise TypeError(f"{self.owner}.{name} cannot be loaded: {error}") from None
+        removed = {}
+        for name in sorted(saved.keys() - values.keys() - set(self._retired)):
+            value, about = bytes(saved[name]), metadata.get(name, Metadata())
+            if not about.removed and value not in _EMPTY:
+                self._check_not_renamed(name, value, sorted(values.keys() - saved.keys()))
+            removed[name] = (value, Metadata(about.fields, about.repairs, removed=True))
+        return values, Loaded(frozenset(saved), removed)
+
+    def _decode(self, name: str, data: msgspec.Raw, about: Metadata, shared: dict[int, Any]) -> Any:
+        value = decoder(self.annotations[name]).decode(data)
+        if self.fields[name] and about.fields != self.fields[name]:
+            plain = None
+            with contextlib.suppress(*DECODE_ERRORS):  # records as dict keys have no plain form
+                plain = msgspec.msgpack.decode(data)
+            check_fields(plain, value, about.fields, self.fields[name], self._retired)
+        repairs = [repair for chunk in about.repairs for repair in _decode_repairs(chunk)]
+        return apply_repairs(value, repairs, shared)
+
+    def _check_not_renamed(self, name: str, data: bytes, added: list[str]) -> None:
+        for new in added:
+            try:
+                decoder(self.annotations[new]).decode(data)
+            except DECODE_ERRORS:
+                continue
+            raise TypeError(
+                f"{self.owner}.{name} seems to have been renamed to {new!r}, which would start "
+                f'without its data (to discard the data, declare the class with retired=["{name}"])'
+            )

@@ -1,0 +1,281 @@
+"""The ``Machine`` base class.
+
+Its helpers are functions rather than methods, so that they cannot collide with a subclass's names.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from copy import deepcopy
+from typing import Any, ClassVar
+
+import msgspec
+
+from clusterconsensus.codec.models import encode
+from clusterconsensus.errors import InvalidChangeError, SettingsError
+from clusterconsensus.machine.attributes import Attributes, Loaded
+from clusterconsensus.machine.methods import SIGNATURE_KEY, Method, decode_signature
+from clusterconsensus.printable import printable
+from clusterconsensus.state import Context, Readable
+
+logger = logging.getLogger("clusterconsensus.machine")
+
+CHECKED_LEVEL = 4
+"""From this feature level, members validate each call before it is logged, and undeclared
+attributes are also removed after a method that raised."""
+
+REJECTED = "_rejected"
+"""The method name logged in place of an invalid call. Every version of every class rejects it."""
+
+MAX_REPORTS = 16
+"""The number of distinct invalid calls that are reported for one class."""
+MAX_REPORT_CHARACTERS = 200
+
+BIND_ERRORS = (TypeError, ValueError, InvalidChangeError, msgspec.ValidationError)
+
+_decode = msgspec.msgpack.Decoder().decode
+
+
+class Machine:
+    """Base class of a state machine that is written as an ordinary class.
+
+    * Every public method is a change: ``participant.call(Class.method, …)`` runs it on each member,
+      in the same order. It must be deterministic: no clock, random numbers, I/O or iteration over
+      sets. The caller receives its exceptions as ``ApplyError``.
+    * The annotated attributes, each with an initial value, are the state. Others are not allowed.
+    * ``self.context`` has the replicated time and a fencing token.
+
+    ``class Shop(Machine, retired=["coupons", "Order.note"])`` discards the saved data of attributes
+    and fields that earlier versions of the class had.
+    """
+
+    __slots__ = ("__dict__", "__weakref__", "_context", "_machine_loaded")
+
+    _context: Context
+    _machine_loaded: Loaded
+    _machine_retired: ClassVar[frozenset[str]] = frozenset()
+    _attributes: ClassVar[Attributes]
+    _methods: ClassVar[dict[str, Method]]
+    _unfit: ClassVar[set[str]]
+
+    def __init_subclass__(cls, retired: Iterable[str] = (), **options: Any) -> None:
+        super().__init_subclass__(**options)
+        cls._machine_retired |= frozenset([retired] if isinstance(retired, str) else retired)
+        cls._methods = {}
+        cls._unfit = set()
+
+    def __init__(self) -> None:
+        vars(self).update(deepcopy(attributes_of(type(self)).initial))
+
+    @property
+    def context(self) -> Context:
+        """The context of the change that is being applied; identical on every member."""
+        return self._context
+
+    def apply(self, change: Any, context: Context) -> Any:
+        """Call a method; see ``State``."""
+        try:
+            method, bound = resolve(self, change)
+        except BIND_ERRORS as error:
+            raise invalid_call(self, error) from None
+        return execute(self, method, bound, context)
+
+    def snapshot(self) -> bytes:
+        """Encode all attributes; see ``State``.
+
+        Raises:
+            TypeError: the state would differ after a restart, so it must not replace the log.
+        """
+        steps = snapshot_steps(self)
+        try:
+            while True:
+                next(steps)
+        except StopIteration as finished:
+            return b"".join(finished.value)
+
+    def install(self, snapshot: Readable) -> None:
+        """Replace all attributes from a snapshot; see ``State``.
+
+        New attributes get their initial value. Removed ones stay in snapshots until retired.
+
+        Raises:
+            TypeError: this version of the class would lose or change saved data.
+        """
+        values, self._machine_loaded = attributes_of(type(self)).decode(snapshot.read())
+        if self._machine_loaded.removed:
+            logger.warning(
+                "%s has no attribute %s any more; snapshots keep the data for a rollback until the "
+                "class is declared with retired=[...]",
+                type(self).__name__,
+                ", ".join(self._machine_loaded.removed),
+            )
+        vars(self).clear()
+        vars(self).update(values)
+
+
+_RESERVED = frozenset(vars(Machine)) | frozenset(Machine.__annotations__)
+
+
+class RejectedCallError(ValueError):
+    """The member that received a call had already found it invalid."""
+
+
+def attributes_of(kind: type[Machine]) -> Attributes:
+    """Return the attributes that belong to the state of a class."""
+    found: Attributes | None = vars(kind).get("_attributes")
+    if found is None:
+        found = kind._attributes = Attributes(kind, _RESERVED, kind._machine_retired)
+    return found
+
+
+def method_of(kind: type[Machine], name: str) -> Method:
+    """Return a method that changes may call.
+
+    Raises:
+        InvalidChangeError: there is no such method.
+    """
+    found = kind._methods.get(name)
+    if found is None:
+        function = getattr(kind, name, None)
+        missing = f"{kind.__name__} has no method {name!r} that can be called"
+        if hasattr(Machine, name) and not name.startswith("_"):
+            raise InvalidChangeError(f"{missing}: the name is reserved by Machine")
+        if name.startswith("_") or not inspect.isfunction(function):
+            raise InvalidChangeError(missing)
+        found = kind._methods[name] = Method(function, kind._machine_retired)
+    return found
+
+
+def methods_of(kind: type[Machine]) -> dict[str, Method]:
+    """Return all methods that changes may call."""
+    return {
+        name: method_of(kind, name)
+        for name, _ in inspect.getmembers(kind, inspect.isfunction)
+        if not (name.startswith("_") or name in _RESERVED)
+    }
+
+
+def loaded_by(machine: Machine) -> Loaded:
+    """Return what a machine remembers of its last installed snapshot."""
+    return getattr(machine, "_machine_loaded", Loaded())
+
+
+def snapshot_steps(machine: Machine) -> Generator[None, None, list[bytes]]:
+    """Encode a snapshot in short steps. The machine must not change before the last one."""
+    return attributes_of(type(machine)).encode(vars(machine), loaded_by(machine))
+
+
+def resolve(machine: Machine, change: Any) -> tuple[Method, inspect.BoundArguments]:
+    """Return the method and arguments of a call, and remove its logged signature.
+
+    Raises:
+        Exception: the call is invalid. One of ``BIND_ERRORS``, unless a validator raised another.
+    """
+    name, args, named = change
+    if name == REJECTED:
+        raise RejectedCallError(*args)
+    method = method_of(type(machine), name)
+    if type(named) is dict and type(named.get(SIGNATURE_KEY)) is bytes:
+        signature = named.pop(SIGNATURE_KEY)
+        if signature != method.encoded_signature:
+            return method, method.bind_as(decode_signature(signature), machine, args, named)
+    return method, method.bind(machine, args, named)
+
+
+def execute(
+    machine: Machine, method: Method, bound: inspect.BoundArguments, context: Context
+) -> Any:
+    """Run a resolved call, and leave only attributes that a restart would keep."""
+    attributes, values = attributes_of(type(machine)), vars(machine)
+    is_checked = context.level >= CHECKED_LEVEL
+    if is_checked and len(values) != len(attributes.initial):
+        _reset_undeclared(machine)  # left by an entry of a lower level
+    machine._context = context
+    problem = ""
+    try:
+        result = method.typed(method.function(*bound.args, **bound.kwargs))
+    finally:
+        attributes.convert_numbers(values)
+        if is_checked and values.keys() != attributes.initial.keys():
+            problem = _reset_undeclared(machine)
+    if not is_checked and len(values) != len(attributes.initial):
+        problem = _drop_first_undeclared(machine)
+    if problem:
+        raise TypeError(problem)
+    return result
+
+
+def _drop_first_undeclared(machine: Machine) -> str:
+    """Drop one undeclared attribute. Return a message about it, or about a deleted one, or ""."""
+    owner, declared = type(machine).__name__, attributes_of(type(machine)).initial.keys()
+    if name := min(vars(machine).keys() - declared, default=""):
+        delattr(machine, name)
+        return f"{owner}.{name} is not annotated in the class, so it was dropped from the state"
+    if name := min(declared - vars(machine).keys(), default=""):
+        return f"{owner}.{name} belongs to the state and must not be deleted"
+    return ""
+
+
+def _reset_undeclared(machine: Machine) -> str:
+    """Drop all undeclared attributes and reset deleted ones. Return a message about the first."""
+    problem = _drop_first_undeclared(machine)
+    values, initial = vars(machine), attributes_of(type(machine)).initial
+    kept = {name: values[name] if name in values else deepcopy(initial[name]) for name in initial}
+    values.clear()
+    values.update(kept)
+    return problem
+
+
+def invalid_call(machine: Machine, error: Exception) -> InvalidChangeError:
+    """Return the result of an invalid call. Log it once, because a replayed call has no caller."""
+    kind, text = type(machine), printable(str(error), MAX_REPORT_CHARACTERS)
+    is_new = text not in kind._unfit and len(kind._unfit) < MAX_REPORTS
+    if is_new and not isinstance(error, RejectedCallError):
+        kind._unfit.add(text)
+        logger.error("a logged call is invalid for %s and had no effect: %s", kind.__name__, text)
+    return InvalidChangeError(f"invalid call of {kind.__name__}: {error}")
+
+
+def check_machine(machine: Machine) -> None:
+    """Detect mistakes that would otherwise appear only at the first call or snapshot.
+
+    Raises:
+        SettingsError: the machine cannot be a state; the message has the remedy.
+    """
+    try:
+        methods_of(type(machine))
+        if problem := _drop_first_undeclared(machine):
+            raise TypeError(problem)
+        machine.snapshot()
+    except TypeError as error:
+        raise SettingsError(f"the state cannot be saved: {error}") from None
+
+
+def call(
+    state: object, function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]
+) -> tuple[Method, list[Any]]:
+    """Return a method of a machine, and the change that calls it.
+
+    Raises:
+        InvalidChangeError: it is not a method of the machine, or the arguments are invalid.
+    """
+    if not isinstance(state, Machine):
+        raise InvalidChangeError(f"{type(state).__name__} is not a Machine: use submit")
+    if isinstance(function, str):
+        raise InvalidChangeError(f"pass the method itself, {type(state).__name__}.{function}")
+    name = getattr(function, "__name__", "")
+    method = method_of(type(state), name)
+    if method.function is not function:
+        raise InvalidChangeError(f"{function!r} is not a method of {type(state).__name__}")
+    change = [name, list(args), dict(named)]
+    try:
+        data = encode(change)
+        _, plain_args, plain_named = _decode(data)  # as other members will see it
+        method.bind(state, plain_args, plain_named)
+    except (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError) as error:
+        raise InvalidChangeError(
+            f"invalid arguments for {function.__qualname__}: {error}"
+        ) from None
+    return method, _decode(data) if method.takes_models else change

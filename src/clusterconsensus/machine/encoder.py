@@ -1,0 +1,292 @@
+"""Encodes the attributes of a ``Machine`` in short steps, and verifies that they decode unchanged.
+
+A snapshot replaces the log, so everything is decoded again and compared with the original. Large
+containers are split into chunks, one per step, and the event loop runs between steps. The state
+must not change until the last step. Values are compared column by column (all keys, all values of
+one field), which runs at C speed; only a chunk that differs is walked object by object.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Generator, Iterable, Iterator
+from dataclasses import is_dataclass
+from datetime import datetime
+from itertools import chain, islice
+from operator import attrgetter
+from types import GenericAlias, NoneType, UnionType
+from typing import Any, Union, get_args, get_origin
+
+import msgspec
+
+from clusterconsensus.codec.models import decoder, encode, encode_canonical, is_model
+from clusterconsensus.codec.nesting import EXACT, SETS, SIMPLE
+from clusterconsensus.machine.fields import Field, record_fields
+from clusterconsensus.machine.repairs import Path, Repair, children, find_repairs, undeclared
+
+STEP_OBJECTS = 4_000
+"""The number of objects in one step."""
+BYTES_PER_OBJECT = 256
+"""This much text counts as one more object."""
+MAX_SPLIT_DEPTH = 16
+
+
+class Columns:
+    """A value taken apart into lists of objects of one type. Stops after ``limit`` objects."""
+
+    def __init__(self, value: Any, limit: float = math.inf) -> None:
+        self.content: list[Any] = []
+        """If it is equal for two values, so are all their parts and the types of these."""
+        self.mutable: list[int] = []
+        """The ids of the mutable objects."""
+        self.has_sets = False
+        self.objects = 1
+        pending: list[Iterable[Any]] = [[value]]
+        while pending and self.objects <= limit:
+            column = list(pending.pop())
+            types = list(map(type, column))
+            self.content.append(types)
+            if len(set(types)) == 1:
+                pending += self._add(types[0], column, limit)
+                continue
+            for kind in dict.fromkeys(types):
+                pending += self._add(kind, [each for each in column if type(each) is kind], limit)
+
+    def _add(self, kind: Any, column: list[Any], limit: float) -> list[Iterable[Any]]:
+        """Record a column, and return the columns below it."""
+        if issubclass(kind, dict | list | set | bytearray):
+            self.mutable += map(id, column)
+        if issubclass(kind, (dict, list, tuple, *SETS)):
+            sizes = list(map(len, column))
+            self.content.append(sizes)
+            self.objects += sum(sizes)
+            if issubclass(kind, dict):
+                self.objects += sum(sizes)
+                return [chain.from_iterable(column), chain.from_iterable(map(dict.values, column))]
+            if issubclass(kind, SETS) and self.objects <= limit:
+                self.has_sets = True
+                members = set(map(type, chain.from_iterable(column)))
+                if len(members) == 1 and members <= EXACT:
+                    self.content += (members, column)  # independent of the iteration order
+                    return []
+            return [chain.from_iterable(column)]
+        if (fields := record_fields(kind)) is not None:
+            return self._add_records(kind, fields, column)
+        self.content.append(column)
+        if kind in (str, bytes, bytearray):
+            self.objects += sum(map(len, column)) // BYTES_PER_OBJECT
+        elif kind is datetime:
+            self.content.append(list(map(attrgetter("tzinfo", "fold"), column)))
+        return []
+
+    def _add_records(
+        self, kind: Any, fields: tuple[Field, ...], column: list[Any]
+    ) -> list[Iterable[Any]]:
+        options = getattr(kind, "__dataclass_params__", getattr(kind, "__struct_config__", None))
+        if not getattr(options, "frozen", False):
+            self.mutable += map(id, column)
+        self.objects += len(column) * len(fields)
+        if is_model(kind):
+            self.objects += 8 * len(column)  # models are slower to encode
+            self.content.append([(each.model_fields_set, undeclared(each)) for each in column])
+        elif hasattr(column[0], "__dict__"):
+            names = {field.name for field in fields}
+            if not names.issuperset(chain.from_iterable(map(vars, column))):
+                self.content.append(list(map(undeclared, column)))
+        return [_values_of(field.name, column) for field in fields]
+
+
+def _values_of(name: str, records: list[Any]) -> list[Any]:
+    try:
+        return list(map(attrgetter(name), records))
+    except AttributeError:
+        return [getattr(record, name, None) for record in records]
+
+
+def header(size: int, *, is_map: bool) -> bytes:
+    """Return the MessagePack header of a map or an array."""
+    if size < 16:
+        return bytes([(0x80 if is_map else 0x90) | size])
+    if size < 2**16:
+        return (b"\xde" if is_map else b"\xdc") + size.to_bytes(2, "big")
+    return (b"\xdf" if is_map else b"\xdd") + size.to_bytes(4, "big")
+
+
+class Encoder:
+    """The encoder of one snapshot. Its generators yield after each step.
+
+    Their ``TypeError`` messages continue the name of the attribute.
+    """
+
+    def __init__(self) -> None:
+        self.chunks: list[bytes] = []
+        self.repairs: list[bytes] = []
+        """Encoded lists of repairs. The caller replaces it for each attribute."""
+        self._seen: dict[int, set[int]] = {}
+        """Ids of mutable objects, by address range: growing one large set would cause a pause."""
+        self._shared: set[int] = set()
+        self._numbers: dict[int, int] = {}
+
+    def add(self, value: Any, annotation: Any, path: Path = ()) -> Iterator[None]:
+        """Append a value to ``chunks``."""
+        if len(path) < MAX_SPLIT_DEPTH and Columns(value, STEP_OBJECTS).objects > STEP_OBJECTS:
+            kind, declared = type(value), _without_none(annotation)
+            is_untyped = declared is Any and kind is not set
+            if kind in (dict, list, set) and (
+                is_untyped or kind is (get_origin(declared) or declared)
+            ):
+                yield from self._add_container(value, declared, path)
+                return
+            if kind is declared and _is_plain_record(value):
+                yield from self._add_record(value, path)
+                return
+        data = _encode(value)  # first, because it detects cycles
+        columns = Columns(value)
+        self._note(columns.mutable)
+        self.chunks.append(self._verified(value, data, columns, annotation, path))
+        yield
+
+    def _add_record(self, record: Any, path: Path) -> Iterator[None]:
+        fields = record_fields(type(record)) or ()
+        self._note([id(record)])
+        self.chunks.append(header(len(fields), is_map=True))
+        for field in fields:
+            self.chunks.append(encode(field.key))
+            yield from self.add(getattr(record, field.name), field.annotation, (*path, field.name))
+
+    def _add_container(self, value: Any, annotation: Any, path: Path) -> Iterator[None]:
+        kind = type(value)
+        self._note([id(value)])
+        self.chunks.append(header(len(value), is_map=kind is dict))
+        items = iter(value.items() if kind is dict else value)
+        if kind is set:
+            runs = []
+            while run := list(islice(items, STEP_OBJECTS)):
+                runs.append(sorted(run, key=_encode_sorted))
+                yield
+            items = iter(heapq.merge(*runs, key=_encode_sorted))
+        start, count = 0, 16
+        while batch := list(islice(items, count)):
+            objects = yield from self._add_items(kind, batch, annotation, path, start)
+            start += len(batch)
+            count = max(1, len(batch) * STEP_OBJECTS * 3 // (4 * objects))
+
+    def _add_items(
+        self, kind: Any, items: list[Any], annotation: Any, path: Path, start: int
+    ) -> Generator[None, None, int]:
+        """Append consecutive items of a container; return about how many objects they hold."""
+        chunk = kind(items)
+        columns = Columns(chunk, math.inf if kind is set else STEP_OBJECTS)
+        offset = 2 * start if kind is dict else start
+        arguments = get_args(annotation) or (Any, Any)
+        if columns.objects <= STEP_OBJECTS or kind is set:
+            self._note(columns.mutable[1:])  # the chunk itself is temporary
+            data = self._verified(chunk, _encode(chunk), columns, annotation, path, offset)
+            self.chunks.append(data[len(header(len(items), is_map=False)) :])
+            yield
+        elif half := len(items) // 2:
+            yield from self._add_items(kind, items[:half], annotation, path, start)
+            yield from self._add_items(kind, items[half:], annotation, path, start + half)
+        elif kind is dict:
+            key, keys = {items[0][0]: None}, GenericAlias(dict, (arguments[0], None))
+            data = self._verified(key, _encode(key), Columns(key), keys, path, offset)
+            self.chunks.append(data[1:-1])  # without the header and the None
+            yield from self.add(items[0][1], arguments[1], (*path, offset + 1))
+        else:
+            yield from self.add(items[0], arguments[0], (*path, offset))
+        return columns.objects
+
+    def _verified(
+        self,
+        value: Any,
+        data: bytes,
+        columns: Columns,
+        annotation: Any,
+        path: Path,
+        offset: int = 0,
+    ) -> bytes:
+        """Return the final encoding of a value or a chunk, and record the repairs that it needs."""
+        if columns.has_sets:
+            data = _encode_sorted(value)  # so that equal states have equal snapshots
+        try:
+            decoded = decoder(annotation).decode(data)
+        except (msgspec.MsgspecError, TypeError, ValueError) as error:
+            raise TypeError(f"does not match its annotation: {error}") from None
+        if Columns(decoded).content != columns.content:
+            repairs = list(find_repairs(value, decoded))
+            for repair in repairs:
+                steps = repair.path
+                if offset and not isinstance(value, set):
+                    steps = (steps[0] + offset, *steps[1:])
+                repair.path = path + steps
+            if repairs:
+                self.repairs.append(encode(repairs))
+        return data
+
+    def _note(self, ids: list[int]) -> None:
+        for each in ids:
+            seen = self._seen.get(each >> 20)
+            if seen is None:
+                self._seen[each >> 20] = {each}
+            elif each in seen:
+                self._shared.add(each)
+            else:
+                seen.add(each)
+
+    def add_references(self, value: Any) -> Iterator[None]:
+        """Record where a value refers to shared objects. All values must have been added."""
+        while self._seen:
+            self._seen.popitem()
+            yield
+        objects = _walk(value, ()) if self._shared else iter(())
+        while batch := list(islice(objects, STEP_OBJECTS // 4)):
+            repairs = [
+                Repair(path, "shared", self._numbers.setdefault(id(part), len(self._numbers)))
+                for path, part in batch
+                if id(part) in self._shared
+            ]
+            if repairs:
+                self.repairs.append(encode(repairs))
+            yield
+
+
+def _walk(value: Any, path: Path) -> Iterator[tuple[Path, Any]]:
+    yield path, value
+    for step, part in children(value):
+        if type(part) in SIMPLE:
+            yield path, None  # counts as work
+        else:
+            yield from _walk(part, (*path, step))
+
+
+def _encode(value: Any, *, sort: bool = False) -> bytes:
+    try:
+        return encode_canonical(value) if sort else encode(value)
+    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        raise TypeError(f"cannot be saved: {error}") from None
+
+
+def _encode_sorted(value: Any) -> bytes:
+    return _encode(value, sort=True)
+
+
+def _without_none(annotation: Any) -> Any:
+    if get_origin(annotation) not in (Union, UnionType):
+        return annotation
+    others = [each for each in get_args(annotation) if each is not NoneType]
+    return others[0] if len(others) == 1 else annotation
+
+
+def _is_plain_record(value: Any) -> bool:
+    """Return whether a record is a map whose fields can be verified one by one."""
+    kind = type(value)
+    if isinstance(value, msgspec.Struct):
+        if value.__struct_config__.array_like or value.__struct_config__.tag is not None:
+            return False
+    elif not is_dataclass(kind):
+        return False
+    return not (hasattr(kind, "__post_init__") or undeclared(value)) and all(
+        getattr(value, field.name, msgspec.UNSET) is not msgspec.UNSET
+        for field in record_fields(kind) or ()
+    )

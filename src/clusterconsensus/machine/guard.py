@@ -1,0 +1,213 @@
+"""Distinguishes an invalid call from a call that was valid for another version of the class.
+
+The first is only its caller's error. The second may have been acknowledged, so skipping it would
+lose data. The member that receives a call therefore validates it (``screen``), and logs a rejection
+in place of an invalid one. From ``CHECKED_LEVEL`` all members do so, and any other call that does
+not fit stops the member (``Guard``). Older entries are judged at startup, by weaker evidence.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.checksum import crc32
+from clusterconsensus.codec import MsgpackCodec
+from clusterconsensus.codec.models import decoder, encode_canonical
+from clusterconsensus.errors import ReplayError
+from clusterconsensus.machine import base
+from clusterconsensus.machine.attributes import DECODE_ERRORS
+from clusterconsensus.machine.base import CHECKED_LEVEL, REJECTED, Machine, RejectedCallError
+from clusterconsensus.machine.encoder import Columns
+from clusterconsensus.machine.fields import encode_default, record_fields, types_in
+from clusterconsensus.machine.methods import SIGNATURE_KEY, Method, Signature
+from clusterconsensus.printable import printable
+from clusterconsensus.state import Codec, Context
+
+MAX_REASON_CHARACTERS = 500
+
+
+def screen(state: Machine, codec: Codec, data: bytes, level: int, max_bytes: int) -> bytes:
+    """Return what to log for an encoded change: a call with its signature, or its rejection."""
+    if type(state).apply is not Machine.apply:
+        return data
+    try:
+        name, args, named = codec.decode_change(data)
+        if SIGNATURE_KEY in named:
+            raise TypeError(f"the argument name {SIGNATURE_KEY!r} is reserved")
+        method = base.method_of(type(state), name)
+        method.bind(state, args, named)
+    except Exception as error:
+        try:
+            reason = printable(str(error), MAX_REASON_CHARACTERS)
+            data = codec.encode_change([REJECTED, [reason], {}])
+            codec.decode_change(data)
+        except Exception:
+            raise base.invalid_call(state, RejectedCallError(error)) from None
+        return data
+    if level >= CHECKED_LEVEL and type(codec) is MsgpackCodec:
+        with contextlib.suppress(*DECODE_ERRORS):  # a codec with a narrow change_type
+            raw_name, raw_args, raw_named = _split_call(data)
+            signed = _encode(
+                [raw_name, raw_args, {**raw_named, SIGNATURE_KEY: method.encoded_signature}]
+            )
+            if len(signed) <= max_bytes and SIGNATURE_KEY in codec.decode_change(signed)[2]:
+                return signed
+    return data
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_split_call = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw, dict[str, msgspec.Raw]]).decode
+
+
+class Description(msgspec.Struct, frozen=True):
+    """The declarations of a class that a replay depends on."""
+
+    initial: dict[str, bytes]
+    methods: dict[str, Signature]
+
+
+class Guard:
+    """Applies calls to a machine, and raises ``ReplayError`` where history would change.
+
+    Arguments:
+        machine: A machine in its initial state.
+        is_client: Returns whether a session belongs to an external client.
+    """
+
+    def __init__(self, machine: Machine, is_client: Callable[[int], bool]) -> None:
+        self._machine = machine
+        self._is_client = is_client
+        self._attributes = base.attributes_of(type(machine))
+        self._methods = base.methods_of(type(machine))
+        self.description = Description(
+            {name: encode_default(value) for name, value in vars(machine).items()},
+            {name: method.signature for name, method in self._methods.items()},
+        )
+        self._layouts = {
+            name: f"{name}:{crc32(_encode([_layout(kind) for kind in types_in(annotation)]))}"
+            for name, annotation in self._attributes.annotations.items()
+        }
+        self.previous: Description | None = None
+        """The class that last ran on this directory, if known."""
+        self._called: set[str] = set()
+        self._suspects: dict[str, tuple[Any, Any, ReplayError]] = {}
+        """By method name, a call of an external client that does not fit."""
+
+    def apply(self, change: Any, context: Context) -> Any:
+        """Apply a change like ``Machine.apply``."""
+        try:
+            method, bound = base.resolve(self._machine, change)
+        except MemoryError:
+            raise
+        except Exception as error:
+            if context.level >= CHECKED_LEVEL and _is_call(change):
+                raise self._mismatch(change[0], error) from error
+            if isinstance(error, base.BIND_ERRORS):
+                raise base.invalid_call(self._machine, error) from None
+            raise
+        return base.execute(self._machine, method, bound, context)
+
+    def check_call(self, change: Any, level: int, session: int, has_checksum: bool) -> None:
+        """Check a logged call at startup, after the program may have changed. Applies nothing.
+
+        Arguments:
+            has_checksum: Whether a recorded checksum will verify the result of the call.
+        """
+        if not _is_call(change):
+            return
+        name, args, named = change
+        is_signed = SIGNATURE_KEY in named
+        written = None if self.previous is None else self.previous.methods.get(name)
+        try:
+            method, _ = base.resolve(self._machine, change)
+        except Exception as error:
+            if level < CHECKED_LEVEL and has_checksum:
+                return
+            if level >= CHECKED_LEVEL or not self._is_client(session):
+                raise self._mismatch(name, error) from error
+            self._suspects.setdefault(name, (args, named, self._mismatch(name, error)))
+            return
+        self._called.add(name)
+        if is_signed or written == method.signature:
+            return
+        try:
+            if written is not None and (changed := method.changed_defaults(written, args, named)):
+                raise TypeError(f"the default of {min(changed)!r} has changed")
+            if written is not None or (level < CHECKED_LEVEL and not self._is_client(session)):
+                method.bind_as(written, self._machine, args, named)
+        except base.BIND_ERRORS as error:
+            raise self._mismatch(name, error) from error
+
+    def check_log(self) -> None:
+        """Finish the startup check, after ``check_call`` has seen every logged call."""
+        # Old members logged the calls of external clients unvalidated. Such a call indicates a
+        # changed class if no call of its method fits, or if an unused method may be its new name.
+        unused = [method for name, method in self._methods.items() if name not in self._called]
+        for name, (args, named, error) in self._suspects.items():
+            if name not in self._called and (
+                name in self._methods or any(self._fits(each, args, named) for each in unused)
+            ):
+                raise error
+        self._suspects.clear()
+        self.check_initial_values()
+
+    def check_initial_values(self) -> None:
+        """Check that the replayed calls started from the same values as they did originally."""
+        if self.previous is None or not self._called:
+            return
+        in_snapshot = base.loaded_by(self._machine).names
+        for name, now in self.description.initial.items():
+            before = self.previous.initial.get(name, now)
+            if name not in in_snapshot and self._reencode(name, before) != self._reencode(
+                name, now
+            ):
+                raise ReplayError(
+                    f"the initial value of {self._attributes.owner}.{name} has changed, and logged "
+                    "calls started from the old one"
+                )
+
+    def _fits(self, method: Method, args: Any, named: Any) -> bool:
+        try:
+            method.bind(self._machine, args, named)
+        except Exception:
+            return False
+        return True
+
+    def _reencode(self, name: str, data: bytes) -> bytes:
+        """Encode a value under the current annotation, which may have added fields."""
+        try:
+            return encode_canonical(decoder(self._attributes.annotations[name]).decode(data))
+        except DECODE_ERRORS:
+            return data
+
+    def _mismatch(self, name: str, error: Exception) -> ReplayError:
+        text = f"a logged call of {name!r} does not fit the class {self._attributes.owner}: {error}"
+        return ReplayError(printable(text, MAX_REASON_CHARACTERS))
+
+    def digests(self, max_objects: int) -> dict[str, int]:
+        """Return a checksum of each attribute that holds at most ``max_objects`` objects.
+
+        The keys are ``name:layout``, since checksums of different layouts cannot be compared.
+        """
+        return {
+            self._layouts[name]: crc32(encode_default(value))
+            for name, value in vars(self._machine).items()
+            if name in self._layouts and Columns(value, max_objects).objects <= max_objects
+        }
+
+
+def _layout(kind: Any) -> list[str]:
+    fields = record_fields(kind)
+    return [getattr(kind, "__name__", "")] if fields is None else [each.key for each in fields]
+
+
+def _is_call(change: Any) -> bool:
+    """Return whether some version of a class could accept a change."""
+    match change:
+        case [str(name), [*_], {}]:
+            return name.isidentifier() and not name.startswith("_") and not hasattr(Machine, name)
+    return False

@@ -1,0 +1,159 @@
+"""The methods of a ``Machine``: typed arguments and results, and the signature logged with a call.
+
+A call is ``[method, arguments, named arguments]``, plain data in any codec. From feature level 4
+the named arguments also hold the caller's ``Signature``, so that another version of the class can
+give the call its original meaning, or detect that it cannot.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Collection, Mapping, Sequence
+from types import GenericAlias
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.codec.models import convert, encode_canonical, is_model
+from clusterconsensus.errors import ApplyError
+from clusterconsensus.machine.fields import (
+    Fields,
+    check_fields,
+    encode_default,
+    fields_in,
+    hints_of,
+    types_in,
+)
+
+SIGNATURE_KEY = "\0"
+"""The named argument that holds the encoded signature. No parameter can have this name."""
+
+_decode = msgspec.msgpack.Decoder().decode
+
+
+class Signature(msgspec.Struct, frozen=True, array_like=True):
+    """What a call leaves implicit: parameter order, encoded defaults, and record fields."""
+
+    positional: list[str]
+    defaults: dict[str, bytes]
+    fields: Fields
+
+
+decode_signature = msgspec.msgpack.Decoder(Signature).decode
+
+
+class Method:
+    """A function that changes may call, with its annotations.
+
+    Raises:
+        TypeError: an annotation uses a name that is undefined at run time.
+    """
+
+    def __init__(self, function: Callable[..., Any], retired: Collection[str] = ()) -> None:
+        self.function = function
+        self._retired = retired
+        self._types: dict[str, Any] = hints_of(function, function.__qualname__)
+        self._returns: Any = self._types.pop("return", Any)
+        self._returns_models = any(map(is_model, types_in(self._returns)))
+        self.takes_models = any(map(is_model, types_in(*self._types.values())))
+        self._python = inspect.signature(function)
+        parameters = list(self._python.parameters.values())[1:]
+        for each in parameters:
+            if each.name in self._types and each.kind is each.VAR_POSITIONAL:
+                self._types[each.name] = GenericAlias(tuple, (self._types[each.name], ...))
+            elif each.name in self._types and each.kind is each.VAR_KEYWORD:
+                self._types[each.name] = GenericAlias(dict, (str, self._types[each.name]))
+        self.signature = Signature(
+            [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD],
+            {each.name: data for each in parameters if (data := encode_default(each.default))},
+            fields_in(*self._types.values()),
+        )
+        self.encoded_signature = msgspec.msgpack.encode(self.signature)
+
+    def bind(
+        self, machine: object, args: Sequence[Any], named: Mapping[str, Any]
+    ) -> inspect.BoundArguments:
+        """Convert plain arguments to their annotated types.
+
+        Raises:
+            TypeError, msgspec.ValidationError: the function does not accept them.
+        """
+        return self._convert(self._python.bind(machine, *args, **named))
+
+    def _convert(self, bound: inspect.BoundArguments) -> inspect.BoundArguments:
+        for name, value in bound.arguments.items():
+            annotation = self._types.get(name)
+            if annotation is not None and annotation is not type(value):
+                bound.arguments[name] = convert(value, annotation)
+        return bound
+
+    def bind_as(
+        self,
+        written: Signature | None,
+        machine: object,
+        args: Sequence[Any],
+        named: Mapping[str, Any],
+    ) -> inspect.BoundArguments:
+        """Bind a call that was made for another signature (None if unknown), with its defaults.
+
+        Raises:
+            TypeError, msgspec.ValidationError: the call would fail or change its meaning.
+        """
+        if written is not None:
+            before, now = written.positional, self.signature.positional
+            for index, name in enumerate(now[: len(args)]):
+                old = before[index] if index < len(before) else None
+                if old != name and (old is None or old in now or name in before):
+                    raise TypeError(
+                        f"the parameters have changed from ({', '.join(before)}) to "
+                        f"({', '.join(now)})"
+                    )
+            named = {**named, **self.changed_defaults(written, args, named)}
+        bound = self._python.bind(machine, *args, **named)
+        plain = dict(bound.arguments)
+        fields = None if written is None else written.fields
+        for name, value in self._convert(bound).arguments.items():
+            data = list(plain[name]) if type(plain[name]) is tuple else plain[name]
+            check_fields(data, value, fields, self.signature.fields, self._retired)
+        return bound
+
+    def changed_defaults(
+        self, written: Signature, args: Sequence[Any], named: Mapping[str, Any]
+    ) -> dict[str, Any]:
+        """Return the earlier defaults that a call relies on and that this version has changed."""
+        parameters = self._python.parameters
+        given = {*self.signature.positional[: len(args)], *named}
+        renamed = {
+            old: new
+            for old, new in zip(written.positional, self.signature.positional, strict=False)
+            if old not in parameters and new not in written.positional
+        }
+        return {
+            name: _decode(default)
+            for old, default in written.defaults.items()
+            if (name := renamed.get(old, old)) in parameters
+            and name not in given
+            and default != self.signature.defaults.get(name)
+        }
+
+    def typed(self, returned: Any) -> Any:
+        """Convert a return value to its annotation, such as 0 to 0.0 for ``float``."""
+        try:
+            returned = convert(returned, self._returns)
+        except msgspec.ValidationError:
+            return returned  # ``result`` reports it to the caller
+        return _decode(encode_canonical(returned)) if self._returns_models else returned
+
+    def result(self, found: Any) -> Any:
+        """Convert a result from plain data to its annotated type.
+
+        Raises:
+            ApplyError: the result does not match the annotation.
+        """
+        try:
+            return convert(found, self._returns)
+        except msgspec.ValidationError as error:
+            raise ApplyError(
+                "TypeError",
+                f"{self.function.__qualname__}: the result does not match its annotation: {error}",
+            ) from None

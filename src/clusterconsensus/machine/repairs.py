@@ -1,0 +1,208 @@
+"""Restores what MessagePack and annotations do not preserve.
+
+A tuple under ``Any`` decodes as a list, 0 under ``float`` as 0.0, a zoned datetime in UTC, and an
+object with two references as two objects. A restarted member would then behave differently from the
+others. So a snapshot lists each such difference as a ``Repair``, which is applied after decoding.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime, timedelta, timezone
+from enum import Enum
+from functools import cached_property
+from itertools import chain
+from typing import Any, Literal
+from zoneinfo import ZoneInfo
+
+import msgspec
+
+from clusterconsensus.codec.canonical import force_setattr
+from clusterconsensus.codec.models import encode_canonical, is_model
+from clusterconsensus.codec.nesting import SETS, SIMPLE
+from clusterconsensus.machine.fields import record_fields
+
+Path = tuple[Any, ...]
+"""Steps into a value: a field name, a list index, or an encoded set member. The n-th key of a dict
+has the index 2n, and its value 2n + 1."""
+
+_CASTS = ({list, tuple}, {set, frozenset}, {bytes, bytearray})
+_CAST_TYPES: dict[str, Any] = {kind.__name__: kind for kind in chain(*_CASTS)}
+
+
+class Repair(msgspec.Struct, array_like=True, gc=False):
+    """One correction of a decoded value.
+
+    It is skipped unless the value has the type ``decoded_as``, since annotations may change.
+    """
+
+    path: Path
+    action: Literal["value", "cast", "enum", "zone", "fields_set", "shared"]
+    argument: Any
+    decoded_as: str = ""
+
+
+def children(value: Any) -> Iterable[tuple[Any, Any]]:
+    """Return the path step and value of each part of a dict, list, tuple or record."""
+    if isinstance(value, dict):
+        return enumerate(chain.from_iterable(value.items()))
+    if isinstance(value, list | tuple):
+        return enumerate(value)
+    fields = record_fields(type(value)) or ()
+    return [(field.name, getattr(value, field.name, None)) for field in fields]
+
+
+def find_repairs(value: Any, decoded: Any, path: Path = ()) -> Iterator[Repair]:
+    """Yield the repairs that turn ``decoded`` into ``value``.
+
+    Raises:
+        TypeError: a difference cannot be repaired. The message continues the attribute's name.
+    """
+    kind, other = type(value), type(decoded)
+    if kind in SIMPLE:
+        if kind is not other or (value != decoded and repr(value) != repr(decoded)):
+            yield Repair(path, "value", value, other.__name__)
+        return
+    if kind is not other:
+        if isinstance(value, Enum) and _enum(kind.__module__, kind.__qualname__) is kind:
+            yield Repair(path, "enum", (kind.__module__, kind.__qualname__), other.__name__)
+            return
+        if {kind, other} not in _CASTS:
+            raise TypeError(
+                f"holds a {kind.__qualname__}, which its annotation would turn into a "
+                f"{other.__qualname__} after a restart"
+            )
+        yield Repair(path, "cast", kind.__name__, other.__name__)
+    if isinstance(value, (dict, list, tuple, *SETS)):
+        if len(value) != len(decoded):
+            raise TypeError(f"holds a {kind.__name__} that would lose items after a restart")
+    elif record_fields(kind) is not None:
+        _check_undeclared(value, decoded)
+        if is_model(kind) and value.model_fields_set != decoded.model_fields_set:
+            yield Repair(path, "fields_set", sorted(value.model_fields_set))
+    elif kind is datetime:
+        if value.tzinfo != decoded.tzinfo or value.fold:
+            yield Repair(path, "zone", _local_time(value), "datetime")
+    elif value != decoded and repr(value) != repr(decoded):
+        raise TypeError(f"holds a {kind.__qualname__} that would change after a restart")
+    if isinstance(value, SETS):
+        yield from _member_repairs(value, decoded, path)
+    for (step, part), (_, twin) in zip(children(value), children(decoded), strict=True):
+        yield from find_repairs(part, twin, (*path, step))
+
+
+def _member_repairs(value: Any, decoded: Any, path: Path) -> Iterator[Repair]:
+    equal = {member: member for member in decoded}
+    encoded = {encode_canonical(member): member for member in decoded}
+    for member in sorted(value, key=encode_canonical):
+        twin = equal[member] if member in equal else encoded.get(encode_canonical(member), ...)
+        if twin is ...:
+            raise TypeError("holds a set whose members would change after a restart")
+        yield from find_repairs(member, twin, (*path, encode_canonical(twin)))
+
+
+def undeclared(record: Any) -> dict[str, Any]:
+    """Return the attributes of a record that are not fields, except cached properties."""
+    kind = type(record)
+    found = dict(getattr(record, "__dict__", ()))
+    for slot in ("__pydantic_private__", "__pydantic_extra__"):
+        found.update(getattr(record, slot, None) or ())
+    found.pop("__orig_class__", None)
+    for field in record_fields(kind) or ():
+        found.pop(field.name, None)
+    return {
+        name: value
+        for name, value in found.items()
+        if not isinstance(getattr(kind, name, None), cached_property)
+    }
+
+
+def _check_undeclared(record: Any, decoded: Any) -> None:
+    for name, value in undeclared(record).items():
+        twin = getattr(decoded, name, ...)
+        is_comparable = type(value).__eq__ is not object.__eq__
+        if type(twin) is not type(value) or (is_comparable and twin != value):
+            raise TypeError(
+                f"holds a {type(record).__qualname__} whose attribute {name!r} is not a field and "
+                "would be lost after a restart"
+            )
+
+
+def _local_time(moment: datetime) -> tuple[str, int, str | float | None]:
+    offset = moment.utcoffset()
+    zone = getattr(moment.tzinfo, "key", None) or (
+        None if offset is None else offset.total_seconds()
+    )
+    return moment.replace(tzinfo=None).isoformat(), moment.fold, zone
+
+
+def _datetime(local: str, fold: int, zone: str | float | None) -> datetime:
+    moment = datetime.fromisoformat(local).replace(fold=fold)
+    if zone is None:
+        return moment
+    if isinstance(zone, str):
+        return moment.replace(tzinfo=ZoneInfo(zone))
+    return moment.replace(tzinfo=timezone(timedelta(seconds=zone)) if zone else UTC)
+
+
+def _enum(module: str, name: str) -> type[Enum] | None:
+    """Look up an enum class. A snapshot must never cause an import, or a call of anything else."""
+    found: Any = sys.modules.get(module)
+    for part in name.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    return found if isinstance(found, type) and issubclass(found, Enum) else None
+
+
+def apply_repairs(value: Any, repairs: list[Repair], shared: dict[int, Any], depth: int = 0) -> Any:
+    """Return the repaired value. ``shared`` collects the shared objects of all attributes.
+
+    Raises:
+        TypeError, ValueError, KeyError: an enum member or a time zone no longer exists.
+    """
+    below: dict[Any, list[Repair]] = {}
+    for repair in repairs:
+        if len(repair.path) > depth:
+            below.setdefault(repair.path[depth], []).append(repair)
+
+    def repaired(step: Any, part: Any) -> Any:
+        return apply_repairs(part, below[step], shared, depth + 1) if step in below else part
+
+    if below and isinstance(value, SETS):
+        value = type(value)(repaired(encode_canonical(member), member) for member in value)
+    elif below and isinstance(value, dict):
+        parts = [repaired(*child) for child in children(value)]
+        value.clear()
+        value.update(zip(parts[::2], parts[1::2], strict=True))
+    elif below and isinstance(value, list | tuple):
+        value = getattr(value, "_make", type(value))(repaired(*each) for each in children(value))
+    elif below:
+        for name, part in children(value):
+            force_setattr(value, name, repaired(name, part))
+    for repair in repairs:
+        if len(repair.path) == depth and repair.decoded_as in ("", type(value).__name__):
+            value = _apply(value, repair, shared)
+    return value
+
+
+def _apply(value: Any, repair: Repair, shared: dict[int, Any]) -> Any:
+    argument = repair.argument
+    match repair.action:
+        case "value":
+            return argument
+        case "cast":
+            return _CAST_TYPES[argument](value)
+        case "zone":
+            return _datetime(*argument)
+        case "enum":
+            kind = _enum(*argument)
+            if kind is None:
+                raise TypeError(f"the enum {'.'.join(argument)} is not defined")
+            return kind(value)
+        case "fields_set":
+            if is_model(type(value)):
+                value.model_fields_set.intersection_update(argument)
+            return value
+        case "shared":
+            first = shared.setdefault(argument, value)
+            return first if type(first) is type(value) else value

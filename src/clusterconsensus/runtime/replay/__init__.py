@@ -1,0 +1,1 @@
+"""Verifies that a changed program replays the log as its predecessor applied it."""

@@ -1,0 +1,99 @@
+"""Records checkpoints while a member runs, off the write path and without syncing."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+
+from clusterconsensus.machine.guard import Guard
+from clusterconsensus.runtime.applier import Applier
+from clusterconsensus.runtime.replay import records
+from clusterconsensus.runtime.replay.records import Checkpoint
+from clusterconsensus.runtime.worker import Worker, call
+from clusterconsensus.storage.files import Files
+
+logger = logging.getLogger("clusterconsensus.runtime")
+
+INTERVAL_SECONDS = 0.05
+"""The minimum time between two checkpoints."""
+DIGEST_SHARE = 0.01
+"""The share of the time that may be spent on checksums of attributes."""
+DIGEST_OBJECTS = 5_000
+"""Larger attributes get no checksum, because it would block the event loop."""
+
+
+class Recorder:
+    """Writes the newest checkpoint, and the newest one that has checksums of attributes."""
+
+    def __init__(
+        self, files: Files, directory: str, worker: Worker, applier: Applier, guard: Guard | None
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._files = files
+        self._directory = directory
+        self._worker = worker
+        self._applier = applier
+        self._guard = guard
+        self._result_bytes = 0
+        self._with_digests: list[Checkpoint] = []
+        self._digest_at = -math.inf
+        self._lacks_digests = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._busy = False
+        self._stopped = False
+        self._has_warned = False
+
+    def on_applied(self) -> None:
+        """Record a checkpoint if changes were applied, unless one was written recently."""
+        if self._busy or self._stopped:
+            return
+        if self._applier.result_bytes != self._result_bytes or self._lacks_digests:
+            self._record()
+
+    async def aclose(self, *, record: bool) -> None:
+        """Record a last checkpoint if requested, and wait for all writes."""
+        if record and not self._stopped and self._applier.result_bytes:
+            self._digest_at = -math.inf
+            self._record()
+        self._stop()
+        await call(self._worker, lambda: None)
+
+    def discard(self) -> None:
+        """Erase the checkpoints of a diverged member: they would reject the correct program."""
+        self._stop()
+        self._write([], sync=True)
+
+    def _stop(self) -> None:
+        self._stopped = True
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _record(self) -> None:
+        applier, began = self._applier, self._loop.time()
+        self._result_bytes = applier.result_bytes
+        newest = (applier.applied, applier.entry_crc, applier.checksum)
+        self._lacks_digests = self._guard is not None
+        if self._guard is not None and began >= self._digest_at and applier.is_between_entries:
+            self._with_digests = [Checkpoint(*newest, self._guard.digests(DIGEST_OBJECTS))]
+            self._digest_at = began + (self._loop.time() - began) / DIGEST_SHARE
+            self._lacks_digests = False
+        self._write([*self._with_digests, Checkpoint(*newest)], sync=False)
+
+    def _write(self, checkpoints: list[Checkpoint], *, sync: bool) -> None:
+        def write() -> None:
+            records.write(self._files, self._directory, records.CHECKPOINTS, checkpoints, sync=sync)
+
+        self._busy = True
+        self._worker.call(write, self._on_written)
+
+    def _on_written(self, _: None, error: Exception | None) -> None:
+        if error is not None and not self._has_warned:
+            self._has_warned = True
+            logger.warning("%s: failed to record a replay checkpoint: %s", self._directory, error)
+        if not self._stopped:
+            self._timer = self._loop.call_later(INTERVAL_SECONDS, self._resume)
+
+    def _resume(self) -> None:
+        self._busy = False
+        self.on_applied()

@@ -1,0 +1,72 @@
+"""Two small files that record which program ran on a directory, and what it computed.
+
+They are evidence, not data: a file that is missing or corrupt is ignored, and only weakens the
+check. Each has a length, a CRC-32 and MessagePack. All functions block.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import struct
+from typing import TypeVar
+
+import msgspec
+
+from clusterconsensus.checksum import crc32
+from clusterconsensus.machine.guard import Description
+from clusterconsensus.storage.files import Files
+
+PROGRAM = "replay-program"
+CHECKPOINTS = "replay-checkpoints"
+
+_HEADER = struct.Struct("<II")
+RecordT = TypeVar("RecordT")
+
+
+class Program(msgspec.Struct, frozen=True):
+    """The program that last started on a directory."""
+
+    fingerprint: bytes
+    machine: Description | None
+    since_seq: int = 0
+    """The snapshot that it first started from. It may be unable to apply earlier entries."""
+
+
+class Checkpoint(msgspec.Struct, frozen=True):
+    """The rolling checksum (R9) after one entry, and possibly checksums of the attributes."""
+
+    seq: int
+    entry_crc: int
+    checksum: int
+    digests: dict[str, int] = {}
+
+
+def read(files: Files, path: str, kind: type[RecordT]) -> RecordT | None:
+    """Read a file; return None if it is missing or corrupt."""
+    with contextlib.suppress(OSError, struct.error, msgspec.MsgspecError, ValueError):
+        data = files.read(path)
+        size, crc = _HEADER.unpack_from(data)
+        body = data[_HEADER.size : _HEADER.size + size]
+        if crc32(body) == crc:
+            return msgspec.msgpack.decode(body, type=kind)
+    return None
+
+
+def write(files: Files, directory: str, name: str, record: object, *, sync: bool) -> None:
+    """Overwrite a file in place, in one write. Without ``sync`` it survives only a process crash.
+
+    Raises:
+        OSError: the write failed.
+    """
+    body = msgspec.msgpack.encode(record)
+    try:
+        file = files.open(f"{directory}/{name}")
+    except FileNotFoundError:
+        file = files.create(f"{directory}/{name}")
+    try:
+        file.pwrite(_HEADER.pack(len(body), crc32(body)) + body, 0)
+        if sync:
+            file.datasync()
+            files.sync_directory(directory)
+    finally:
+        file.close()

@@ -1,0 +1,199 @@
+"""A snapshot restores a machine exactly, and is encoded in short steps."""
+
+import asyncio
+import io
+import threading
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone
+from enum import StrEnum
+from random import Random
+from typing import Any, TypedDict
+from zoneinfo import ZoneInfo, available_timezones
+
+import msgspec
+import pytest
+
+from clusterconsensus import Context, Machine, SnapshotError
+from clusterconsensus.machine import encoder
+from clusterconsensus.machine.base import snapshot_steps
+from tests.machine.test_machine import restarted
+from tests.participant.helpers import STEADY, Book, cluster, run, until
+
+
+class Colour(StrEnum):
+    RED = "red"
+
+
+@dataclass
+class Account:
+    balance: float = 0
+    history: list = field(default_factory=list)
+
+
+class Point(TypedDict):
+    x: int
+
+
+def holding(annotation, value):
+    kind = type("Holder", (Machine,), {"__annotations__": {"value": annotation}, "value": None})
+    machine = kind()
+    machine.value = value
+    return machine
+
+
+def exact(value, seen):
+    """Describe a value with all its types and shared objects."""
+    if isinstance(value, dict | list | set | Account):
+        if id(value) in seen:
+            return seen[id(value)]
+        seen[id(value)] = len(seen)
+    if isinstance(value, set | frozenset):
+        return type(value), sorted(map(repr, value))
+    if isinstance(value, dict | Account):
+        return type(value), [
+            exact(item, seen) for item in getattr(value, "__dict__", value).items()
+        ]
+    if isinstance(value, list | tuple):
+        return type(value), [exact(item, seen) for item in value]
+    return repr(value)
+
+
+def untyped(rng, made, depth=3):
+    if not depth or rng.random() < 0.3:
+        moment = datetime(2030, 1, 1, tzinfo=timezone(timedelta(hours=rng.randrange(3))))
+        return rng.choice([0, 1.0, True, None, "x", float("nan"), bytearray(2), Colour.RED, moment])
+    if made and rng.random() < 0.1:
+        return rng.choice(made)
+    parts = [untyped(rng, made, depth - 1) for _ in range(rng.randrange(5))]
+    made.append(rng.choice([parts, tuple(parts), {(n, "k"): v for n, v in enumerate(parts)}]))
+    return made[-1]
+
+
+class Bank(Machine):
+    accounts: dict[float, Account] = {}  # noqa: RUF012
+    newest: Account | None = None
+    rates: set[float] = set()  # noqa: RUF012
+    notes: Any = None
+
+    def open(self, count: int) -> None:
+        for _ in range(count):
+            self.accounts[len(self.accounts) + 0.5] = Account(1.0)
+
+    def spoil(self) -> None:
+        self.accounts[-1.0] = Account("none")
+
+    def stumble(self) -> None:
+        self.notes, self.one, self.two = "kept", 1, 2
+        del self.rates
+        raise KeyError
+
+
+@pytest.mark.parametrize("step", [3, 20, 4000])
+def test_random_states_are_restored_exactly(monkeypatch, step):
+    monkeypatch.setattr(encoder, "STEP_OBJECTS", step + 1)
+    for seed in range(30):
+        rng, made, bank = Random(seed), [], Bank()
+        for number in range(rng.randrange(20)):
+            bank.newest = Account(rng.choice([1, 1.5]), [untyped(rng, made)])
+            bank.accounts[number] = bank.newest
+            bank.rates.add(rng.choice([number, number + 0.5]))
+        bank.notes = untyped(rng, made)
+        after = restarted(bank)
+        assert exact(vars(after), {}) == exact(vars(bank), {}), seed
+        assert after.snapshot() == bank.snapshot(), seed
+
+
+def test_named_time_zone_is_restored():
+    if "Europe/Berlin" not in available_timezones():
+        pytest.skip("this system has no time zone data")
+    moment = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+    assert repr(restarted(holding(datetime, moment)).value) == repr(moment)
+
+
+def unsavable():
+    tagged, cycle = Account(), []
+    tagged.tag = 1
+    cycle += [cycle, cycle]
+    return [
+        (list[Account], [Account(), tagged], "'tag' is not a field"),
+        (list[Account], [Account(), {"balance": 1}], "holds a dict"),
+        (Account, Account(1, [Account()]), "holds a Account"),
+        (set[int], [1, 1], "holds a list"),
+        (Point, {"x": 1, "y": 2}, "would lose items"),
+        (Any, cycle, "cannot be saved"),
+    ]
+
+
+@pytest.mark.parametrize(("annotation", "value", "cause"), unsavable())
+def test_value_that_would_change_is_not_saved(annotation, value, cause):
+    with pytest.raises(TypeError, match=cause):
+        holding(annotation, value).snapshot()
+
+
+def test_repair_cannot_call_anything_but_an_enum():
+    repairs = msgspec.msgpack.encode([[[], "enum", ["builtins", "print"]]])
+    data = msgspec.msgpack.encode({"notes": "x", "(metadata)": {"notes": {"repairs": [repairs]}}})
+    with pytest.raises(TypeError, match="is not defined"):
+        Bank().install(io.BytesIO(data))
+
+
+def test_method_that_raised_leaves_only_what_a_restart_keeps():
+    bank = Bank()
+    with pytest.raises(KeyError):
+        bank.apply(["stumble", [], {}], Context(1, 0, 0.0, 1))
+    assert vars(bank) == vars(restarted(bank)) == {**vars(Bank()), "notes": "kept"}
+
+
+def test_entries_of_level_3_keep_their_old_results():
+    bank, context = Bank(), Context(1, 0, 0.0, 1, level=3)
+    with pytest.raises(KeyError):
+        bank.apply(["stumble", [], {}], context)
+    with pytest.raises(TypeError, match="one is not annotated"):
+        bank.apply(["open", [1], {}], context)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "make"),
+    [(set[int], set), (dict[str, Account | None], lambda items: {"x": Account(1.0, list(items))})],
+)
+def test_large_nested_container_is_split(annotation, make):
+    def steps():
+        chunks = yield from snapshot_steps(holding(annotation, make(range(30_000))))
+        assert max(map(len, chunks)) <= 3 * encoder.STEP_OBJECTS
+
+    assert len(list(steps())) > 30_000 / encoder.STEP_OBJECTS
+
+
+def test_calls_wait_for_a_sliced_snapshot_and_are_applied_once(tmp_path):
+    settings = msgspec.structs.replace(STEADY, apply_slice_seconds=1e-6, snapshot_on_close=False)
+
+    async def main():
+        async with cluster(tmp_path, "a", state=Bank(), settings=settings) as members:
+            bank = members["a"]
+            await bank.call(Bank.open, 10_000)
+            await bank.call(Bank.open, 1)
+            await asyncio.gather(bank.snapshot(), *(bank.call(Bank.open, 1) for _ in range(98)))
+            await bank.call(Bank.spoil)
+            with pytest.raises(SnapshotError, match="accounts does not match"):
+                await bank.snapshot()
+            await members.stop("a")
+            bank = await members.start("a", state=Bank())
+            assert await bank.read(lambda state: len(state.accounts)) == 10_100
+
+    run(main())
+
+
+def test_trial_snapshot_makes_its_chunks_in_another_thread(tmp_path):
+    threads = []
+
+    class Chunked(Book):
+        def snapshot(self):
+            return (threads.append(threading.current_thread()) or b"x" for _ in range(9))
+
+    async def main():
+        async with cluster(tmp_path, "a", state=Chunked()) as members:
+            await members["a"].submit("x")
+            await until(lambda: threads)
+
+    run(main())
+    assert threading.current_thread() not in threads
