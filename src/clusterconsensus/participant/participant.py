@@ -19,6 +19,7 @@ from clusterconsensus.consensus.membership_changes import (
     MembershipChange,
 )
 from clusterconsensus.consensus.messages import Action
+from clusterconsensus.consensus.replica_state import OLDEST_LEVEL
 from clusterconsensus.consensus.sessions import Request
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import (
@@ -149,6 +150,8 @@ class Participant(Generic[StateT]):
         self._member = own
         self._expected = expected
         self._state = state
+        self._admit: Callable[[Any, int], None] | None = getattr(state, "_admit_at_level", None)
+        """Lets the store refuse changes that members of an older version cannot apply."""
         self._directory = settled(directory, "the member's directory")
         check_directory_timeout(directory_timeout)
         self._directory_timeout = directory_timeout
@@ -574,6 +577,8 @@ class Participant(Generic[StateT]):
             raise InvalidChangeError(
                 f"{what} can be encoded but not decoded again: {error}: {_shortened(change)}"
             ) from error
+        if self._admit is not None:
+            self._admit(arrives, self.feature_level)
         if len(data) > self._shallow_bytes:
             try:
                 check_nesting(arrives)
@@ -1000,7 +1005,9 @@ class Participant(Generic[StateT]):
         parts = self._driver.parts
         if parts.replica.local.leads:
             return parts.replica.master.rules_level()
-        return max(parts.replica.local.cluster_level, parts.applier.level)
+        announced = parts.replica.local.cluster_level
+        # The master announces the oldest level while it has not heard from some member.
+        return announced if announced > OLDEST_LEVEL else max(announced, parts.applier.level)
 
     @property
     def has_master(self) -> bool:
