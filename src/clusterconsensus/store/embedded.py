@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from os import PathLike
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from clusterconsensus.affinity import LoopAffinity
 from clusterconsensus.errors import (
@@ -307,6 +308,9 @@ class Store(StoreOnParticipant):
         settings: Limits and timeouts.
         event_handler: Is notified of masterships and commits.
         environment: Replaces clocks, files and randomness, for simulators.
+        directory_timeout: Seconds that ``start`` waits for a directory that is in use.
+        shared: Whether several processes use this directory and share its member. The result is
+            then a ``SharedStore``.
 
     Raises:
         SettingsError: an argument is invalid, or both ``tls`` and ``transport`` are given.
@@ -326,7 +330,11 @@ class Store(StoreOnParticipant):
         settings: Settings | None = None,
         event_handler: EventHandler | None = None,
         environment: Environment | None = None,
+        directory_timeout: float = 0.0,
+        shared: bool = False,
     ) -> None:
+        if shared:
+            raise SettingsError("a subclass of Store cannot be shared: derive from SharedStore")
         if tls is not None:
             if transport is not None:
                 raise SettingsError(
@@ -347,9 +355,20 @@ class Store(StoreOnParticipant):
             settings=settings,
             event_handler=event_handler,
             environment=environment,
+            directory_timeout=directory_timeout,
         )
         super().__init__(participant, state, window, quota_bytes=quota_bytes)
         self._has_formed = False
+
+    if not TYPE_CHECKING:  # type checkers and ``help`` must see the arguments of ``__init__``
+
+        @functools.wraps(__init__, assigned=())
+        def __new__(cls, *arguments, shared=False, **options):
+            if not shared or cls is not Store:
+                return super().__new__(cls)
+            from clusterconsensus.store.shared import SharedStore  # needs an extra
+
+            return SharedStore(*arguments, **options)
 
     async def start(self) -> None:
         """Start this member. Returns when it takes part, which may be before there is a master."""

@@ -36,8 +36,8 @@ def described_by(original: type) -> Callable[[ClassT], ClassT]:
 
     def describe(blocking: ClassT) -> ClassT:
         for name, found in vars(blocking).items():
-            if not name.startswith("_") and not inspect.getdoc(found):
-                found.__doc__ = getattr(original, ASYNC_NAMES.get(name, name), None).__doc__
+            if not name.startswith("_") and not found.__doc__:
+                found.__doc__ = inspect.getdoc(getattr(original, ASYNC_NAMES.get(name, name)))
         return blocking
 
     return describe

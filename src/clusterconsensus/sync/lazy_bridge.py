@@ -91,7 +91,7 @@ class OnDemandBridge(Bridge[ServiceT]):
 
         def forget() -> None:
             _connected.discard(self)
-            self.loop_thread._users.discard(self)
+            self.loop_thread._release(self, wait=False)
 
         self.is_closed = True
         call = Call(lambda: self._finish(self._end), forget)
@@ -154,5 +154,8 @@ not run."""
 @atexit.register  # on import, so that it runs after the exit handlers of the application
 def _close_all() -> None:
     deadline = time.monotonic() + EXIT_SECONDS
+    for bridge in tuple(_connected):
+        # Leave the thread idle: under gevent, one that ends during the exit crashes the process.
+        bridge.loop_thread._users.add(_close_all)
     for call in filter(None, [bridge.close_soon() for bridge in tuple(_connected)]):
         call.done.wait(max(0.0, deadline - time.monotonic()))

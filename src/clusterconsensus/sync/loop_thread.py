@@ -12,6 +12,7 @@ lock that the loop's thread holds, such as that of ``sys.stderr`` or of an impor
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import contextlib
 import os
@@ -25,7 +26,7 @@ from types import TracebackType
 from typing import Any
 
 from clusterconsensus.sync.call_queue import CallQueue, NotStartedError
-from clusterconsensus.sync.threads import Latch, start_thread, uses_gevent
+from clusterconsensus.sync.threads import GreenletExecutor, Latch, start_thread, uses_gevent
 
 PAUSE_SECONDS = 0.25
 """The longest that a fork waits for a loop to pause, and that the loop stays paused."""
@@ -44,6 +45,13 @@ class _Loop(asyncio.SelectorEventLoop):
     async def sock_accept(self, sock: socket.socket) -> tuple[socket.socket, Any]:
         self._listeners.add(sock)
         return await super().sock_accept(sock)
+
+    def run_in_executor(
+        self, executor: Any, func: Callable[..., Any], *args: Any
+    ) -> asyncio.Future[Any]:
+        if executor is None and uses_gevent():
+            executor = GreenletExecutor()
+        return super().run_in_executor(executor, func, *args)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if not self._is_inherited:  # the parent's open tasks and sessions are not leaks of a child
@@ -90,7 +98,7 @@ class LoopThread:
         _all.add(self)
 
     def _reset(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = _thread.RLock()  # never patched by gevent; reentrant for finalizers
         self._users: set[object] = set()
         self._blocks: list[object] = []
         self._running: tuple[CallQueue, Callable[[], object]] | None = None
@@ -126,14 +134,16 @@ class LoopThread:
             self._users.add(user)
             return self._running[0]
 
-    def _release(self, user: object) -> None:
-        """Unregister a user; the last one waits until the thread has ended. Idempotent."""
+    def _release(self, user: object, *, wait: bool = True) -> None:
+        """Unregister a user; the last one stops the thread. Idempotent."""
         with self._lock:
             self._users.discard(user)
-            if not self._users and self._running is not None:
-                calls, join = self._running
-                calls.stop()
-                join()
+            if self._users or self._running is None:
+                return
+            calls, join = self._running
+            calls.stop()
+        if wait:
+            join()
 
     def _run(self, calls: CallQueue) -> None:
         refusal: Exception = NotStartedError("the store, client or participant is closed")

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from os import PathLike
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.participant import Participant
+from clusterconsensus.paths import settled
 from clusterconsensus.store import api, embedded
 from clusterconsensus.store.api import Consistency
 from clusterconsensus.store.housekeeping import HistoryRetention
@@ -29,6 +31,7 @@ from clusterconsensus.sync.bridge import Bridge, described_by
 from clusterconsensus.sync.lock import Lock
 from clusterconsensus.sync.loop_thread import LoopThread
 from clusterconsensus.sync.recipes import Barrier, Counter, Election, Group, Map, Queue
+from clusterconsensus.sync.shared_bridge import SharedBridge
 from clusterconsensus.sync.stream import Stream
 from clusterconsensus.sync.wrapper import AnyBridge, BlockingWrapper
 
@@ -180,16 +183,19 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
         self._bridge.close()
 
 
+@described_by(embedded.Store)
 class Store(BaseStore[embedded.Store]):
-    """A member of a cluster that keeps a store, for programs without an event loop::
+    """One member of a replicated store, for programs without an event loop.
+
+    ::
 
         with Store("a", members=MEMBERS, directory="var/a") as store:
             store.put("color", "red")
 
-    Several worker processes of one host cannot be the same member: there one process is it
-    (``clusterconsensus serve``), and the workers use a ``StoreClient``.
-
     Arguments:
+        shared: Whether the worker processes of a host share the member; see
+            ``clusterconsensus.store.SharedStore``. A shared store starts when it is created,
+            survives a fork and closes at exit, so it can be a module-level variable.
         loop_thread: The thread to run in. By default all blocking objects share one.
 
     For the other arguments and the errors, see ``clusterconsensus.store.Store``.
@@ -203,20 +209,50 @@ class Store(BaseStore[embedded.Store]):
         directory: str | PathLike[str],
         cluster: str = "store",
         window: HistoryRetention | None = None,
+        shared: bool = False,
         loop_thread: LoopThread | None = None,
         **options: Any,
     ) -> None:
-        store = embedded.Store(
+        make = partial(
+            embedded.Store,
             member,
             members=members,
-            directory=directory,
+            directory=settled(directory, "the member's directory"),  # a forked child may chdir
             cluster=cluster,
             window=window,
+            shared=shared,
             **options,
         )
-        super().__init__(Bridge(store, f"the store of member {member!r}", loop_thread))
+        name = f"the store of member {member!r}"
+        super().__init__(
+            SharedBridge(make, name, loop_thread) if shared else Bridge(make(), name, loop_thread)
+        )
 
     @property
     def participant(self) -> Participant[StoreState]:
-        """The member itself, in the event loop: for ``is_master`` and the like."""
+        """The async member, for properties such as ``is_master``.
+
+        Raises:
+            ParticipantClosedError: the store is shared, and another process runs the member.
+        """
         return self._async.participant
+
+    @property
+    def runs_member(self) -> bool:
+        """Whether the member belongs to this process. In a shared store this changes over time."""
+        return getattr(self._async, "runs_member", not self._bridge.current().is_inherited)
+
+    def watch(
+        self,
+        key: Text = b"",
+        *,
+        prefix: bool = False,
+        revision: int = 0,
+        max_staleness_seconds: float | None = None,
+    ) -> Stream[tuple[int, tuple[Event, ...]]]:
+        return Stream(
+            self._bridge,
+            lambda: self._async.watch(
+                key, prefix=prefix, revision=revision, max_staleness_seconds=max_staleness_seconds
+            ),
+        )._open()

@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Generic, Self, TypeVar
 
-from clusterconsensus.errors import ParticipantClosedError
+from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.sync.call_queue import Call
 from clusterconsensus.sync.threads import Latch, check_timeout
 from clusterconsensus.sync.wrapper import AnyBridge
@@ -27,18 +27,24 @@ class _Reader(Generic[ValueT]):
         self._wanted = asyncio.Event()
         self.opened = Latch()
         self.request: Latch | None = None
-        self.items: list[ValueT] = []
+        self.items: list[ValueT | ConsensusError] = []
         self.call = Call(self._run, self._wake)
 
     async def _run(self) -> None:
         source = self._make()
         try:
             self.opened.set()
-            await self._until_requested()
-            async for item in source:
-                self.items.append(item)
-                self._wake()
+            while True:
                 await self._until_requested()
+                try:
+                    self.items.append(await anext(source))
+                except StopAsyncIteration:
+                    return
+                except ConsensusError as error:
+                    if not error.retryable:
+                        raise
+                    self.items.append(error)
+                self._wake()
         finally:
             await source.aclose()  # type: ignore[attr-defined]  # generators and watches have it
 
@@ -64,7 +70,7 @@ class Stream(Generic[ValueT]):
     """A blocking iterator, as returned by ``watch`` and ``observe``.
 
     It ends on ``close``, at the end of its ``with`` block, when it is garbage collected, and when
-    an exception other than the timeout of ``next`` interrupts a read.
+    a read fails or is interrupted. After a timeout or a retryable error it stays open.
     """
 
     def __init__(self, bridge: AnyBridge[Any], make: Callable[[], AsyncIterator[ValueT]]) -> None:
@@ -115,14 +121,17 @@ class Stream(Generic[ValueT]):
                 "the watch belongs to the parent of this process: open one after the fork"
             )
         try:
-            for item in self._read(None if timeout is None else time.monotonic() + timeout):
-                return item
+            items = self._read(None if timeout is None else time.monotonic() + timeout)
         except BaseException:
             self.close()
             raise
-        raise TimeoutError(f"timed out after {timeout} s waiting for the next item")
+        if not items:
+            raise TimeoutError(f"timed out after {timeout} s waiting for the next item")
+        if isinstance(items[0], ConsensusError):
+            raise items[0]
+        return items[0]
 
-    def _read(self, deadline: float | None) -> list[ValueT]:
+    def _read(self, deadline: float | None) -> list[ValueT | ConsensusError]:
         """Return the next item in a list, which is empty if the deadline passed."""
         while True:
             with self._lock:

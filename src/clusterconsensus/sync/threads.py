@@ -12,7 +12,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Executor, Future
 from functools import partial
+from typing import Any
 
 from clusterconsensus.runtime.worker import check_threads
 
@@ -73,6 +75,27 @@ class Latch:
             self._wakers.remove(wake)
 
 
+class GreenletExecutor(Executor):
+    """Runs name lookups under gevent.
+
+    The workers of a patched ``ThreadPoolExecutor`` would be greenlets of the loop's thread, and the
+    main thread can hang when it joins them at exit.
+    """
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future: Future[Any] = Future()
+
+        def run() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(fn(*args, **kwargs))
+                except Exception as error:
+                    future.set_exception(error)
+
+        sys.modules["gevent"].spawn(run)
+        return future
+
+
 def check_timeout(timeout: float | None) -> None:
     """Raise ``ValueError`` if a timeout is negative or NaN."""
     if timeout is not None and not timeout >= 0:
@@ -96,8 +119,8 @@ def start_thread(target: Callable[[], None], name: str) -> Callable[[], object]:
         try:
             target()
         finally:
-            ended.set()
             sys.modules["gevent"].get_hub().destroy(destroy_loop=True)  # this thread's own hub
+            ended.set()
 
     sys.modules["gevent"].get_hub()  # the caller's hub must exist first, to get the default loop
     sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(run, ())

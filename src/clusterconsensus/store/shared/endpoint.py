@@ -1,0 +1,67 @@
+"""The Unix socket at which a shared member serves the processes of its host."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+import weakref
+
+from clusterconsensus.errors import SettingsError, StorageError
+
+FOLDER = "workers"
+MAX_PATH_BYTES = 103
+"""The longest socket path that all supported systems accept."""
+
+
+class Endpoint:
+    """The socket ``workers/socket`` in a member's directory. Only its owner can enter the folder.
+
+    A path that is too long for a socket address is reached through a descriptor of the folder.
+
+    Raises:
+        SettingsError: the path is too long, and the system has no ``/proc``.
+    """
+
+    def __init__(self, directory: str) -> None:
+        self._folder = os.path.join(directory, FOLDER)
+        self._path = os.path.join(self._folder, "socket")
+        self._descriptor: int | None = None
+        if len(os.fsencode(self._path)) > MAX_PATH_BYTES:
+            if not os.path.isdir("/proc/self/fd"):
+                raise SettingsError(
+                    f"the socket path {self._path} exceeds the limit of {MAX_PATH_BYTES} bytes: "
+                    "use a shorter directory"
+                )
+            self._descriptor = os.open(os.devnull, os.O_RDONLY)  # reserved until ``prepare``
+            weakref.finalize(self, os.close, self._descriptor).atexit = False
+            self._path = f"/proc/self/fd/{self._descriptor}/socket"
+        self.address = f"unix:{self._path}"
+
+    def prepare(self) -> None:
+        """Create the folder in the existing directory, and check that it is private.
+
+        Raises:
+            StorageError: the folder cannot be used, or another user can enter it.
+        """
+        try:
+            with contextlib.suppress(FileExistsError):
+                os.mkdir(self._folder, 0o700)
+            folder = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+            try:
+                if stat.S_IMODE(os.fstat(folder).st_mode) & 0o077:
+                    os.fchmod(folder, 0o700)
+                if self._descriptor is not None:
+                    os.dup2(folder, self._descriptor, inheritable=False)
+            finally:
+                os.close(folder)
+        except OSError as error:
+            raise StorageError(
+                f"failed to open {self._folder}: {error.strerror}; all processes that share a "
+                "member must run as the user who owns its directory"
+            ) from error
+
+    def remove_stale_socket(self) -> None:
+        """Remove the previous member's socket. The caller must hold the directory's lock."""
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(self._path)

@@ -1,0 +1,140 @@
+"""Several stores share one member: takeover, the socket, and invalid arguments."""
+
+import asyncio
+import contextlib
+import inspect
+import os
+import signal
+import stat
+import subprocess
+import sys
+
+import pytest
+
+from clusterconsensus import (
+    ConsensusError,
+    ParticipantClosedError,
+    SettingsError,
+    TcpTransport,
+    WrongDirectoryError,
+    sync,
+)
+from clusterconsensus.runtime.environment import Environment
+from clusterconsensus.store import Store
+from tests.participant.helpers import FaultyFiles, Ports
+from tests.patience import PATIENCE
+from tests.sync.helpers import Background, until
+
+
+@pytest.fixture
+def options(tmp_path):
+    with contextlib.closing(Ports()) as ports:
+        yield {"members": {"a": ports.take()}, "directory": tmp_path / "a", "shared": True}
+
+
+@pytest.mark.parametrize("folder", ["a", "long" * 40] if sys.platform == "linux" else ["a"])
+def test_lock_watch_and_service_survive_a_takeover(options, tmp_path, folder):
+    services = []
+
+    @contextlib.asynccontextmanager
+    async def service(member):
+        services.append("started")
+        try:
+            yield
+        finally:
+            services.append("stopped")
+
+    options.update(directory=tmp_path / folder, beside=service)
+
+    async def main():
+        async with Store("a", **options) as first, Store("a", **options) as second:
+            assert (first.runs_member, second.runs_member) == (True, False)
+            with pytest.raises(ParticipantClosedError, match="beside"):
+                _ = second.participant
+            watch = second.watch("key")
+            await first.lock("other", ttl=600).acquire()
+            async with second.lock("job", ttl=600) as lock:
+                await first.put("key", "1")
+                await first.aclose()
+                await second.put("key", "2")
+                assert second.participant.is_master
+                assert await second.entry(lock.key)
+            assert [(await anext(watch))[1][0].kv.value for _ in "12"] == [b"1", b"2"]
+            assert await second.lock("other").contenders() == []
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+
+    asyncio.run(main())
+    assert services == ["started", "stopped"] * 2
+    assert stat.S_IMODE((tmp_path / folder / "workers").stat().st_mode) == 0o700
+
+
+FORKING = """
+import os, sys, time
+from clusterconsensus.sync import Store
+store = Store("a", members={"a": sys.argv[1]}, directory=sys.argv[2], shared=True)
+store.put("key", "parent")
+if os.fork():
+    os.kill(os.getpid(), 9)
+while not store.runs_member:
+    time.sleep(0.01)
+print(os.getpid(), flush=True)
+sys.stdin.read()
+"""
+
+
+def test_idle_child_takes_over_and_a_kill_loses_or_repeats_nothing(options):
+    arguments = [sys.executable, "-c", FORKING, options["members"]["a"], options["directory"]]
+    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        child = int(process.stdout.readline())
+        with sync.Store("a", **options) as store, store.lock("job", ttl=600) as lock:
+            assert store.get("key") == b"parent"
+            watch = store.watch("n")
+
+            def write():
+                revisions = []
+                while not store.runs_member:
+                    revisions.append(store.put("n", "", timeout=PATIENCE))
+                return revisions
+
+            writers = [Background(write) for _ in range(4)]
+            until(lambda: store.get("n") is not None)
+            os.kill(child, signal.SIGKILL)
+            revisions = sorted(each for writer in writers for each in writer.outcome())
+            assert store.entry("n").version == len(revisions)
+            assert [watch.next(PATIENCE)[0] for _ in revisions] == revisions
+            assert store.entry(lock.key)
+
+
+def test_failed_member_is_started_again(options, caplog):
+    disk = FaultyFiles()
+    with sync.Store("a", environment=Environment(files=disk), **options) as store:
+        store.put("key", "kept")
+        disk.failing = True
+        with pytest.raises(ConsensusError):
+            store.put("other", "", timeout=0.5)
+        until(lambda: "the shared member failed" in caplog.text)
+        disk.failing = False
+        assert store.get("key", timeout=PATIENCE) == b"kept"
+
+
+def test_directory_works_shared_and_unshared_but_not_for_another_member(options):
+    for count, shared in enumerate((False, True, False), 1):
+        with sync.Store("a", **{**options, "shared": shared}) as store:
+            assert store.counter("starts").add() == count
+    thread = sync.LoopThread()
+    with pytest.raises(WrongDirectoryError):
+        sync.Store(
+            "b", **{**options, "members": {"b": options["members"]["a"]}}, loop_thread=thread
+        )
+    until(thread._loop.is_closed)
+
+
+def test_invalid_arguments_fail_in_the_constructor(options):
+    with pytest.raises(SettingsError, match="must be a function"):
+        Store("a", transport=TcpTransport(options["members"]["a"]), **options)
+    with pytest.raises(SettingsError, match="directory_timeout"):
+        Store("a", directory_timeout=1, **options)
+    with pytest.raises(SettingsError, match="'z'"):
+        sync.Store("z", **options)
+    assert not options["directory"].exists()
+    assert next(iter(inspect.signature(Store).parameters)) == "member"
