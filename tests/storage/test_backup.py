@@ -76,8 +76,10 @@ def configuration(seq: int, *names: str, removed: tuple[str, ...] = ()) -> Entry
     return model.entry(seq, 1, encode_configuration(held), EntryKind.CONFIG)
 
 
-def snapshot(files: Disk, seq: int, instance: int = 1, path: str = PATH) -> None:
-    """Take a snapshot as the member would; its configuration is that of sequence 1."""
+def snapshot(
+    files: Disk, seq: int, instance: int = 1, path: str = PATH, configuration_seq: int = 1
+) -> None:
+    """Take a snapshot as the member would; its voters are a, b and c."""
     store = SnapshotStore(files, path)
     store.open()
     head = SnapshotHead(
@@ -85,7 +87,7 @@ def snapshot(files: Disk, seq: int, instance: int = 1, path: str = PATH) -> None
         cluster_id="c1",
         member_id="a",
         position=Position(ballot(instance), seq),
-        configuration_seq=1,
+        configuration_seq=configuration_seq,
         configuration=msgspec.msgpack.decode(
             configuration(1, "a", "b", "c").payload, type=Configuration
         ),

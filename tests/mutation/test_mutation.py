@@ -1,0 +1,30 @@
+"""The mutation tool reports exactly the bugs that a test misses."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.patience import PATIENCE
+
+SOURCE = "def is_less(a, b):\n    return a < b\n\n\ndef add(a, b):\n    return a + b\n"
+UNUSED = "\n\ndef unused():\n    return True\n"
+TEST = "from subject import *\n\n\ndef test():\n    assert is_less(3, add(2, 2))\n"
+
+
+def test_survivors_and_uncovered_mutants_are_listed(tmp_path):
+    (tmp_path / "subject.py").write_text(SOURCE + UNUSED)
+    (tmp_path / "test_subject.py").write_text(TEST)
+    root = str(Path(__file__).parents[2])
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.mutation", "subject.py", "--tests", "test_subject.py"],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": root, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+    )
+    assert f"survived {tmp_path.name}/subject.py:2: a < b  ->  a <= b" in done.stdout
+    assert "3 of 3 mutants: 1 survived, 1 killed, 1 uncovered" in done.stdout
+    assert done.returncode == 1
+    assert (tmp_path / "subject.py").read_text() == SOURCE + UNUSED
