@@ -67,6 +67,7 @@ nav:
   - Home: index.md
   - Use:
       - "A store: locks, elections, queues": store.md
+      - "Store limits, history and watches": store-limits.md
       - A plain class: machine.md
       - Guide: embedding.md
       - Threads, Flask, Django: threads.md

@@ -66,6 +66,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Member {{ $labels.member }} of cluster {{ $labels.cluster }} cannot take snapshots, and its log grows."
+      - alert: StoreNearQuota
+        expr: clusterconsensus_store_quota_used_percent > 80
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The store on member {{ $labels.member }} of cluster {{ $labels.cluster }} uses {{ $value }} % of its quota."
       - alert: CertificateEnds
         expr: clusterconsensus_network_certificate_seconds < 604800
         labels: {severity: warning}

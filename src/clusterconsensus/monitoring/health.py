@@ -17,6 +17,8 @@ from clusterconsensus.runtime.monitors.quorum_monitor import SILENT_SECONDS
 from clusterconsensus.runtime.status import Status
 
 BEHIND_ENTRIES = 10_000
+QUOTA_WARNING_PERCENT = 80
+
 SLOW_SECONDS = 1.0
 CERTIFICATE_SECONDS = 7 * 86_400.0
 CERTIFICATE_PART = 0.2
@@ -79,6 +81,8 @@ def findings(status: Status) -> list[Finding]:
     if status.snapshot_trouble:
         why = f"no snapshot can be taken, and its log grows: {status.snapshot_trouble}"
         found.append(Finding("error", f"{name}: {why}"))
+    if (percent := status.store.get("quota_used_percent", 0)) > QUOTA_WARNING_PERCENT:
+        found.append(Finding("warning", f"{name}: the store uses {percent} % of its quota"))
     found += _of_certificate(status)
     if status.role is Role.MASTER:
         found += _of_others(status)

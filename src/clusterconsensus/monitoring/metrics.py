@@ -346,4 +346,29 @@ METRICS: tuple[Metric, ...] = (
         "Whether its state differs from the majority's: it serves nothing.",
         lambda status: status.diverged,
     ),
+    # -- the store; absent for other states
+    Metric(
+        "store_size_bytes",
+        "gauge",
+        "The size of the keys, values and leases of a store.",
+        lambda status: status.store.get("size_bytes"),
+    ),
+    Metric(
+        "store_history_bytes",
+        "gauge",
+        "The size of the history of a store.",
+        lambda status: status.store.get("history_bytes"),
+    ),
+    Metric(
+        "store_quota_bytes",
+        "gauge",
+        "The size limit of a store.",
+        lambda status: status.store.get("quota_bytes"),
+    ),
+    Metric(
+        "store_quota_used_percent",
+        "gauge",
+        "The used share of the quota, by the data or the history, whichever is higher.",
+        lambda status: status.store.get("quota_used_percent"),
+    ),
 )

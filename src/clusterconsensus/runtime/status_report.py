@@ -88,6 +88,7 @@ def report(driver: Driver, identity: Identity) -> Status:
         dropped=dict(parts.envelopes.dropped),
         transport=parts.transport.statistics(),
         journal=parts.journal.statistics(),
+        store=getattr(applier.state, "_store_usage", dict)(),
         snapshot_trouble=snapshots.snapshotter.trouble,
         rival=driver.quorum_monitor.rivals.trouble,
         obstacle="" if driver.error is not None else driver.quorum_monitor.obstacle(),

@@ -39,7 +39,7 @@ MAX_DEPTH = 8
 MAX_INTEGER = 2**63 - 1
 MAX_TTL_SECONDS = 9_000_000_000
 
-MAX_LEASE_KEYS = 200_000
+MAX_LEASE_KEYS = 100_000
 """Keys attached to one lease. An expiry cannot be refused, so its cost is bounded in advance."""
 
 MAX_STEPS = 1_000_000

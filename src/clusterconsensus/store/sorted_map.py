@@ -74,6 +74,10 @@ class SortedMap(Generic[V]):
         duplicate._length = self._length
         return duplicate
 
+    def restore(self, earlier: SortedMap[V]) -> None:
+        """Take over the entries of a copy, which must not be used afterwards."""
+        self._blocks, self._firsts, self._length = earlier._blocks, earlier._firsts, earlier._length
+
     def get(self, key: bytes) -> V | None:
         position = bisect_right(self._firsts, key) - 1
         if position < 0:
