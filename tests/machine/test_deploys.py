@@ -104,6 +104,12 @@ def test_compatible_version_and_its_rollback_keep_the_state(written, tmp_path, f
     assert run(reopen(base, version().Shop())) == TRADED
 
 
+@pytest.mark.parametrize("edits", [('"none"', '"n/a"'), (NOTE, "note: str"), ("= 5", "= 6")])
+def test_defaults_can_change_after_a_snapshot(written, tmp_path, edits):
+    base = shutil.copytree(written / "snapshot", tmp_path / "copy")
+    assert run(reopen(base, version(*edits).Shop())) == TRADED
+
+
 def test_removed_attribute_is_kept_until_retired(written, tmp_path):
     base = shutil.copytree(written / "snapshot", tmp_path / "copy")
     removed = ("total: int = 5", "")

@@ -60,6 +60,8 @@ class Mixed(Group):
     def __init__(self, base: Path, names: str, old: Path) -> None:
         super().__init__(base, names, 1)
         self.old = old
+        self.program = "tests.processes.either"
+        self.arguments: dict[str, object] = {}
         self.sources = dict.fromkeys(names, SOURCE)
 
     async def start(self, name: str) -> Child:
@@ -69,12 +71,13 @@ class Mixed(Group):
             "address": self.addresses[name],
             "directory": str(self.base / name),
             "parent": os.getpid(),
+            **self.arguments,
         }
         with self._log(name) as log:
             process = await asyncio.create_subprocess_exec(
                 sys.executable,
                 "-m",
-                "tests.processes.either",
+                self.program,
                 msgspec.json.encode(order).decode(),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,

@@ -16,7 +16,7 @@ import msgspec
 from clusterconsensus.codec.models import encode
 from clusterconsensus.errors import InvalidChangeError, SettingsError
 from clusterconsensus.machine.attributes import Attributes, Loaded
-from clusterconsensus.machine.methods import SIGNATURE_KEY, Method, decode_signature
+from clusterconsensus.machine.methods import SIGNATURE_KEY, Arguments, Method, decode_signature
 from clusterconsensus.printable import printable
 from clusterconsensus.state import Context, Readable
 
@@ -167,7 +167,7 @@ def snapshot_steps(machine: Machine) -> Generator[None, None, list[bytes]]:
     return attributes_of(type(machine)).encode(vars(machine), loaded_by(machine))
 
 
-def resolve(machine: Machine, change: Any) -> tuple[Method, inspect.BoundArguments]:
+def resolve(machine: Machine, change: Any) -> tuple[Method, Arguments]:
     """Return the method and arguments of a call, and remove its logged signature.
 
     Raises:
@@ -184,9 +184,7 @@ def resolve(machine: Machine, change: Any) -> tuple[Method, inspect.BoundArgumen
     return method, method.bind(machine, args, named)
 
 
-def execute(
-    machine: Machine, method: Method, bound: inspect.BoundArguments, context: Context
-) -> Any:
+def execute(machine: Machine, method: Method, bound: Arguments, context: Context) -> Any:
     """Run a resolved call, and leave only attributes that a restart would keep."""
     attributes, values = attributes_of(type(machine)), vars(machine)
     is_checked = context.level >= CHECKED_LEVEL
@@ -195,7 +193,7 @@ def execute(
     machine._context = context
     problem = ""
     try:
-        result = method.typed(method.function(*bound.args, **bound.kwargs))
+        result = method.typed(method.function(*bound[0], **bound[1]))
     finally:
         attributes.convert_numbers(values)
         if is_checked and values.keys() != attributes.initial.keys():

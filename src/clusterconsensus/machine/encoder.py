@@ -40,7 +40,8 @@ class Columns:
         """If it is equal for two values, so are all their parts and the types of these."""
         self.mutable: list[int] = []
         """The ids of the mutable objects."""
-        self.has_sets = False
+        self.needs_canonical = False
+        """Whether plain encoding would leave sets unordered, or omit defaulted fields."""
         self.objects = 1
         pending: list[Iterable[Any]] = [[value]]
         while pending and self.objects <= limit:
@@ -65,7 +66,7 @@ class Columns:
                 self.objects += sum(sizes)
                 return [chain.from_iterable(column), chain.from_iterable(map(dict.values, column))]
             if issubclass(kind, SETS) and self.objects <= limit:
-                self.has_sets = True
+                self.needs_canonical = True
                 members = set(map(type, chain.from_iterable(column)))
                 if len(members) == 1 and members <= EXACT:
                     self.content += (members, column)  # independent of the iteration order
@@ -94,6 +95,9 @@ class Columns:
             names = {field.name for field in fields}
             if not names.issuperset(chain.from_iterable(map(vars, column))):
                 self.content.append(list(map(undeclared, column)))
+                self.needs_canonical = True
+            elif min(map(len, map(vars, column))) < len(names):
+                self.needs_canonical = True
         return [_values_of(field.name, column) for field in fields]
 
 
@@ -207,7 +211,7 @@ class Encoder:
         offset: int = 0,
     ) -> bytes:
         """Return the final encoding of a value or a chunk, and record the repairs that it needs."""
-        if columns.has_sets:
+        if columns.needs_canonical:
             data = _encode_sorted(value)  # so that equal states have equal snapshots
         try:
             decoded = decoder(annotation).decode(data)

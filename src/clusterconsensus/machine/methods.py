@@ -7,6 +7,7 @@ give the call its original meaning, or detect that it cannot.
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import GenericAlias
@@ -29,6 +30,10 @@ SIGNATURE_KEY = "\0"
 """The named argument that holds the encoded signature. No parameter can have this name."""
 
 _decode = msgspec.msgpack.Decoder().decode
+
+
+Arguments = tuple[Sequence[Any], Mapping[str, Any]]
+"""The positional arguments of a call, including ``self``, and the named ones."""
 
 
 class Signature(msgspec.Struct, frozen=True, array_like=True):
@@ -69,16 +74,28 @@ class Method:
             fields_in(*self._types.values()),
         )
         self.encoded_signature = msgspec.msgpack.encode(self.signature)
+        self._positional_types = [self._types.get(name) for name in self.signature.positional]
+        self._simple_counts = set()
+        """The numbers of positional arguments that make a valid call by themselves."""
+        for count in range(len(self._positional_types) + 1):
+            with contextlib.suppress(TypeError):
+                self._python.bind(None, *range(count))
+                self._simple_counts.add(count)
 
-    def bind(
-        self, machine: object, args: Sequence[Any], named: Mapping[str, Any]
-    ) -> inspect.BoundArguments:
+    def bind(self, machine: object, args: Sequence[Any], named: Mapping[str, Any]) -> Arguments:
         """Convert plain arguments to their annotated types.
 
         Raises:
             TypeError, msgspec.ValidationError: the function does not accept them.
         """
-        return self._convert(self._python.bind(machine, *args, **named))
+        if named == {} and type(args) is list and len(args) in self._simple_counts:
+            converted = [machine]  # the common case, several times faster than ``inspect``
+            for value, annotation in zip(args, self._positional_types, strict=False):
+                is_ready = annotation is None or annotation is type(value)
+                converted.append(value if is_ready else convert(value, annotation))
+            return converted, named
+        bound = self._convert(self._python.bind(machine, *args, **named))
+        return bound.args, bound.kwargs
 
     def _convert(self, bound: inspect.BoundArguments) -> inspect.BoundArguments:
         for name, value in bound.arguments.items():
@@ -93,7 +110,7 @@ class Method:
         machine: object,
         args: Sequence[Any],
         named: Mapping[str, Any],
-    ) -> inspect.BoundArguments:
+    ) -> Arguments:
         """Bind a call that was made for another signature (None if unknown), with its defaults.
 
         Raises:
@@ -115,7 +132,7 @@ class Method:
         for name, value in self._convert(bound).arguments.items():
             data = list(plain[name]) if type(plain[name]) is tuple else plain[name]
             check_fields(data, value, fields, self.signature.fields, self._retired)
-        return bound
+        return bound.args, bound.kwargs
 
     def changed_defaults(
         self, written: Signature, args: Sequence[Any], named: Mapping[str, Any]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable
 
 from clusterconsensus.machine.base import Machine, snapshot_steps
@@ -18,6 +19,10 @@ class SlicedCapture:
     def advance(self, clock: Callable[[], float], seconds: float) -> bool:
         """Encode for about this long, and return ``finished``."""
         deadline = clock() + seconds
+        # Each step frees its many temporary objects. A collection during a step would promote
+        # them, and soon trigger a full collection, which takes as long as the state is large.
+        collects = gc.isenabled()
+        gc.disable()
         try:
             while not self.finished:
                 next(self._steps)
@@ -27,6 +32,9 @@ class SlicedCapture:
             self._result, self.finished = done.value, True
         except Exception as error:
             self._result, self.finished = error, True
+        finally:
+            if collects:
+                gc.enable()
         return self.finished
 
     def result(self) -> list[bytes]:

@@ -1,0 +1,107 @@
+"""Stores and Machines of the last release of feature level 3 are upgraded without loss."""
+
+import asyncio
+
+import pytest
+
+from clusterconsensus import Participant, ReplayError
+from tests.machine.test_deploys import REQUIRED_FIELD, content
+from tests.machine.versions import version
+from tests.processes.children import SOURCE
+from tests.processes.test_versions import run, unpacked
+
+RELEASED = "911e203"
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    return unpacked(RELEASED, tmp_path_factory)
+
+
+async def start_released(group, kind):
+    group.program = "tests.processes.application"
+    group.arguments = {"kind": kind, "members": group.addresses}
+    group.sources = dict.fromkeys(group.names, group.old)
+    await asyncio.gather(*map(group.start, group.names))
+
+
+async def ask(group, name, command):
+    return (await group.running[name].ask(command)).get("result")
+
+
+async def assert_changed_classes_are_refused(group):
+    before = content(group.base)
+    options = {"cluster": "shop", "member": "a", "members": group.addresses}
+    for edits in (REQUIRED_FIELD, ("def pay", "def charge"), ("note:", "remark:")):
+        state = version(*edits).Shop()
+        with pytest.raises(ReplayError):
+            await Participant(state=state, directory=group.directory("a"), **options).start()
+    assert content(group.base) == before
+
+
+@pytest.mark.parametrize("kind", ["store", "machine"])
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_released_directory_opens_with_all_its_data(tmp_path, released, kind, has_snapshot):
+    async def story(group):
+        await start_released(group, kind)
+        await ask(group, "a", "work")
+        if kind == "store":
+            await ask(group, "a", "hold")
+        if has_snapshot:
+            await ask(group, "a", "snapshot")
+        await ask(group, "a", "work")
+        before = await ask(group, "a", "dump")
+        assert await group.level("a") == 3
+        await group.kill("a")
+        assert any(name.endswith(".snap") for name in content(tmp_path)) == has_snapshot
+        if kind == "machine":
+            await assert_changed_classes_are_refused(group)
+        group.sources["a"] = SOURCE
+        await group.start("a")
+        assert await ask(group, "a", "dump") == before != []
+        await ask(group, "a", "work")
+        assert set(await ask(group, "a", "rounds")) == {3}
+
+    run(tmp_path, "a", released, story)
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("kind", ["store", "machine"])
+def test_rolling_upgrade_under_traffic_loses_nothing(tmp_path, released, kind):
+    """Includes a rollback onto a snapshot of this version, and an upgrade after a crash."""
+
+    async def story(group):
+        rounds = 0
+
+        async def work(name, restarting):
+            nonlocal rounds
+            finished = False
+            while not finished:
+                finished = restarting.done()
+                await ask(group, name, "work")
+                rounds += 1
+                await asyncio.wait([restarting], timeout=0.2)  # limits the load
+
+        async def restart(name, source):
+            assert not (await group.running[name].ask("status"))["diverged"]
+            await (group.kill(name) if name == "b" else group.running.pop(name).leave())
+            group.sources[name] = source
+            await group.start(name)
+
+        await start_released(group, kind)
+        for name in "abc":
+            await ask(group, name, "work")
+            rounds += 1
+        for name, source in [("c", SOURCE), ("c", released), *((name, SOURCE) for name in "abc")]:
+            restarting = asyncio.create_task(restart(name, source))
+            others = [work(other, restarting) for other in "abc" if other != name]
+            await asyncio.gather(restarting, *others)
+            await work(name, restarting)
+        await group.is_upgraded()
+        await asyncio.gather(*(work(name, restarting) for name in "abc"))
+        for name in "abc":
+            assert set(await ask(group, name, "rounds")) == {rounds}
+            assert await ask(group, name, "dump") == await ask(group, "a", "dump")
+            assert not (await group.running[name].ask("status"))["diverged"]
+
+    run(tmp_path, "abc", released, story)
