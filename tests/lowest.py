@@ -56,6 +56,7 @@ def lowest(project: dict) -> list[str]:
     [everything] = extras["all"]
     users = everything.partition("[")[2].strip("]").split(",")
     asked = [*project["dependencies"], *(one for extra in users for one in extras[extra])]
+    asked = [one for one in asked if not one.startswith("clusterconsensus[")]
     found = {re.fullmatch(r"([\w-]+)>=([\d.]+)(,<[\d.]+)?", one).group(1, 2) for one in asked}
     return sorted(f"{name}=={version}" for name, version in found)
 

@@ -140,3 +140,11 @@ def plain(answer):
         unlike = {*UNLIKE, "TTL"} if "grantedTTL" in answer else UNLIKE  # seconds that are left
         return {name: plain(held) for name, held in answer.items() if name not in unlike}
     return [plain(each) for each in answer] if isinstance(answer, list) else answer
+
+
+def comparable(reply):
+    """Return a status and a response without what differs between versions of etcd's gateway."""
+    status, response = reply
+    if "code" in response:
+        return 400 if status == 412 else status, response["code"], response["message"]
+    return status, plain(response)

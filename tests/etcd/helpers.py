@@ -1,31 +1,47 @@
-"""The two sides that are compared: Debian's etcd, and a member of a store."""
+"""Servers and clients for the tests: a store with an etcd port, and the etcd on the PATH."""
 
 import asyncio
 import json
 import shutil
-from asyncio.subprocess import DEVNULL
+from asyncio.subprocess import DEVNULL, PIPE, STDOUT
 from contextlib import asynccontextmanager
+from io import BytesIO
 
 import aiohttp
+import grpc
+import pytest
 
 from clusterconsensus.etcd.front import EtcdFront
+from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
 from tests.participant.helpers import Ports
+from tests.patience import PATIENCE
 
 ETCD = shutil.which("etcd")
+needs_etcd = pytest.mark.skipif(
+    ETCD is None or shutil.which("etcdctl") is None, reason="needs etcd and etcdctl"
+)
 
 
 class Gateway:
-    """One side, by its JSON gateway."""
+    """A JSON client of one server."""
 
     def __init__(self, session, address):
         self.session = session
         self.address = address
 
     async def __call__(self, path, **body):
-        """The status, and the answer as a dict."""
-        async with self.session.post(f"http://{self.address}/v3{path}", json=body) as answer:
-            return answer.status, json.loads(await answer.text())
+        """Return the status and the decoded response."""
+        return await self.post(path, json.dumps(body))
+
+    async def post(self, path, body, headers=None):
+        url = f"http://{self.address}/v3{path}"
+        async with self.session.post(url, data=BytesIO(body.encode()), headers=headers) as response:
+            return response.status, json.loads(await response.text())
+
+    async def get(self, path):
+        async with self.session.get(f"http://{self.address}{path}") as response:
+            return response.status, await response.text()
 
     @asynccontextmanager
     async def watch(self, **asked):
@@ -41,26 +57,30 @@ class Gateway:
 
 
 @asynccontextmanager
-async def ours(base):
-    """A member alone with its store."""
+async def ours(base, quota_bytes=None, **options):
+    """Run a one-member store. The client also has the attributes ``store`` and ``front``."""
     ports = Ports()
-    member, client = ports.take(), ports.take()
-    store = Store("a", members={"a": member}, directory=base / "a")
-    store.client_addresses = (f"http://{client}",)
+    store = Store("a", members={"a": ports.take()}, directory=base / "a", quota_bytes=quota_bytes)
     try:
-        async with store, EtcdFront(store, client), aiohttp.ClientSession() as session:
+        async with (
+            store,
+            EtcdFront(store, "127.0.0.1:0", **options) as front,
+            aiohttp.ClientSession() as session,
+        ):
             await store.participant.wait_for_master()
-            yield Gateway(session, client)
+            gateway = Gateway(session, front.address)
+            gateway.store, gateway.front = store, front
+            yield gateway
+        assert front._dispatcher.backlog.used == front._dispatcher.encoding.used == 0
     finally:
         ports.close()
 
 
 @asynccontextmanager
 async def theirs(base):
-    """Debian's etcd alone."""
+    """Run a one-member etcd."""
     ports = Ports()
     peer, client = ports.take(), ports.take()
-    ports.close()
     process = await asyncio.create_subprocess_exec(
         *(ETCD, "--data-dir", str(base / "etcd")),
         *(
@@ -94,3 +114,51 @@ async def theirs(base):
         if process.returncode is None:
             process.kill()
         await process.wait()
+        ports.close()
+
+
+def caller(channel, call, kind="unary_unary"):
+    """A call of a service by its name, with the messages that it takes."""
+    name = call.rpartition("/")[2]
+    response = getattr(messages, f"{name}Response", messages.PutResponse)
+    return getattr(channel, kind)(
+        f"/etcdserverpb.{call}",
+        request_serializer=lambda message: message.SerializeToString(),
+        response_deserializer=response.FromString,
+    )
+
+
+@asynccontextmanager
+async def channel_to(address, **options):
+    options = {"grpc.use_local_subchannel_pool": 1, "grpc.max_receive_message_length": -1} | options
+    async with grpc.aio.insecure_channel(address, options=list(options.items())) as channel:
+        yield channel
+
+
+@asynccontextmanager
+async def etcdctl(address, *arguments):
+    """Start etcdctl, and kill it at the end of the block if it still runs."""
+    process = await asyncio.create_subprocess_exec(
+        shutil.which("etcdctl"),
+        f"--endpoints={address}",
+        *arguments,
+        env={"ETCDCTL_API": "3"},
+        stdin=PIPE,
+        stdout=PIPE,
+        stderr=STDOUT,
+    )
+    try:
+        yield process
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.communicate()
+
+
+async def eventually(condition):
+    """Poll an asynchronous condition until it holds."""
+    async with asyncio.timeout(PATIENCE):
+        while True:
+            if await condition():
+                return
+            await asyncio.sleep(0.02)

@@ -60,7 +60,7 @@ async def say(side, command):
     line, _, given = command.partition(" <<< ")
     arguments = line.replace("-- ", "").split() if line.startswith("lock") else line.split()
     process = await asyncio.create_subprocess_exec(
-        *("etcdctl", f"--endpoints={side.address}", *arguments),
+        *(shutil.which("etcdctl"), f"--endpoints={side.address}", *arguments),
         env={"ETCDCTL_API": "3"},
         stdin=PIPE,
         stdout=PIPE,

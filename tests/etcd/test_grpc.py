@@ -11,30 +11,12 @@ from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
 from clusterconsensus.transport.tls import CLIENT_NAME, names_in
-from tests.etcd.helpers import ETCD, ours, theirs
+from tests.etcd.helpers import ETCD, caller, channel_to, ours, theirs
 from tests.participant.helpers import FAST, Ports, run, until
 from tests.patience import PATIENCE
 from tests.transport.certificates import names_of, write
 
 PUT, RANGE, WATCH = "KV/Put", "KV/Range", "Watch/Watch"
-
-
-def caller(channel, call, kind="unary_unary"):
-    """A call of a service by its name, with the messages that it takes."""
-    name = call.rpartition("/")[2]
-    response = getattr(messages, f"{name}Response", messages.PutResponse)
-    return getattr(channel, kind)(
-        f"/etcdserverpb.{call}",
-        request_serializer=lambda message: message.SerializeToString(),
-        response_deserializer=response.FromString,
-    )
-
-
-@asynccontextmanager
-async def channel_to(address, **options):
-    options = {"grpc.use_local_subchannel_pool": 1, "grpc.max_receive_message_length": -1} | options
-    async with grpc.aio.insecure_channel(address, options=list(options.items())) as channel:
-        yield channel
 
 
 FAILING = [
@@ -65,7 +47,8 @@ async def failures(address):
         found.append(await watch.code())
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await caller(channel, PUT)(
-                messages.PutRequest(key=b"a", value=bytes(1000)), compression=grpc.Compression.Gzip
+                messages.PutRequest(key=b"a", value=bytes(1000)),
+                compression=grpc.Compression.Deflate,
             )
         found.append((caught.value.code(), caught.value.details()))
     return found
@@ -91,9 +74,15 @@ def test_large_messages_and_many_at_once_on_one_connection(tmp_path):
             )
             found = await get(messages.RangeRequest(key=b"\0", range_end=b"\0"))
             assert {kv.key: kv.value for kv in found.kvs} == values
-            with pytest.raises(grpc.aio.AioRpcError, match="larger than max") as caught:
-                await put(messages.PutRequest(key=b"a", value=bytes(17 * 2**20)))
-            assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+            for compression in (None, grpc.Compression.Gzip):
+                await put(messages.PutRequest(key=b"a", value=bytes(999)), compression=compression)
+                with pytest.raises(grpc.aio.AioRpcError, match="larger than max") as caught:
+                    await put(
+                        messages.PutRequest(key=b"a", value=bytes(5 * 2**20)),
+                        compression=compression,
+                    )
+                assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+                assert await here.store.get("a") == bytes(999)
             assert (await put(messages.PutRequest(key=b"a"))).header.revision > 20
 
     run(main())

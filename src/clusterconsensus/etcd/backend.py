@@ -41,7 +41,7 @@ class Backend:
         self.store = store
         self.pacer = Pacer()
         self.leader = LeaderMonitor(lambda: store.participant.has_master)
-        self.election_seconds = store.participant._settings.election_timeout_seconds
+        self.election_seconds = store.participant.settings.election_timeout_seconds
         self._leaderless_seconds = max(1.0, LEADERLESS_ELECTIONS * self.election_seconds)
         self._timeout_seconds = 5 + 2 * self.election_seconds  # as in etcd
         self._status: Status | None = None

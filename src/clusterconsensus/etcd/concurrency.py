@@ -14,7 +14,7 @@ from typing import Any
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.etcd import translate
 from clusterconsensus.etcd.backend import Backend
-from clusterconsensus.etcd.errors import Code, EtcdError, translated
+from clusterconsensus.etcd.errors import EMPTY_KEY, Code, EtcdError, translated
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.atomic.operations import Enqueue, Position
 from clusterconsensus.store.errors import KeyNotFoundError
@@ -130,6 +130,8 @@ class Locks:
 
     async def unlock(self, request: Any) -> Any:
         """Release a lock."""
+        if not request.key:
+            raise EtcdError(Code.UNKNOWN, f"etcdserver: {EMPTY_KEY}")
         result = await self._backend.change(Delete(request.key))
         return messages.UnlockResponse(header=self._backend.header(result.revision))
 

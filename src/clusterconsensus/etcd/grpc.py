@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import zlib
 from contextlib import aclosing
 from functools import partial
 from urllib.parse import quote
@@ -68,6 +69,7 @@ class _GrpcCall(Call):
         super().__init__(peer, method)
         self._connection = connection
         self._stream = stream
+        self._max_bytes = self._backend.store.participant.settings.max_change_bytes + OVERHEAD_BYTES
         self._buffer = bytearray()
         self._unacknowledged = 0
         """Received bytes that have not been returned to the flow-control window."""
@@ -109,7 +111,8 @@ class _GrpcCall(Call):
             self._unacknowledged = 0
             self._arrival = asyncio.get_running_loop().create_future()
             await self._arrival
-        if end > PACED_BYTES:
+        is_compressed = bool(buffer[0])
+        if is_compressed or end > PACED_BYTES:
             await self._backend.pacer.pace()
         if self._has_ended:  # a stream's reader task is cancelled after the buffer is released
             return None
@@ -117,22 +120,31 @@ class _GrpcCall(Call):
         del buffer[:end]
         self._peer.backlog.release(end)
         try:
-            return self.method.request.FromString(data)
-        except DecodeError as error:
+            return self.method.request.FromString(self._gunzip(data) if is_compressed else data)
+        except (DecodeError, zlib.error) as error:
             raise EtcdError(Code.INTERNAL, f"grpc: error unmarshalling request: {error}") from None
+
+    def _gunzip(self, data: bytes) -> bytes:
+        decompressor = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)
+        data = decompressor.decompress(data, self._max_bytes + 1)
+        if len(data) > self._max_bytes:
+            text = f"grpc: received message after decompression larger than max ({self._max_bytes})"
+            raise EtcdError(Code.RESOURCE_EXHAUSTED, text)
+        if not decompressor.eof or decompressor.unused_data:
+            raise zlib.error("expected exactly one gzip stream")
+        return data
 
     def _message_end(self) -> int:
         """Return how many bytes the first message in the buffer is known to need."""
         if len(self._buffer) < _PREFIX_BYTES:
             return _PREFIX_BYTES
-        if self._buffer[0]:
+        if self._buffer[0] and self._stream.headers.get(b"grpc-encoding") != b"gzip":
             encoding = self._stream.headers.get(b"grpc-encoding", b"").decode(errors="replace")
             text = f'grpc: Decompressor is not installed for grpc-encoding "{encoding}"'
             raise EtcdError(Code.UNIMPLEMENTED, text)
         size = int.from_bytes(self._buffer[1:_PREFIX_BYTES], "big")
-        limit = self._backend.store.participant._settings.max_change_bytes + OVERHEAD_BYTES
-        if size > limit:
-            text = f"grpc: received message larger than max ({size} vs. {limit})"
+        if size > self._max_bytes:
+            text = f"grpc: received message larger than max ({size} vs. {self._max_bytes})"
             raise EtcdError(Code.RESOURCE_EXHAUSTED, text)
         return _PREFIX_BYTES + size
 

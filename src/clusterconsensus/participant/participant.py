@@ -359,6 +359,11 @@ class Participant(Generic[StateT]):
         return self._member
 
     @property
+    def settings(self) -> Settings:
+        """The settings of this member."""
+        return self._settings
+
+    @property
     def listed(self) -> tuple[Member, ...]:
         """The list ``members`` that it was given; empty without one. Who belongs to the cluster
         now, ``status().members`` tells."""

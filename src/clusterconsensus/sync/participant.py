@@ -176,6 +176,10 @@ class Participant(Generic[StateT]):
         return self._async.member
 
     @property
+    def settings(self) -> Settings:
+        return self._async.settings
+
+    @property
     def listed(self) -> tuple[Member, ...]:
         return self._async.listed
 

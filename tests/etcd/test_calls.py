@@ -1,0 +1,221 @@
+"""The lifecycle of calls: cancellation, memory budgets, pacing and the loss of the leader."""
+
+import asyncio
+import itertools
+import logging
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from clusterconsensus.etcd import budget, dispatch, grpc, leader
+from clusterconsensus.etcd.backend import Backend
+from clusterconsensus.etcd.concurrency import Locks
+from clusterconsensus.etcd.errors import LEADER_FAILED, NO_LEADER, EtcdError
+from clusterconsensus.etcd.http2 import PREFACE, block, frame
+from clusterconsensus.etcd.leases import Leases
+from clusterconsensus.etcd.responses import grpc_prefix
+from clusterconsensus.etcd.schema import messages
+from clusterconsensus.settings import Settings
+from tests.etcd.differences import text
+from tests.etcd.helpers import caller, channel_to, ours
+from tests.participant.helpers import run, until
+
+
+def grpc_call(stream, path, message, *headers):
+    head = block((":path", path), ("content-type", "application/grpc"), *headers)
+    body = message.SerializeToString()
+    return frame(1, 4, stream, head) + frame(0, 1, stream, grpc_prefix(len(body)) + body)
+
+
+@asynccontextmanager
+async def sending(here, data):
+    """Send bytes on a connection that never opens its flow-control window."""
+    _, writer = await asyncio.open_connection(*here.address.split(":"))
+    writer.write(data)
+    try:
+        yield writer
+    finally:
+        writer.transport.abort()
+
+
+@pytest.mark.parametrize(
+    ("protocol", "ending"),
+    [*itertools.product(("grpc", "json"), ("disconnect", "deadline", "stop")), ("grpc", "reset")],
+)
+def test_abandoned_call_cancels_its_handler_once(tmp_path, monkeypatch, caplog, protocol, ending):
+    steps, may_finish = [], asyncio.Event()
+
+    async def lock(self, request):
+        steps.append("started")
+        try:
+            await asyncio.Event().wait()
+        finally:
+            steps.append("cancelled")
+            await may_finish.wait()
+            steps.append("cleaned up")
+
+    monkeypatch.setattr(Locks, "lock", lock)
+    timeout = "200m" if ending == "deadline" else "1H"
+    call = grpc_call(1, "/v3lockpb.Lock/Lock", messages.LockRequest(), ("grpc-timeout", timeout))
+    post = f"POST /v3/lock/lock HTTP/1.1\r\nGrpc-Timeout: {timeout}\r\n\r\n".encode()
+
+    async def main():
+        async with ours(tmp_path) as here:
+            async with sending(here, PREFACE + call if protocol == "grpc" else post) as writer:
+                await until(lambda: steps)
+                if ending == "disconnect":
+                    writer.close()
+                elif ending == "reset":
+                    writer.write(frame(3, 0, 1, bytes(4)))
+                if ending != "stop":
+                    await until(lambda: "cancelled" in steps)
+                stopping = asyncio.create_task(here.front.__aexit__(None, None, None))
+                await until(lambda: "cancelled" in steps)
+            await until(lambda: not here.front._listener._detectors)
+            may_finish.set()
+            await stopping
+        assert steps == ["started", "cancelled", "cleaned up"]
+
+    run(main())
+    assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
+
+
+def test_disconnect_within_a_json_body_applies_and_logs_nothing(tmp_path, caplog):
+    async def main():
+        partial = b'POST /v3/kv/put HTTP/1.1\r\nContent-Length: 99\r\n\r\n{"key": "YQ=="}'
+        async with ours(tmp_path) as here:
+            async with sending(here, partial):
+                await until(lambda: here.front._dispatcher.backlog.used)
+            await until(lambda: not here.front._dispatcher.backlog.used)
+            assert await here.store.get("a") is None
+
+    run(main())
+    assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
+
+
+UNREAD = PREFACE + b"".join(
+    grpc_call(stream, "/etcdserverpb.KV/Range", messages.RangeRequest(key=b"k"))
+    for stream in range(1, 80, 2)
+)
+
+
+def test_unread_responses_stay_within_budget_while_others_are_served(tmp_path, monkeypatch):
+    monkeypatch.setattr(dispatch, "ENCODING_BYTES_PER_CONNECTION", 500_000)
+
+    async def main():
+        async with ours(tmp_path) as here, channel_to(here.address) as channel:
+            await here.store.put("k", bytes(200_000))
+            async with sending(here, UNREAD):
+                await until(lambda: here.front._dispatcher.encoding.used)
+                get, request = caller(channel, "KV/Range"), messages.RangeRequest(key=b"k")
+                for response in await asyncio.gather(*(get(request) for _ in range(20))):
+                    assert len(response.kvs[0].value) == 200_000
+                _, document = await here("/kv/range", key=text(b"k"))
+                assert document["kvs"][0]["value"] == text(bytes(200_000))
+                assert 0 < here.front._dispatcher.encoding.used <= 500_000
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    ("module", "limit", "value"),
+    [(grpc, "UNREAD_SECONDS", 0.05), (dispatch, "BACKLOG_BYTES_PER_CONNECTION", 10_000)],
+)
+def test_unread_responses_are_dropped_at_a_limit(tmp_path, monkeypatch, module, limit, value):
+    monkeypatch.setattr(grpc, "UNREAD_SECONDS", 1000)
+    monkeypatch.setattr(module, limit, value)
+
+    async def main():
+        put = grpc_call(99, "/etcdserverpb.KV/Put", messages.PutRequest(key=b"last"))
+        async with ours(tmp_path) as here:
+            await here.store.put("k", bytes(20_000))
+            async with sending(here, UNREAD + put):
+                await until(lambda: here.store.known_revision == 3)
+                await until(lambda: len(here.front._dispatcher.running) <= 1)
+
+    run(main())
+
+
+def test_pacer_runs_one_long_slice_per_loop_iteration(monkeypatch):
+    slices = []
+    monkeypatch.setattr(budget, "time", SimpleNamespace(monotonic=lambda: len(slices)))
+
+    async def main():
+        pacer, iteration = budget.Pacer(), 0
+
+        async def work():
+            for _ in range(3):
+                await pacer.pace()
+                slices.append(iteration)
+
+        working = asyncio.gather(*(work() for _ in range(100)))
+        while not working.done():
+            iteration += 1
+            await asyncio.sleep(0)
+
+    run(main())
+    assert len(set(slices)) == 300
+
+
+def test_renewals_on_one_stream_share_log_entries_and_keep_their_order(tmp_path):
+    async def requests():
+        for id in range(1, 1001):
+            yield messages.LeaseKeepAliveRequest(ID=id)
+
+    async def main():
+        async with ours(tmp_path) as here:
+            await here("/lease/grant", ID=700, TTL=500)
+            renewed = [each async for each in Leases(Backend(here.store)).keep_alive(requests())]
+            assert [each.ID for each in renewed] == list(range(1, 1001))
+            assert {each.ID: each.TTL for each in renewed if each.TTL} == {700: 500}
+            assert here.store.participant.status().commit_sequence < 100
+
+    run(main())
+
+
+@pytest.mark.parametrize(("was_submitted", "error"), [(False, NO_LEADER), (True, LEADER_FAILED)])
+def test_no_leader_is_reported_late_and_only_for_unsubmitted_writes(was_submitted, error):
+    async def main():
+        never, submitted = asyncio.Event(), []
+        participant = SimpleNamespace(
+            has_master=True, settings=Settings(), wait_for_master=never.wait
+        )
+        backend, loop = (
+            Backend(SimpleNamespace(participant=participant)),
+            asyncio.get_running_loop(),
+        )
+        backend._leaderless_seconds = wait = 3 * leader.CHECK_SECONDS
+        for _ in range(100):  # earlier requests must not shorten the wait
+            await backend.in_time(lambda: asyncio.sleep(0))
+
+        async def write():
+            submitted.append(True)
+            participant.has_master = False
+            await never.wait()
+
+        participant.has_master, started = was_submitted, loop.time()
+        with pytest.raises(EtcdError, match=f"^{error}$"):
+            await backend.in_time(write)
+        assert loop.time() - started >= wait
+        assert bool(submitted) is was_submitted
+
+    run(main())
+
+
+def test_watch_that_requires_a_leader_survives_an_election(tmp_path):
+    async def main():
+        async with ours(tmp_path) as here, channel_to(here.address) as channel:
+            backend, election = here.front._dispatcher.backend, [False] * 3
+            backend.election_seconds = 100
+            backend.leader._has_leader = lambda: election.pop() if election else True
+            stream = caller(channel, "Watch/Watch", "stream_stream")(
+                metadata=[("hasleader", "true")]
+            )
+            await stream.write(messages.WatchRequest(create_request={"key": b"k"}))
+            assert (await stream.read()).created
+            await until(lambda: not election)
+            await here.store.put("k", "")
+            assert (await stream.read()).events
+
+    run(main())
