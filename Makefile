@@ -29,10 +29,10 @@ ETCD_SCHEMA := src/clusterconsensus/etcd/schema
 # Two for each processor: many tests wait for a while.
 PARALLEL := --numprocesses $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN)))) --dist worksteal
 
-.PHONY: help demo simulate test search lowest check format protocol docs bench clean
+.PHONY: help demo simulate test search lowest kubernetes check format protocol docs bench clean
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "make %-8s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "make %-10s %s\n", $$1, $$2}' Makefile
 
 demo: $(VENV)/installed-demo ## Three members on this machine, a failover before your eyes (DEMO=--dashboard)
 	@$(BIN)/clusterconsensus demo $(DEMO)
@@ -48,6 +48,9 @@ search: $(VENV)/compiled-test ## The tests that search: all seeds, states and de
 
 lowest: $(RUN) ## Tests with the lowest versions of what pyproject.toml asks for
 	@$(RUN) tests/lowest.py $(VENV)/lowest
+
+kubernetes: $(VENV)/installed-test $(if $(shell command -v kube-apiserver),,$(VENV)/kubernetes/made) ## Test a real kube-apiserver on three members (Linux)
+	PATH="$$PATH:$$PWD/$(VENV)/kubernetes/bin" $(RUN) -m pytest tests/etcd/kubernetes.py
 
 check: $(VENV)/installed-check ## Linters, format, types, layers and documentation
 	$(RUN) -m ruff check .
@@ -81,6 +84,14 @@ clean: ## Remove everything that the targets above made
 	rm -rf $(VENV) build dist site .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 	rm -f .coverage .coverage.* src/clusterconsensus/storage/libdisk_thread.so
 	find src tests bench examples -name __pycache__ -type d -prune -exec rm -rf {} +
+
+$(VENV)/kubernetes/made: | $(RUN)
+	@conda=$$(command -v micromamba || command -v mamba || command -v conda) || { \
+		echo "Put kube-apiserver on the PATH, or micromamba, mamba or conda to install it." >&2; exit 1; }; \
+	rm -rf $(@D); \
+	"$$conda" create --yes --quiet --prefix "$$PWD/$(@D)" --override-channels --channel conda-forge \
+		kubernetes-server=1.34
+	@touch $@
 
 $(VENV)/protocol/made: Makefile | $(RUN)
 	$(RUN) -m venv $(VENV)/protocol
