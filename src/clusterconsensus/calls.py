@@ -39,6 +39,8 @@ from clusterconsensus.errors import (
 
 MAX_NESTED = 250_000
 """Lists and objects in one request of a client."""
+MAX_FIELDS = 500_000
+"""Fields of all objects in one request of a client."""
 PIECE_BYTES = 256 * 1024
 """They are counted in pieces of this size, until there are too many."""
 
@@ -229,33 +231,35 @@ def demand_all(needed: Set[Permission], held: frozenset[Permission]) -> None:
 
 
 def demand_few(text: bytes | bytearray) -> None:
-    """Let pass a client's JSON unless it has more lists and objects than are read in a moment:
-    reading them cannot be interrupted, and who leads must be heard meanwhile.
+    """Refuse JSON that would take long to decode. Decoding cannot be interrupted, and a master must
+    keep sending heartbeats.
 
     Raises:
-        InvalidChangeError: it has more than ``MAX_NESTED``.
+        InvalidChangeError: it exceeds ``MAX_NESTED`` or ``MAX_FIELDS``.
     """
-    if _nested_in(text) > MAX_NESTED and _has_many_beside_strings(text):
-        raise InvalidChangeError(
-            f"a request may have {MAX_NESTED} lists and objects in it, and this one has more"
-        )
+    for marks, limit, what in (
+        (b"[{", MAX_NESTED, "lists and objects"),
+        (b":", MAX_FIELDS, "fields"),
+    ):
+        if len(text) > limit and _exceeds(text, marks, limit):
+            raise InvalidChangeError(
+                f"a request may have {limit} {what} in it, and this one has more"
+            )
 
 
-def _has_many_beside_strings(text: bytes | bytearray) -> bool:
-    """Whether more than ``MAX_NESTED`` lists and objects begin outside of strings."""
+def _exceeds(text: bytes | bytearray, marks: bytes, limit: int) -> bool:
+    """Return whether more than ``limit`` of these characters occur outside of strings."""
+    if sum(map(text.count, marks)) <= limit:
+        return False
     plain = text.replace(rb"\\", b"").replace(rb"\"", b"")
     found, is_inside = 0, False
     for start in range(0, len(plain), PIECE_BYTES):
         parts = plain[start : start + PIECE_BYTES].split(b'"')
-        found += _nested_in(b"".join(parts[is_inside::2]))
-        if found > MAX_NESTED:
+        found += sum(map(b"".join(parts[is_inside::2]).count, marks))
+        if found > limit:
             return True
         is_inside ^= len(parts) % 2 == 0
     return False
-
-
-def _nested_in(text: bytes | bytearray) -> int:
-    return text.count(b"[") + text.count(b"{")
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):

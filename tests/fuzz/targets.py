@@ -443,6 +443,9 @@ class Context:
     def auth_context(self) -> dict[str, list[bytes]]:
         return {}
 
+    def invocation_metadata(self) -> None:
+        return None
+
     def time_remaining(self) -> None:
         return None
 

@@ -98,11 +98,11 @@ class ParticipantClientHandler(Responder):
     def info(self) -> ClusterInfo:
         return self._access.info()
 
-    def admit(self, kind: type[calls.Call], caller: Caller) -> None:
+    def admits(self, kind: type[calls.Call], caller: Caller) -> bool:
         may_read = calls.Permission.READ in caller.permissions
         if kind is calls.Submit and may_read and self._access.service is not None:
-            return  # it may only read; the service decides by the content
-        super().admit(kind, caller)
+            return True  # the submit may be read-only; the service decides by its content
+        return super().admits(kind, caller)
 
     async def respond(self, call: calls.Call, caller: Caller) -> Body:
         service = self._access.service

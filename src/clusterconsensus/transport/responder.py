@@ -54,9 +54,14 @@ class Responder:
         """Return what clients are told about the cluster with each response."""
         return ClusterInfo()
 
+    def admits(self, kind: type[Call], caller: Caller) -> bool:
+        """Return whether the caller may make some call of this kind."""
+        return calls.permission(kind) in caller.permissions
+
     def admit(self, kind: type[Call], caller: Caller) -> None:
         """Raise ``DeniedError`` if the caller may make no call of this kind, whatever its body."""
-        calls.demand(kind, caller.permissions)
+        if not self.admits(kind, caller):
+            calls.demand(kind, caller.permissions)
 
     async def respond(self, call: Call, caller: Caller) -> Body:
         """Execute an admitted call."""

@@ -18,14 +18,15 @@ from clusterconsensus.calls import Permission
 from clusterconsensus.errors import ApplyError, InvalidChangeError
 from clusterconsensus.participant import Participant
 from clusterconsensus.store.codec import to_change
-from clusterconsensus.store.errors import StoreError
+from clusterconsensus.store.errors import StoreError, TooManyOperationsError
+from clusterconsensus.store.limits import MAX_TOTAL_OPERATIONS
 from clusterconsensus.store.operations import Change, Transaction
 from clusterconsensus.store.permissions import required_permissions
 from clusterconsensus.store.remote import wire
 from clusterconsensus.store.remote.json_results import encode_json
 from clusterconsensus.store.remote.watch_server import WatchServer
 from clusterconsensus.store.state import StoreState
-from clusterconsensus.store.validation import changes_something
+from clusterconsensus.store.validation import changes_something, walk
 from clusterconsensus.transport.http.paths import FRAMES_TYPE
 from clusterconsensus.transport.responder import Body, Caller, Content
 
@@ -44,6 +45,7 @@ class StoreService:
     async def submit(self, call: calls.Submit, caller: Caller) -> Body:
         self._access.check_batch(call)
         changes: list[Change] = []
+        operations = 0
         for plain in call.changes:
             try:
                 change = to_change(plain)
@@ -53,6 +55,11 @@ class StoreService:
                     f"change {len(changes)} of the batch is not a store operation: {error}"
                 ) from None
             calls.demand_all(needed, caller.permissions)
+            operations += sum(1 for _ in walk(change)) if type(change) is Transaction else 1
+            if changes and operations > MAX_TOTAL_OPERATIONS:  # a batch is applied in one piece
+                raise TooManyOperationsError(
+                    f"the batch exceeds the limit of {MAX_TOTAL_OPERATIONS} operations in a request"
+                )
             changes.append(change)
             if len(changes) % CHANGES_PER_SLICE == 0:
                 await asyncio.sleep(0)

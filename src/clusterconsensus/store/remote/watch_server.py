@@ -109,6 +109,10 @@ class _Budget:
     used = 0
 
 
+def _member_is_full() -> OverloadedError:
+    return OverloadedError(f"this member has reached its limit of {MAX_MEMBER_WATCHES} watches")
+
+
 def _weight(watch: Watch) -> int:
     return 1 + (len(watch.first) + len(watch.end or b"")) // 1024
 
@@ -122,7 +126,7 @@ class _Stream:
         self._watches: dict[int, Watch] = {}
         self._last_id = 0
         self._ready: OrderedDict[int, None] = OrderedDict()
-        """The watches that may have events, served round robin."""
+        """The watches that may have events, and the refused ones; served round robin."""
         self._frames: Iterator[bytes] = iter(())
         """The unsent part of the current revision."""
         self._proof: int | ConsensusError | None = revision
@@ -140,16 +144,15 @@ class _Stream:
                 return
             if id <= self._last_id:
                 raise BadRequestError(f"watch ids must increase, but {id} follows {self._last_id}")
+            self._last_id = id
             if self._budget.used >= MAX_MEMBER_WATCHES:
-                raise OverloadedError(
-                    f"this member has reached its limit of {MAX_MEMBER_WATCHES} watches"
-                )
+                self._refuse(id)
+                continue
             keys = Range(key, range_end)
             check_question(keys)
             watch = self._watches[id] = self._hub.open(*end_of(keys), revision)
             watch.on_ready = partial(self._on_ready, id)
             self._budget.used += _weight(watch)
-            self._last_id = id
             self._on_ready(id)
 
     def close(self) -> None:
@@ -165,6 +168,13 @@ class _Stream:
         if id in self._watches:
             self._ready[id] = None
             self._wake.set()
+
+    def _refuse(self, id: int) -> None:
+        """End one watch because the member is full. The client's other watches continue."""
+        if len(self._ready) > 2 * wire.MAX_WATCHES:  # the client does not read its refusals
+            raise _member_is_full()
+        self._ready[id] = None
+        self._wake.set()
 
     def _remove(self, id: int) -> None:
         if (watch := self._watches.pop(id, None)) is not None:
@@ -193,12 +203,16 @@ class _Stream:
                 if len(chunk) >= wire.SLICE_BYTES:
                     return chunk
             if self._proof is not None:  # only between revisions: it must not overtake an event
-                revision = min([self._proof, *(self._watches[id].progress for id in self._ready)])
+                behind = map(self._watches.get, self._ready)
+                revision = min([self._proof, *(each.progress if each else 0 for each in behind)])
                 chunk += wire.encode(wire.Progress(revision, self._last_id))
                 self._proof = None
             if not self._ready:
                 break
             id = self._ready.popitem(last=False)[0]
+            if id not in self._watches:
+                chunk += wire.encode(wire.Failed(calls.failure(_member_is_full()), id))
+                continue
             try:
                 polled = self._watches[id].poll()
             except StoreError as error:  # compacted; any other error concerns the whole member

@@ -29,12 +29,17 @@ from clusterconsensus.errors import (
     SessionExpiredError,
     SettingsError,
     SnapshotError,
+    WrongClusterError,
 )
 from clusterconsensus.transport.base import ClientHandler
+from clusterconsensus.transport.client_protocol import check_cluster_id
 from clusterconsensus.transport.endpoint import logger
 from clusterconsensus.transport.grpc import clients_pb2 as pb
 from clusterconsensus.transport.grpc import unary
 from clusterconsensus.transport.grpc.credentials import Context, caller_of, names_of
+from clusterconsensus.transport.grpc.unread import UnreadResponses
+from clusterconsensus.transport.http.paths import CLUSTER_ID_HEADER
+from clusterconsensus.transport.responder import ALL_PERMISSIONS, Caller, responder_of
 from clusterconsensus.transport.tls import Tls
 
 FAILURE = "clusterconsensus-failure-bin"
@@ -58,6 +63,7 @@ _STATUS: tuple[tuple[type[ConsensusError], grpc.StatusCode], ...] = (
     (SessionExpiredError, grpc.StatusCode.UNKNOWN),
     (InvalidChangeError, grpc.StatusCode.INVALID_ARGUMENT),
     (SettingsError, grpc.StatusCode.INVALID_ARGUMENT),
+    (WrongClusterError, grpc.StatusCode.FAILED_PRECONDITION),
     (ElectionError, grpc.StatusCode.ABORTED),
     (SnapshotError, grpc.StatusCode.ABORTED),
 )
@@ -142,22 +148,26 @@ def _read(request: pb.ReadRequest) -> dict[str, Any]:
 # -- answers
 
 
-def _text(value: object) -> str:
-    return msgspec.json.encode(value).decode()
+class _EncodedResult(msgspec.Struct):
+    """A ``calls.Result`` whose value stays JSON."""
+
+    value: msgspec.Raw = msgspec.Raw(b"null")
+    error: calls.Failure | None = None
 
 
-def _results(answer: Any) -> pb.SubmitReply:
+def _results(text: bytes) -> pb.SubmitReply:
     return pb.SubmitReply(
         results=[
             pb.Result(failure=failure(result.error))
             if result.error is not None
-            else pb.Result(value=_text(result.value))
-            for result in answer
+            else pb.Result(value=str(result.value, "utf-8"))
+            for result in msgspec.json.decode(text, type=list[_EncodedResult])
         ]
     )
 
 
-def _status(answer: Any) -> pb.StatusReply:
+def _status(text: bytes) -> pb.StatusReply:
+    answer = msgspec.json.decode(text)
     return pb.StatusReply(
         member=answer["member"],
         role=answer["role"],
@@ -165,7 +175,7 @@ def _status(answer: Any) -> pb.StatusReply:
         members=[{"id": seat["id"], "address": seat["address"]} for seat in answer["members"]],
         commit_sequence=answer["commit_sequence"],
         applied_sequence=answer["applied_sequence"],
-        everything=_text(answer),
+        everything=text.decode(),
     )
 
 
@@ -175,7 +185,8 @@ class Method(NamedTuple):
     request: type[Message]
     call: type[Any]
     arguments: Callable[[Any], dict[str, Any]] = _arguments
-    reply: Callable[[Any], Message] = lambda _: pb.Done()
+    reply: Callable[[bytes], Message] = lambda _: pb.Done()
+    """Converts the JSON of the result."""
 
 
 METHODS = {
@@ -183,14 +194,16 @@ METHODS = {
     "OpenSession": Method(
         pb.OpenSessionRequest,
         calls.OpenSession,
-        reply=lambda session: pb.OpenSessionReply(session=session),
+        reply=lambda session: pb.OpenSessionReply(session=int(session)),
     ),
     "CloseSession": Method(pb.CloseSessionRequest, calls.CloseSession),
     "Read": Method(
-        pb.ReadRequest, calls.Read, _read, lambda answer: pb.ReadReply(answer=_text(answer))
+        pb.ReadRequest, calls.Read, _read, lambda answer: pb.ReadReply(answer=answer.decode())
     ),
     "Status": Method(pb.StatusRequest, calls.Status, reply=_status),
-    "Ping": Method(pb.PingRequest, calls.Ping, reply=lambda seconds: pb.PingReply(seconds=seconds)),
+    "Ping": Method(
+        pb.PingRequest, calls.Ping, reply=lambda seconds: pb.PingReply(seconds=float(seconds))
+    ),
     "AddMember": Method(pb.AddMemberRequest, calls.Add),
     "RemoveMember": Method(pb.RemoveMemberRequest, calls.Remove),
     "ReplaceMember": Method(pb.ReplaceMemberRequest, calls.Replace),
@@ -203,7 +216,7 @@ METHODS = {
     "TakeSnapshot": Method(
         pb.TakeSnapshotRequest,
         calls.Snapshot,
-        reply=lambda answer: pb.TakeSnapshotReply(**answer),
+        reply=lambda answer: pb.TakeSnapshotReply(**msgspec.json.decode(answer)),
     ),
 }
 
@@ -220,6 +233,7 @@ class ClientService:
         self._desks = desks
         self._tls = tls
         self._open = 0
+        self.unread = UnreadResponses()
 
     def handler(self) -> grpc.GenericRpcHandler:
         """What a gRPC server needs to know of it."""
@@ -241,8 +255,13 @@ class ClientService:
         return serve
 
     async def _serve(self, method: Method, context: Context) -> bytes:
-        needed = calls.permission(method.call)
-        if self._tls is not None and needed not in self._tls.permissions(names_of(context)):
+        tls, needed = self._tls, calls.permission(method.call)
+        permissions = ALL_PERMISSIONS if tls is None else tls.permissions(names_of(context))
+        caller = Caller(caller_of(context), permissions)
+        # The cluster is named in the request, which is read only if some cluster might accept it.
+        if needed not in permissions and not any(
+            responder_of(desk).admits(method.call, caller) for desk in self._desks.values()
+        ):
             await _fail(context, DeniedError(f"the certificate does not allow to {needed}"))
         data = await unary.request_of(context)
         if _has_too_many(data):
@@ -257,8 +276,16 @@ class ClientService:
             missing = NotAppliedError(f"the cluster {request.cluster!r} is not here")
             await _fail(context, missing, grpc.StatusCode.NOT_FOUND)
         try:
+            responder = responder_of(desk)
+            responder.admit(method.call, caller)
+            metadata = {name: value for name, value in context.invocation_metadata() or ()}  # noqa: C416
+            check_cluster_id(responder, str(metadata.get(CLUSTER_ID_HEADER.lower(), "")))
+            if method.call is calls.Submit:
+                self.unread.admit_submit(context.peer(), bool(request.session))
             call = method.call(timeout_seconds=_seconds(context), **method.arguments(request))
-            return method.reply(await desk.answer(call, caller_of(context))).SerializeToString()
+            body = await responder.respond(call, caller)
+            text = await self.unread.gather(body.content, context.peer(), method.call is calls.Read)
+            return method.reply(text).SerializeToString()
         except ConsensusError as error:
             await _fail(context, error)
         except Exception as error:
