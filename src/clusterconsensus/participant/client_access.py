@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+import msgspec
+
 from clusterconsensus import calls
 from clusterconsensus.consensus.sessions import MAX_NUMBER, Request
 from clusterconsensus.errors import (
@@ -35,6 +37,14 @@ class StateService(Protocol):
 
     async def watch(self, request: bytes, caller: Caller) -> Body:
         """Open or update a watch stream."""
+
+
+def _fingerprint(changes: Sequence[Any], encoded: Request) -> int:
+    """Hash changes as they arrived, if possible: the codec may fill in defaults that vary."""
+    try:
+        return hash(msgspec.msgpack.encode(changes, order="deterministic"))
+    except (TypeError, ValueError, OverflowError, RecursionError):
+        return hash(tuple(encoded))
 
 
 class ClientAccess:
@@ -139,6 +149,7 @@ class ClientAccess:
                 size,
                 caller=caller,
                 acked_below=acked_below,
+                fingerprint=_fingerprint(changes, request),
                 timeout=timeout,
             )
         except (DeniedError, InvalidChangeError):

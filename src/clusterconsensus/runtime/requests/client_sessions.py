@@ -125,6 +125,7 @@ class ClientSessions:
         *,
         caller: str | None = None,
         acked_below: int = 0,
+        fingerprint: int = 0,
         timeout: float | None = None,
     ) -> bytes:
         """Have a request applied in a client's session, once; returns its outcome.
@@ -135,6 +136,7 @@ class ClientSessions:
             caller: Who asks, as a certificate proves it, or empty; None if this process answers for
                 it.
             acked_below: The client has the outcomes of all numbers below this one.
+            fingerprint: A hash of the changes as the client sent them.
             timeout: Seconds; ``submit_timeout_seconds`` by default.
 
         Raises:
@@ -155,20 +157,19 @@ class ClientSessions:
             )
             raise SessionExpiredError(text, refusal=NotAppliedError(text))
         _demand(held, session, caller)
-        self._check_repetition(held, number, request)
+        self._check_repetition(held, number, fingerprint)
         outcome = held.outcomes.get(number)
         if outcome is not None:
             return outcome  # it was applied here, so it is chosen, whoever leads now
         left = max(0.0, deadline - self._clock())
         return await self._requests.submit(held.number, number, request, size, left, acked_below)
 
-    def _check_repetition(self, session: Session, number: int, request: Request) -> None:
+    def _check_repetition(self, session: Session, number: int, fingerprint: int) -> None:
         """Refuse a request that would get the result of a different one with the same number.
 
-        Only requests relayed here are compared: other members may encode changes differently.
+        Only requests relayed here are compared: the session table does not keep changes.
         """
         key = (session.number, number)
-        fingerprint = hash(request if isinstance(request, bytes) else tuple(request))
         if number not in session.outcomes and not self._requests.is_pending(*key):
             self._fingerprints[key] = fingerprint
             if len(self._fingerprints) > MAX_FINGERPRINTS:

@@ -31,6 +31,7 @@ from clusterconsensus.errors import (
     SettingsError,
 )
 from clusterconsensus.shared_retry import answer_to
+from clusterconsensus.store.atomic.operations import RenewLeases
 from clusterconsensus.store.codec import result_of
 from clusterconsensus.store.errors import (
     BatchLimitError,
@@ -50,7 +51,7 @@ from clusterconsensus.store.remote import wire
 from clusterconsensus.store.remote.batching import GRACE_SECONDS, PENDING, BatchedCall, Batcher
 from clusterconsensus.store.validation import changes_something
 
-RENEWALS = (RenewLease,)
+RENEWALS = (RenewLease, RenewLeases)
 """Idempotent and urgent: they need no session, and leave a silent member sooner."""
 RENEWAL_PATIENCE = 1.0
 """In election timeouts."""

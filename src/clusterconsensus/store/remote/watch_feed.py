@@ -104,7 +104,8 @@ class WatchFeed:
         self._failures[address] = failure
         self._attempts += 1
         failover.leave(address)
-        if isinstance(failure, ConsensusError):
+        # A bare ConsensusError comes from a proxy, or from an old member that got an update.
+        if isinstance(failure, ConsensusError) and type(failure) is not ConsensusError:
             may_pass = failure.retryable or isinstance(failure, MEMBER_ERRORS)
             if not may_pass or failover.are_all_foreign(self._failures):
                 self.subscriptions.end_all(failure)
