@@ -1,7 +1,6 @@
-"""A store for threads, as a member and from outside: the same verbs and recipes, blocking."""
+"""The blocking store and its recipes, embedded and remote."""
 
 import asyncio
-import inspect
 import signal
 import threading
 import time
@@ -10,33 +9,11 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from clusterconsensus import Machine, ParticipantClosedError, sync
-from clusterconsensus.store import BaseStore, LeaseLostError, StoreClient
+from clusterconsensus.store import LeaseLostError, StoreClient
 from clusterconsensus.store.operations import RevokeLease
-from clusterconsensus.store.recipes import barrier, counter, election, group, map, queue
-from clusterconsensus.sync import recipes
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.sync.helpers import served, until
-from tests.sync.test_twins import parameters, public
-
-ASYNCHRONOUS_ONLY = {"ask", "ask_all", "change", "watch_range", "now", "spawn", "settle", "chance"}
-
-
-def test_it_has_all_verbs_and_recipes():
-    here, there = public(sync.BaseStore), public(BaseStore)
-    assert {"aclose" if name == "close" else name for name in here} == {*there} - ASYNCHRONOUS_ONLY
-    for name in {*here} - {"close", "start"}:
-        assert parameters(here[name]) == parameters(there[name]), name
-        assert inspect.getdoc(here[name]) == inspect.getdoc(there[name])
-
-
-@pytest.mark.parametrize("module", [barrier, counter, election, group, map, queue])
-def test_a_recipe_has_all_that_its_twin_has(module):
-    name = module.__name__.rpartition(".")[2].title()
-    here, there = public(getattr(recipes, name)), public(getattr(module, name))
-    assert {*here} == {name for name, found in there.items() if inspect.isfunction(found)}
-    for method in here:
-        assert parameters(here[method]) == parameters(there[method]), method
 
 
 class Till(Machine):
@@ -57,13 +34,13 @@ def test_a_machine_is_called(tmp_path):
     ports.close()
 
 
-def test_threads_take_turns(tmp_path):
+def test_lock_excludes_threads(tmp_path):
     with served(tmp_path) as (store, address), sync.StoreClient([address]) as outside:
         inside, most = [], []
 
-        def work(verbs):
+        def work(each):
             for _ in range(3):
-                with verbs.lock("L") as lock:
+                with each.lock("L") as lock:
                     assert lock.held
                     inside.append(lock.token)
                     most.append(len(inside))
@@ -77,7 +54,7 @@ def test_threads_take_turns(tmp_path):
         assert most == [1] * 12
 
 
-def test_the_recipes_work_on_both_sides(tmp_path):
+def test_the_recipes_work_embedded_and_remote(tmp_path):
     with served(tmp_path) as (store, address), sync.StoreClient([address]) as outside:
         assert store.counter("C").add(2) == 2
         assert outside.counter("C").add() == 3
@@ -103,7 +80,7 @@ def test_the_recipes_work_on_both_sides(tmp_path):
             assert term.token > 1
 
 
-def test_a_lost_lock_is_told_at_its_end(tmp_path):
+def test_lost_lock_raises_at_the_end_of_its_block(tmp_path):
     def lose(store):
         with store.lock("L") as lock:
             [lease] = store.participant.state.leases
@@ -138,7 +115,7 @@ def interrupted(seconds):
         signal.signal(signal.SIGALRM, before)
 
 
-def test_who_is_interrupted_while_waiting_holds_nothing(tmp_path):
+def test_interrupted_waiter_holds_nothing(tmp_path):
     with served(tmp_path) as (store, address), sync.StoreClient([address]) as outside:
         with outside.lock("L"):
             with interrupted(0.3):
@@ -203,7 +180,7 @@ def test_a_client_closes_though_a_thread_waits(tmp_path):
         assert ended == [True]
 
 
-def test_a_watch_outlives_whoever_gave_up_waiting(tmp_path):
+def test_watch_survives_a_cancelled_read(tmp_path):
     with served(tmp_path) as (_, address):
 
         async def main():

@@ -36,9 +36,11 @@ class Hold(Generic[ValueT]):
     def __init__(self, make: Callable[[], AbstractAsyncContextManager[ValueT]]) -> None:
         self.thread = threading.current_thread()
         self.value: ValueT
-        self._has_entered = False
+        self.has_entered = False
         self.is_cut_short = False
         """Whether the context was ended from outside, by a lost lease or a close."""
+        self.is_unused = False
+        """Whether the thread did no work in the context, so that a queue must not count a try."""
         self.statement: weakref.ref[Any] | None = None
         self._make = make
         self._entered = Latch()
@@ -55,15 +57,16 @@ class Hold(Generic[ValueT]):
     async def _run(self) -> bool:
         manager = self._make()
         self.value = await manager.__aenter__()
-        self._has_entered = True
+        self.has_entered = True
         self._entered.set()
         try:
             await self._may_exit.wait()
         except asyncio.CancelledError as cancelled:
             self.is_cut_short = True
             await self._outlast_thread()
-            await manager.__aexit__(type(cancelled), cancelled, cancelled.__traceback__)
-            return False
+            self._error = cancelled
+        if self.is_unused and hasattr(manager, "abandon"):
+            manager.abandon()
         error, self._error = self._error, None
         if error is None:
             return bool(await manager.__aexit__(None, None, None))
@@ -85,7 +88,7 @@ class Hold(Generic[ValueT]):
     def wait_entered(self) -> ValueT:
         """Block until the task has entered the context, or raise the reason why it could not."""
         self._entered.wait()
-        if not self._has_entered:
+        if not self.has_entered:
             self.call.wait()
         return self.value
 
@@ -214,5 +217,6 @@ class Block(BaseBlock[ValueT]):
         try:
             return self._enter(hold)
         except BaseException:
+            hold.is_unused = True
             hold.abandon()
             raise

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
-from clusterconsensus.errors import BlockingCallError, ParticipantClosedError
+from clusterconsensus.errors import BlockingCallError, ParticipantClosedError, WrongLoopError
 from clusterconsensus.sync.call_queue import Call, CallQueue, NotStartedError
 from clusterconsensus.sync.loop_thread import DEFAULT, LoopThread
 
@@ -110,8 +110,9 @@ class Bridge(Generic[ServiceT]):
 
     def _call_unopened(self, function: Callable[[], Awaitable[ResultT]]) -> ResultT:
         # Before its start and after its close, a participant responds at once and in any loop.
-        with self.loop_thread as calls:
+        with self.loop_thread as calls, contextlib.suppress(WrongLoopError):
             return calls.call(function)
+        raise self._not_open()
 
     def begin(self, call: Call[Any]) -> None:
         """Start a call that may run indefinitely. ``close`` cancels it."""
@@ -185,6 +186,9 @@ class Bridge(Generic[ServiceT]):
         if self.is_inherited:
             return
         self.check_caller()
+        if self._is_finished and not self._running and end is None:
+            self.loop_thread._release(self)
+            return
         finish = Call(partial(self._finish, end or self.service.aclose))
         try:
             self.loop_thread._acquire(finish).post(finish)

@@ -5,6 +5,7 @@ Each acquisition uses its own async lock object and task. This module tracks whi
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import threading
 import weakref
@@ -14,6 +15,8 @@ from typing import Any, Self
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store.errors import LeaseLostError
 from clusterconsensus.store.keys import Text, encoded
+from clusterconsensus.store.lease import Lease
+from clusterconsensus.store.recipes.contenders import Contender
 from clusterconsensus.store.recipes.lock import BaseLock
 from clusterconsensus.sync.block import BaseBlock, Hold
 from clusterconsensus.sync.bridge import described_by
@@ -81,9 +84,11 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
         identity = id(self._bridge if self._is_exclusive else self), self._name, hold.thread
         earlier = _exclusive.get(identity)
         if earlier is not None and not earlier.is_over and not earlier.call.done.is_set:
-            raise RuntimeError(
-                f"{self._name} is already held by this thread; locks are not reentrant"
-            )
+            if not earlier.has_entered or earlier.statement is not None or _is_held(earlier):
+                raise RuntimeError(
+                    f"{self._name} is already held by this thread; locks are not reentrant"
+                )
+            earlier.abandon()  # it was lost and never released
         _exclusive[identity] = hold
         self._contenders.add(hold.thread)
         return super()._enter(hold)
@@ -112,17 +117,27 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
     def contenders(self, *, timeout: float | None = None) -> list[bytes]:
         return self._call(lambda: self._async.contenders(timeout=timeout))
 
+    def describe(self, *, limit: int = 100, timeout: float | None = None) -> list[Contender]:
+        return self._call(lambda: self._async.describe(limit=limit, timeout=timeout))
+
     def _visible_hold(self) -> Hold[_Grant] | None:
         if threading.current_thread() in self._contenders:
             return self._own_hold()
         return self._foreign_hold()
 
-    @property
-    def token(self) -> int:
+    def _grant(self) -> _Grant:
         hold = self._visible_hold()
         if hold is None:
             raise LeaseLostError(f"{self._name} is not held by this thread")
-        return hold.value.token
+        return hold.value
+
+    @property
+    def token(self) -> int:
+        return self._grant().token
+
+    @property
+    def lease(self) -> Lease:
+        return self._grant().lease
 
     @property
     def key(self) -> bytes:
@@ -145,8 +160,11 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
 
     def _leave(self, hold: Hold[_Grant], error: BaseException | None) -> bool:
         was_held = _is_held(hold)
-        with contextlib.suppress(LeaseLostError, ParticipantClosedError):
-            hold.leave(None)
+        try:
+            # After Ctrl-C, as after a cancellation, the lock waits only briefly for its release.
+            hold.leave(None if isinstance(error, Exception | None) else asyncio.CancelledError())
+        except (LeaseLostError, ParticipantClosedError):
+            was_held = False
         if not was_held and error is None:
             raise LeaseLostError(
                 f"{self._name} was lost before the 'with' block ended; another process may have "

@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar
 
 from clusterconsensus.store.keys import Text
 from clusterconsensus.store.recipes import barrier, counter, election, group, map, queue
+from clusterconsensus.sync.block import Block
 from clusterconsensus.sync.bridge import described_by
 from clusterconsensus.sync.lock import Lock
 from clusterconsensus.sync.stream import Stream
@@ -30,8 +31,10 @@ class Election(BlockingWrapper[election.Election]):
         super().__init__(bridge, make)
         self._name = name
 
-    def lead(self, value: Text = b"") -> Lock:
-        return Lock(self._bridge, lambda: self._async.lead(value), "election", self._name)
+    def lead(self, value: Text = b"", *, timeout: float | None = None) -> Lock:
+        return Lock(
+            self._bridge, lambda: self._async.lead(value, timeout=timeout), "election", self._name
+        )
 
     def leader(self) -> bytes | None:
         return self._call(self._async.leader)
@@ -44,11 +47,11 @@ class Election(BlockingWrapper[election.Election]):
 class Counter(BlockingWrapper[counter.Counter]):
     """An integer that any process can increment."""
 
-    def value(self) -> int:
-        return self._call(self._async.value)
+    def value(self, *, timeout: float | None = None) -> int:
+        return self._call(lambda: self._async.value(timeout=timeout))
 
-    def add(self, amount: int = 1) -> int:
-        return self._call(lambda: self._async.add(amount))
+    def add(self, amount: int = 1, *, timeout: float | None = None) -> int:
+        return self._call(lambda: self._async.add(amount, timeout=timeout))
 
 
 @described_by(map.Map)
@@ -77,15 +80,29 @@ class Map(BlockingWrapper["map.Map[ValueT]"], Generic[ValueT]):
         return Stream(self._bridge, lambda: self._async.watch())
 
 
+@described_by(queue.QueueClaim)
+class QueueClaim(Block[queue.Entry]):
+    """The block of ``Queue.take``. The entry is done at its end, and requeued if it raises."""
+
+    def abandon(self) -> None:
+        hold = self._own_hold() or self._foreign_hold()
+        if hold is None:
+            raise RuntimeError("abandon() must be called inside the 'with' block of take()")
+        hold.is_unused = True
+
+
 @described_by(queue.Queue)
 class Queue(BlockingWrapper[queue.Queue]):
     """A work queue with at-least-once delivery."""
 
-    def put(self, value: Text, *, priority: int = 100) -> None:
-        self._call(lambda: self._async.put(value, priority=priority))
+    def put(
+        self, value: Text, *, priority: int = 100, delay: float = 0.0, timeout: float | None = None
+    ) -> None:
+        self._call(lambda: self._async.put(value, priority=priority, delay=delay, timeout=timeout))
 
-    def take(self) -> AbstractContextManager[queue.Entry]:
-        return self._block(lambda: self._async.take())
+    def take(self, *, timeout: float | None = None) -> QueueClaim:
+        self._async.take(timeout=timeout)  # validates the timeout
+        return QueueClaim(self._begin, lambda: self._async.take(timeout=timeout))
 
     def size(self) -> int:
         return self._call(self._async.size)
@@ -121,5 +138,5 @@ class Barrier(BlockingWrapper[barrier.Barrier]):
     def lower(self) -> None:
         self._call(self._async.lower)
 
-    def wait(self) -> None:
-        self._bridge.current().wait_for(self._async.wait)
+    def wait(self, *, timeout: float | None = None) -> None:
+        self._bridge.current().wait_for(lambda: self._async.wait(timeout=timeout))

@@ -77,9 +77,12 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
         value: Text,
         *,
         lease: Lease | int | None = None,
+        ttl: float | None = None,
         timeout: float | None = None,
     ) -> int:
-        return self._call(lambda: self._async.put(key, value, lease=lease, timeout=timeout))
+        return self._call(
+            lambda: self._async.put(key, value, lease=lease, ttl=ttl, timeout=timeout)
+        )
 
     def delete(self, key: Text, *, timeout: float | None = None) -> bool:
         return self._call(lambda: self._async.delete(key, timeout=timeout))
@@ -107,34 +110,63 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
 
     # -- recipes
 
-    def lock(self, name: Text, *, ttl: float = 10.0, value: Text = b"") -> Lock:
+    def lock(
+        self, name: Text, *, ttl: float = 10.0, value: Text = b"", timeout: float | None = None
+    ) -> Lock:
         return Lock(
-            self._bridge, lambda: self._async.lock(name, ttl=ttl, value=value), "lock", name
+            self._bridge,
+            lambda: self._async.lock(name, ttl=ttl, value=value, timeout=timeout),
+            "lock",
+            name,
         )
 
-    def semaphore(self, name: Text, limit: int, *, ttl: float = 10.0) -> Lock:
+    def semaphore(
+        self, name: Text, limit: int, *, ttl: float = 10.0, timeout: float | None = None
+    ) -> Lock:
         return Lock(
-            self._bridge, lambda: self._async.semaphore(name, limit, ttl=ttl), "semaphore", name
+            self._bridge,
+            lambda: self._async.semaphore(name, limit, ttl=ttl, timeout=timeout),
+            "semaphore",
+            name,
         )
 
-    def read_lock(self, name: Text, *, ttl: float = 10.0) -> Lock:
+    def read_lock(self, name: Text, *, ttl: float = 10.0, timeout: float | None = None) -> Lock:
         return Lock(
-            self._bridge, lambda: self._async.read_lock(name, ttl=ttl), "read-write lock", name
+            self._bridge,
+            lambda: self._async.read_lock(name, ttl=ttl, timeout=timeout),
+            "read-write lock",
+            name,
         )
 
-    def write_lock(self, name: Text, *, ttl: float = 10.0) -> Lock:
+    def write_lock(self, name: Text, *, ttl: float = 10.0, timeout: float | None = None) -> Lock:
         return Lock(
-            self._bridge, lambda: self._async.write_lock(name, ttl=ttl), "read-write lock", name
+            self._bridge,
+            lambda: self._async.write_lock(name, ttl=ttl, timeout=timeout),
+            "read-write lock",
+            name,
         )
 
     def election(self, name: Text, *, ttl: float = 10.0) -> Election:
         return Election(self._bridge, lambda: self._async.election(name, ttl=ttl), name)
 
-    def queue(self, name: Text, *, ttl: float = 30.0, max_tries: int = 5) -> Queue:
-        return Queue(self._bridge, lambda: self._async.queue(name, ttl=ttl, max_tries=max_tries))
+    def queue(
+        self,
+        name: Text,
+        *,
+        ttl: float = 30.0,
+        max_tries: int = 5,
+        backoff: float = 0.0,
+        max_backoff: float = 3600.0,
+    ) -> Queue:
+        return Queue(
+            self._bridge,
+            lambda: self._async.queue(
+                name, ttl=ttl, max_tries=max_tries, backoff=backoff, max_backoff=max_backoff
+            ),
+        )
 
-    def counter(self, name: Text) -> Counter:
-        return Counter(self._bridge, lambda: self._async.counter(name))
+    def counter(self, name: Text, *, ttl: float | None = None) -> Counter:
+        return Counter(self._bridge, lambda: self._async.counter(name, ttl=ttl))
 
     def map(self, name: Text, value_type: type[ValueT]) -> Map[ValueT]:
         return Map(self._bridge, lambda: self._async.map(name, value_type))
@@ -146,9 +178,17 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
         return Barrier(self._bridge, lambda: self._async.barrier(name))
 
     def double_barrier(
-        self, barrier: Text, count: int, name: str, *, ttl: float = 10.0
+        self,
+        barrier: Text,
+        count: int,
+        name: str,
+        *,
+        ttl: float = 10.0,
+        timeout: float | None = None,
     ) -> AbstractContextManager[Any]:
-        return self._block(lambda: self._async.double_barrier(barrier, count, name, ttl=ttl))
+        return self._block(
+            lambda: self._async.double_barrier(barrier, count, name, ttl=ttl, timeout=timeout)
+        )
 
     # -- leases and watches
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+import weakref
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Generic, Self, TypeVar
 
@@ -15,15 +16,19 @@ from clusterconsensus.sync.wrapper import AnyBridge
 
 ValueT = TypeVar("ValueT")
 
+CHECK_SECONDS = 10.0
+"""How often a reader checks that its stream exists: a signal handler can interrupt ``__del__``."""
+
 
 class _Reader(Generic[ValueT]):
     """The task that owns an async iterator and reads one item per request.
 
-    It has no reference to its ``Stream``, so a stream that the program drops is collected.
+    Its reference to the ``Stream`` is weak, so a stream that the program drops is collected.
     """
 
-    def __init__(self, make: Callable[[], AsyncIterator[ValueT]]) -> None:
-        self._make = make
+    def __init__(self, stream: Stream[ValueT]) -> None:
+        self._stream = weakref.ref(stream)
+        self._make = stream._make
         self._wanted = asyncio.Event()
         self.opened = Latch()
         self.request: Latch | None = None
@@ -32,6 +37,7 @@ class _Reader(Generic[ValueT]):
 
     async def _run(self) -> None:
         source = self._make()
+        self._check_stream()
         try:
             self.opened.set()
             while True:
@@ -46,7 +52,13 @@ class _Reader(Generic[ValueT]):
                     self.items.append(error)
                 self._wake()
         finally:
+            self._check.cancel()
             await source.aclose()  # type: ignore[attr-defined]  # generators and watches have it
+
+    def _check_stream(self) -> None:
+        self._check = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check_stream)
+        if self._stream() is None:
+            self.call.cancel()
 
     async def _until_requested(self) -> None:
         while (request := self.request) is None or request.is_set:
@@ -84,7 +96,7 @@ class Stream(Generic[ValueT]):
     def _start(self) -> _Reader[ValueT]:
         with self._lock:
             if self._reader is None:
-                self._reader = _Reader(self._make)
+                self._reader = _Reader(self)
                 self._bridge.current().begin(self._reader.call)
             return self._reader
 

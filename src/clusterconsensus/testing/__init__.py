@@ -12,6 +12,8 @@ or without it::
     if __name__ == "__main__":
         print(examine(TestMine).describe())
 
+``TemporaryStore`` and ``BlockingTemporaryStore`` are stores for the unit tests of an application.
+
 Reading order: ``suite``; ``transports`` with ``messages`` (messages and who judges them),
 ``proxies`` (bad networks), ``peer_process`` (another process), ``harness`` (all of these together)
 and
@@ -20,7 +22,17 @@ and
 
 from clusterconsensus.testing.files import FilesSuite
 from clusterconsensus.testing.states import StateSuite
+from clusterconsensus.testing.store import BlockingTemporaryStore, TemporaryStore
 from clusterconsensus.testing.suite import ConformanceError, Suite, examine
 from clusterconsensus.testing.transports import TransportSuite
 
-__all__ = ["ConformanceError", "FilesSuite", "StateSuite", "Suite", "TransportSuite", "examine"]
+__all__ = [
+    "BlockingTemporaryStore",
+    "ConformanceError",
+    "FilesSuite",
+    "StateSuite",
+    "Suite",
+    "TemporaryStore",
+    "TransportSuite",
+    "examine",
+]

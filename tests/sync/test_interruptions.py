@@ -1,0 +1,131 @@
+"""An exception from a signal handler, at any point, leaves no holder, claim, task or watch."""
+
+import gc
+import itertools
+import sys
+
+import pytest
+
+from clusterconsensus import sync
+from clusterconsensus.testing import BlockingTemporaryStore
+from tests.sync.helpers import served, until
+
+# Python reports and ignores an exception in a finalizer or weak reference callback.
+pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+
+
+class TimeLimitError(Exception):
+    """An ordinary exception, like Celery's soft time limit."""
+
+
+def interrupt_everywhere(action):
+    """Run an action once for each point at which Python runs signal handlers, and raise there.
+
+    These are the start of a function and the return from a built-in. The exception stays alive
+    while the caller checks the outcome, so its traceback must not keep anything held.
+    """
+    for point in itertools.count():
+        passed = itertools.count()
+
+        def profile(frame, event, argument, point=point, passed=passed):
+            if event in ("call", "c_return") and next(passed) == point:
+                raise TimeLimitError
+
+        caught = None
+        gc.disable()
+        try:
+            sys.setprofile(profile)
+            action()
+        except TimeLimitError as error:
+            caught = error
+        finally:
+            sys.setprofile(None)
+            gc.enable()
+        yield caught
+        if next(passed) <= point:
+            assert point > 10
+            return
+
+
+def wait_until_idle(store):
+    state = store.participant.state
+    until(lambda: not (store._bridge._running or store._async._spawned))
+    until(lambda: not (state.leases or len(state.watches)))
+
+
+BLOCKS = {
+    "lock": lambda store: store.lock("x", ttl=600),
+    "lease": lambda store: store.lease(600),
+    "group": lambda store: store.group("x", ttl=600).join("me"),
+    "double_barrier": lambda store: store.double_barrier("x", 1, "me", ttl=600),
+}
+
+
+@pytest.mark.parametrize("kind", BLOCKS)
+def test_interrupted_block_leaves_nothing_and_can_be_reused(kind):
+    with BlockingTemporaryStore() as store:
+        block = BLOCKS[kind](store)
+
+        def action():
+            with block:
+                pass
+
+        for _ in interrupt_everywhere(action):
+            wait_until_idle(store)
+            assert store.range().kvs == ()
+
+
+def test_interrupted_acquire_holds_nothing():
+    with BlockingTemporaryStore() as store:
+        lock = store.lock("x", ttl=600)
+        for error in interrupt_everywhere(lock.acquire):
+            assert lock.held == (error is None)
+            if lock.held:
+                lock.release()
+            wait_until_idle(store)
+
+
+def test_interrupted_take_counts_only_tries_that_reached_the_block():
+    with BlockingTemporaryStore() as store:
+        queue, tries = store.queue("x", ttl=600, max_tries=1000), []
+
+        def action():
+            with queue.take() as entry:
+                tries.append(entry.tries)
+
+        queue.put("job")
+        for _ in interrupt_everywhere(action):
+            wait_until_idle(store)
+            assert tries == list(range(1, len(tries) + 1))
+            if not queue.size():
+                assert tries
+                tries.clear()
+                queue.put("job")
+
+
+def test_interrupted_watch_is_closed(monkeypatch):
+    monkeypatch.setattr(sync.stream, "CHECK_SECONDS", 0.01)
+    with BlockingTemporaryStore() as store:
+        revision = store.put("x", "")
+
+        def action():
+            for _ in store.watch("x", revision=revision):
+                break
+
+        for error in interrupt_everywhere(action):
+            if error is not None:
+                error.__traceback__ = None  # it refers to the stream
+            wait_until_idle(store)
+
+
+def test_client_works_after_an_interrupted_first_call(tmp_path):
+    with served(tmp_path) as (_, address):
+        client = sync.StoreClient([address])
+
+        def action():
+            client.get("x")
+
+        for _ in interrupt_everywhere(action):
+            assert client.get("x") is None
+            client.close()
+            client = sync.StoreClient([address])
