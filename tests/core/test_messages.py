@@ -26,6 +26,7 @@ from clusterconsensus.consensus.messages import (
     Identify,
     Identity,
     JoinAsk,
+    MachineInterface,
     MembershipReply,
     Message,
     OpenClientSession,
@@ -104,6 +105,7 @@ EXAMPLES: list[Message] = [
     OpenClientSession("till-7", 77, 2**52 - 1),
     CloseSession(3),
     FormAsk(77, True),
+    MachineInterface(b"\x80", True),
     FormTell(77, "c1", 3, "f0", True, (Member("a", "a:1"), Member("b", "b:1"))),
 ]
 

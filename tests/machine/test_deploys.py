@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from clusterconsensus import ApplyError, ReplayError
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
+from clusterconsensus.machine.interface import interface_of
 from clusterconsensus.runtime.replay import records
 from clusterconsensus.runtime.replay.fingerprint import fingerprint
 from clusterconsensus.storage.files import RealFiles
@@ -214,6 +215,43 @@ def test_old_member_stops_rather_than_lose_a_newer_call(tmp_path, change):
             assert vars(members["c"].state) == vars(members["a"].state) != vars(new.Shop())
 
     run(main())
+
+
+@pytest.mark.parametrize("master", "ac")
+def test_call_that_would_stop_the_majority_is_rejected(tmp_path, master):
+    new = version(*NEW_METHOD, *NEW_FIELD, "rebate: int)", "rebate: int, tax: int = 0)")
+    premature = [
+        (new.Shop.clear, (), "no method 'clear'"),
+        (new.Shop.pay, (1, 2, 3), "too many positional"),
+        (new.Shop.place, (new.Order(1, currency="USD"),), "no field 'currency'"),
+    ]
+
+    async def main():
+        async with cluster(tmp_path) as members:
+            state = new.Shop()
+            await form_cluster(members, version())
+            await deploy(members, "c", state)
+            if master == "c":
+                await members["a"].transfer_master("c")
+            for method, arguments, cause in premature:
+                with pytest.raises(ApplyError, match=f"'a' runs another version.*{cause}"):
+                    await members["c"].call(method, *arguments)
+            await trade(members["c"], new)
+            for name in "ab":
+                assert await members[name].read(summary) == TRADED
+                await deploy(members, name, new.Shop())
+            for method, arguments, _ in premature:
+                await members["c"].call(method, *arguments)
+
+    run(main())
+
+
+@pytest.mark.parametrize("edits", [REQUIRED_FIELD, ("copies: int = 1", "shelf: int, copies=1")])
+def test_interface_detects_new_requirements(edits):
+    old, new = (interface_of(version(*each).Shop)["place"] for each in ((), edits))
+    old.check(old.signature, [{"cents": 1}], {})
+    with pytest.raises(TypeError, match="it requires"):
+        new.check(old.signature, [{"cents": 1}], {})
 
 
 def test_members_with_different_defaults_use_those_of_the_caller(tmp_path):

@@ -441,6 +441,16 @@ class FormTell(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
     members: tuple[Member, ...]
 
 
+class MachineInterface(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
+    """Any member to any other: the encoded methods of its ``Machine`` class.
+
+    Repeated until the receiver responds with its own. Needs feature level 4.
+    """
+
+    methods: bytes
+    is_response: bool
+
+
 Message = (
     Probe
     | ProbeReply
@@ -474,5 +484,6 @@ Message = (
     | CloseSession
     | FormAsk
     | FormTell
+    | MachineInterface
 )
 """Any message."""

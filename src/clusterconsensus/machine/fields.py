@@ -14,6 +14,7 @@ from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
 
 import msgspec
 
+from clusterconsensus.checksum import crc32
 from clusterconsensus.codec.models import encode_canonical, is_model
 from clusterconsensus.codec.nesting import SIMPLE
 
@@ -54,13 +55,20 @@ class Field:
     key: str
     annotation: Any
     default: bytes
+    is_required: bool = False
 
 
 @lru_cache(maxsize=1024)
 def _record_fields(kind: Any) -> tuple[Field, ...] | None:
     if is_model(kind):
         return tuple(
-            Field(name, name, each.annotation, encode_default(each.default, each.default_factory))
+            Field(
+                name,
+                name,
+                each.annotation,
+                encode_default(each.default, each.default_factory),
+                each.is_required(),
+            )
             for name, each in kind.model_fields.items()
         )
     try:
@@ -84,6 +92,7 @@ def _record_fields(kind: Any) -> tuple[Field, ...] | None:
             getattr(each, "encode_name", each.name),
             hints.get(each.name, Any),
             encode_default(each.default, getattr(each, "default_factory", None)),
+            each.default is getattr(each, "default_factory", ...),  # both are the same sentinel
         )
         for each in declared
     )
@@ -116,6 +125,15 @@ def fields_in(*annotations: Any) -> Fields:
         for field in record_fields(kind) or ():
             found.setdefault(field.key, []).append(field.default)
     return found
+
+
+def layout_of(*annotations: Any) -> int:
+    """Return a checksum of the structure of types. The names of record types do not count."""
+    names = [
+        [field.key for field in record_fields(kind) or ()] or getattr(kind, "__name__", "")
+        for kind in types_in(*annotations)
+    ]
+    return crc32(msgspec.msgpack.encode(names))
 
 
 def check_fields(

@@ -22,7 +22,7 @@ from clusterconsensus.machine import base
 from clusterconsensus.machine.attributes import DECODE_ERRORS
 from clusterconsensus.machine.base import CHECKED_LEVEL, REJECTED, Machine, RejectedCallError
 from clusterconsensus.machine.encoder import Columns
-from clusterconsensus.machine.fields import encode_default, record_fields, types_in
+from clusterconsensus.machine.fields import encode_default, layout_of
 from clusterconsensus.machine.methods import SIGNATURE_KEY, Method, Signature
 from clusterconsensus.printable import printable
 from clusterconsensus.state import Codec, Context
@@ -88,7 +88,7 @@ class Guard:
             {name: method.signature for name, method in self._methods.items()},
         )
         self._layouts = {
-            name: f"{name}:{crc32(_encode([_layout(kind) for kind in types_in(annotation)]))}"
+            name: f"{name}:{layout_of(annotation)}"
             for name, annotation in self._attributes.annotations.items()
         }
         self.previous: Description | None = None
@@ -104,7 +104,7 @@ class Guard:
         except MemoryError:
             raise
         except Exception as error:
-            if context.level >= CHECKED_LEVEL and _is_call(change):
+            if context.level >= CHECKED_LEVEL and is_call(change):
                 raise self._mismatch(change[0], error) from error
             if isinstance(error, base.BIND_ERRORS):
                 raise base.invalid_call(self._machine, error) from None
@@ -117,7 +117,7 @@ class Guard:
         Arguments:
             has_checksum: Whether a recorded checksum will verify the result of the call.
         """
-        if not _is_call(change):
+        if not is_call(change):
             return
         name, args, named = change
         is_signed = SIGNATURE_KEY in named
@@ -200,12 +200,7 @@ class Guard:
         }
 
 
-def _layout(kind: Any) -> list[str]:
-    fields = record_fields(kind)
-    return [getattr(kind, "__name__", "")] if fields is None else [each.key for each in fields]
-
-
-def _is_call(change: Any) -> bool:
+def is_call(change: Any) -> bool:
     """Return whether some version of a class could accept a change."""
     match change:
         case [str(name), [*_], {}]:

@@ -47,6 +47,17 @@ class Signature(msgspec.Struct, frozen=True, array_like=True):
 decode_signature = msgspec.msgpack.Decoder(Signature).decode
 
 
+def check_order(written: Signature, current: Signature, count: int) -> None:
+    """Raise ``TypeError`` if ``count`` positional arguments would reach other parameters."""
+    before, now = written.positional, current.positional
+    for index, name in enumerate(now[:count]):
+        old = before[index] if index < len(before) else None
+        if old != name and (old is None or old in now or name in before):
+            raise TypeError(
+                f"the parameters have changed from ({', '.join(before)}) to ({', '.join(now)})"
+            )
+
+
 class Method:
     """A function that changes may call, with its annotations.
 
@@ -57,24 +68,26 @@ class Method:
     def __init__(self, function: Callable[..., Any], retired: Collection[str] = ()) -> None:
         self.function = function
         self._retired = retired
-        self._types: dict[str, Any] = hints_of(function, function.__qualname__)
-        self._returns: Any = self._types.pop("return", Any)
+        self.annotations: dict[str, Any] = hints_of(function, function.__qualname__)
+        self._returns: Any = self.annotations.pop("return", Any)
         self._returns_models = any(map(is_model, types_in(self._returns)))
-        self.takes_models = any(map(is_model, types_in(*self._types.values())))
+        self.takes_models = any(map(is_model, types_in(*self.annotations.values())))
         self._python = inspect.signature(function)
         parameters = list(self._python.parameters.values())[1:]
         for each in parameters:
-            if each.name in self._types and each.kind is each.VAR_POSITIONAL:
-                self._types[each.name] = GenericAlias(tuple, (self._types[each.name], ...))
-            elif each.name in self._types and each.kind is each.VAR_KEYWORD:
-                self._types[each.name] = GenericAlias(dict, (str, self._types[each.name]))
+            if each.name in self.annotations and each.kind is each.VAR_POSITIONAL:
+                self.annotations[each.name] = GenericAlias(
+                    tuple, (self.annotations[each.name], ...)
+                )
+            elif each.name in self.annotations and each.kind is each.VAR_KEYWORD:
+                self.annotations[each.name] = GenericAlias(dict, (str, self.annotations[each.name]))
         self.signature = Signature(
             [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD],
             {each.name: data for each in parameters if (data := encode_default(each.default))},
-            fields_in(*self._types.values()),
+            fields_in(*self.annotations.values()),
         )
         self.encoded_signature = msgspec.msgpack.encode(self.signature)
-        self._positional_types = [self._types.get(name) for name in self.signature.positional]
+        self._positional_types = [self.annotations.get(name) for name in self.signature.positional]
         self._simple_counts = set()
         """The numbers of positional arguments that make a valid call by themselves."""
         for count in range(len(self._positional_types) + 1):
@@ -99,7 +112,7 @@ class Method:
 
     def _convert(self, bound: inspect.BoundArguments) -> inspect.BoundArguments:
         for name, value in bound.arguments.items():
-            annotation = self._types.get(name)
+            annotation = self.annotations.get(name)
             if annotation is not None and annotation is not type(value):
                 bound.arguments[name] = convert(value, annotation)
         return bound
@@ -117,14 +130,7 @@ class Method:
             TypeError, msgspec.ValidationError: the call would fail or change its meaning.
         """
         if written is not None:
-            before, now = written.positional, self.signature.positional
-            for index, name in enumerate(now[: len(args)]):
-                old = before[index] if index < len(before) else None
-                if old != name and (old is None or old in now or name in before):
-                    raise TypeError(
-                        f"the parameters have changed from ({', '.join(before)}) to "
-                        f"({', '.join(now)})"
-                    )
+            check_order(written, self.signature, len(args))
             named = {**named, **self.changed_defaults(written, args, named)}
         bound = self._python.bind(machine, *args, **named)
         plain = dict(bound.arguments)

@@ -41,9 +41,12 @@ class SendWindow:
         host: The running member; ``window_bytes`` is the most that is ever on its way.
     """
 
-    def __init__(self, host: Host) -> None:
+    def __init__(
+        self, host: Host, screen: Callable[[messages.Group], messages.Group] = lambda group: group
+    ) -> None:
         settings = host.settings
         self._host = host
+        self._screen = screen
         self._least = min(LEAST_BYTES, settings.window_bytes)
         self._most = settings.window_bytes
         self._size = self._least
@@ -61,7 +64,7 @@ class SendWindow:
     def send(self, leader: Incarnation, attempt: int, group: messages.Group, size: int) -> None:
         """Have whoever leads append a group: this member's own core, or another member."""
         if leader == ITSELF:
-            self._host.enter(events.SubmitLocal(attempt, group))
+            self._host.enter(events.SubmitLocal(attempt, self._screen(group)))
         else:
             self._host.messenger.send(leader, messages.Submit(attempt, group))
         self._sent += size

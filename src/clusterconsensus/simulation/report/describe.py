@@ -17,6 +17,7 @@ from clusterconsensus.consensus.messages import (
     Identify,
     Identity,
     JoinAsk,
+    MachineInterface,
     MembershipReply,
     Message,
     OpenClientSession,
@@ -167,6 +168,8 @@ def _describe_request(message: Message, show: Show) -> str:
             return f"SubmitReply {_verdict(message.refusal)} {outcomes}".rstrip()
         case OpenSession():
             return "OpenSession"
+        case MachineInterface():
+            return "MachineInterface"
         case FormAsk():
             return "FormAsk"
         case FormTell():
