@@ -1,11 +1,11 @@
-"""What a client that is no member can ask of any member, as plain data.
+"""The calls that an external client can make to any member, as plain data.
 
-Each call is a struct, tagged by its name, so that it travels as JSON or in any other form; what
-comes back is plain data too. Every call needs one of three *permissions*. A call that fails is
-answered with a ``Failure``, from which a client makes the very error that the participant raised.
+Each call is a struct tagged with its name, so that it can be sent as JSON or in any other format.
+Results are plain data too. Every call needs one of three *permissions*. A failed call returns a
+``Failure``, from which the client rebuilds the error that the participant raised.
 
-Changes, questions and answers are what JSON can hold. A codec with types of its own is given a
-change as it would arrive from its own MessagePack: a dict for a dataclass or a Struct.
+Changes, queries and results must be representable in JSON. A typed codec receives a change as
+untyped MessagePack would decode it: a dict for a dataclass or a Struct.
 """
 
 from __future__ import annotations
@@ -42,18 +42,18 @@ MAX_NESTED = 250_000
 MAX_FIELDS = 500_000
 """Fields of all objects in one request of a client."""
 PIECE_BYTES = 256 * 1024
-"""They are counted in pieces of this size, until there are too many."""
+"""Both are counted in chunks of this size, so that counting can stop early."""
 
 
 class Permission(StrEnum):
-    """What a client may be allowed to do. None of them includes another."""
+    """A client's permission. None includes another."""
 
     SUBMIT = "submit"
-    """Have changes applied."""
+    """Submit changes."""
     READ = "read"
-    """Ask the state and the status, and hear events."""
+    """Query the state and the status, and receive events."""
     ADMIN = "admin"
-    """Change who belongs to the cluster and who leads; take snapshots."""
+    """Change the membership and the master, and take snapshots."""
 
 
 class _Call(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag=str.lower):
@@ -62,12 +62,12 @@ class _Call(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Submit(_Call, frozen=True, kw_only=True, omit_defaults=True):
-    """Apply changes, exactly once, as one atomic batch. Answer: a list with a ``Result`` for each.
+    """Apply changes exactly once, as one atomic batch. Returns a ``Result`` for each.
 
-    With ``session`` and ``number`` the call may be repeated, at any member, and is still applied
-    once: the session is one that ``OpenSession`` gave; the numbers are the client's own, from 1,
-    and each is used for one batch. The client has the answers of all numbers below ``acked_below``,
-    so that they can be forgotten.
+    With ``session`` and ``number`` the call may be repeated at any member, and is still applied
+    once. The session comes from ``OpenSession``. The client numbers its batches from 1, and must
+    not use a number for two different batches. ``acked_below`` lets the cluster forget the results
+    of all lower numbers.
     """
 
     changes: list[Any]
@@ -77,24 +77,23 @@ class Submit(_Call, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class OpenSession(_Call, frozen=True, kw_only=True):
-    """Begin a session, in which submits can be repeated safely. Answer: its number.
+    """Open a session, in which submits can be repeated safely. Returns its number.
 
-    It ends when it was not used for ``session_expiry_seconds``. ``client`` is a name of the
-    client's own choice that no other client uses; a client has one session at a time.
+    Every call gets a session of its own, which normally replaces the previous one with the same
+    ``client`` name. A session expires when it is unused for ``session_expiry_seconds``.
     """
 
     client: str
 
 
 class CloseSession(_Call, frozen=True, kw_only=True):
-    """End a session that the client needs no more. Answered at once; if it gets lost, the session
-    ends when it was idle for long."""
+    """End a session. Returns at once; if the request is lost, the session expires later."""
 
     session: int
 
 
 class Read(_Call, frozen=True, kw_only=True):
-    """Ask the state, by its method ``query(question)``. Answer: what that returns."""
+    """Call the state's ``query(question)``, and return its result."""
 
     question: Any = None
     consistency: Literal["linearizable", "lease", "local"] = "linearizable"
@@ -102,12 +101,11 @@ class Read(_Call, frozen=True, kw_only=True):
 
 
 class Status(_Call, frozen=True, kw_only=True):
-    """Everything an operator asks first, of the member that is asked. Answer: ``Status`` as a
-    dict."""
+    """Return the ``Status`` of the receiving member as a dict."""
 
 
 class Ping(_Call, frozen=True, kw_only=True):
-    """Prove that a master leads a quorum now. Answer: how many seconds that took."""
+    """Verify that a master has a quorum now. Returns the seconds that this took."""
 
 
 class Add(_Call, frozen=True, kw_only=True):
@@ -168,12 +166,11 @@ class Transfer(_Call, frozen=True, kw_only=True):
 
 
 class Elect(_Call, frozen=True, kw_only=True):
-    """``Participant.start_election``, on the member that is asked."""
+    """``Participant.start_election`` on the receiving member."""
 
 
 class Snapshot(_Call, frozen=True, kw_only=True):
-    """``Participant.snapshot``, on the member that is asked. Answer: ``SnapshotTaken`` as a
-    dict."""
+    """``Participant.snapshot`` on the receiving member. Returns ``SnapshotTaken`` as a dict."""
 
 
 Call = (
@@ -194,7 +191,7 @@ Call = (
     | Elect
     | Snapshot
 )
-"""Any call. Those whose answer is not named return nothing."""
+"""Any call. Those without a documented result return None."""
 
 _PERMISSIONS: dict[type[Any], Permission] = {
     Submit: Permission.SUBMIT,
@@ -207,16 +204,16 @@ _PERMISSIONS: dict[type[Any], Permission] = {
 
 
 def permission(call: Call | type[Any]) -> Permission:
-    """Which permission a call, or a kind of call, needs."""
+    """Return the permission that a call, or a kind of call, needs."""
     kind = call if isinstance(call, type) else type(call)
     return _PERMISSIONS.get(kind, Permission.ADMIN)
 
 
 def demand(call: Call | type[Any], held: frozenset[Permission]) -> None:
-    """Let a call pass for whoever holds these permissions.
+    """Check that a caller with these permissions may make a call.
 
     Raises:
-        DeniedError: the one that it needs is not among them.
+        DeniedError: the needed permission is missing.
     """
     demand_all({permission(call)}, held)
 
@@ -263,7 +260,7 @@ def _exceeds(text: bytes | bytearray, marks: bytes, limit: int) -> bool:
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):
-    """How a call failed: the attributes of a ``ConsensusError``, as data."""
+    """The attributes of a ``ConsensusError``, as data."""
 
     code: str
     detail: str
@@ -272,12 +269,13 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True):
     kind: str = ""
     """For an error out of ``State.apply``: the name of the exception's class."""
     without_effect: bool | UnsetType = UNSET
-    """Whether this very call surely did nothing, although the outcome of its number is unknown: who
-    asks for the first time knows then that the change was not applied."""
+    """Whether this attempt certainly had no effect, although the outcome of its number is unknown.
+    If it was the first attempt, the change was not applied.
+    """
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What became of one change: what ``State.apply`` returned, or how it failed."""
+    """The outcome of one change: the result of ``State.apply``, or its error."""
 
     value: Any = None
     error: Failure | None = None
@@ -291,7 +289,7 @@ _BY_CODE: dict[str, type[ConsensusError]] = {
 
 
 def _kind_of(code: str, above: type[ConsensusError]) -> type[ConsensusError] | None:
-    """The class with a code, among those that a program has defined itself."""
+    """Find the error class with a code among those defined outside ``errors``."""
     for kind in above.__subclasses__():
         found = kind if kind.code == code else _kind_of(code, kind)
         if found is not None:
@@ -300,8 +298,9 @@ def _kind_of(code: str, above: type[ConsensusError]) -> type[ConsensusError] | N
 
 
 def reason(error: ConsensusError) -> ConsensusError:
-    """What names the trouble, by its code and status: a refusal rather than that for its sake the
-    outcome of a number stays unknown."""
+    """Return the error that determines the code and status: the refusal, if one is why an outcome
+    remains unknown.
+    """
     if type(error) is OutcomeUnknownError and error.refusal is not None:
         return error.refusal
     return error
@@ -315,11 +314,11 @@ TROUBLE = (
     UnsupportedError,
     WrongLoopError,
 )
-"""These are about the member that was asked; every other error is about what it was asked for."""
+"""Faults of the receiving member. Every other error concerns the request."""
 
 
 def failure(error: ConsensusError) -> Failure:
-    """An error as data."""
+    """Convert an error to data."""
     if isinstance(error, OutcomeUnknownError) and error.refusal is not None:
         told = reason(error)
         return Failure(
@@ -342,8 +341,9 @@ def failure(error: ConsensusError) -> Failure:
 
 
 def error(told: Failure) -> ConsensusError:
-    """The error that a failure tells of. One of an unknown code, from a later version, becomes an
-    ``OutcomeUnknownError`` unless it says that nothing was applied."""
+    """Rebuild an error. An unknown code, from a later version, becomes an ``OutcomeUnknownError``
+    unless the failure states that nothing was applied.
+    """
     kind = _BY_CODE.get(told.code) or _kind_of(told.code, ConsensusError)
     if kind is ApplyError:
         return ApplyError(told.kind, told.detail)

@@ -1,20 +1,19 @@
-"""The admin listener: its paths, who may ask for them, and from where.
+"""The admin listener: its routes and their access rules.
 
 ==============  ====================================================================================
 ``/``           the page
-``/livez``      whether the process need not be started anew
+``/livez``      whether the process is healthy or must be restarted
 ``/readyz``     whether it can serve
 ``/metrics``    for Prometheus
 ``/status``     ``Participant.status()`` of each participant here, as JSON
 ``/watch``      the whole cluster as a stream of events; see ``event_stream``
-``/snapshot``   a fresh snapshot of the state, as a file; for who may change the cluster
+``/snapshot``   a fresh snapshot of the state, as a file; needs the permission ``admin``
 ``/_clusterc``  the calls of clients; see ``transport.client_protocol``
 ==============  ====================================================================================
 
-**Browsers.** Any page that a browser shows can send requests to this host. So the page here asks
-its own listener only; nothing may be read from elsewhere; what changes something is refused to
-browsers; and a plain listener on the loopback interface answers only who asks for that by its name,
-because the owner of another name could point it at this host.
+**Browsers.** Any web page can send requests to this host. Therefore the admin page contacts only
+its own listener, other origins cannot read responses, and browsers cannot make changes. A loopback
+listener without TLS accepts only loopback names, to prevent DNS rebinding.
 """
 
 from __future__ import annotations
@@ -60,9 +59,9 @@ if TYPE_CHECKING:
     from clusterconsensus.store.embedded import StoreOnParticipant
 
 MAX_PROBING = 64
-"""Connections of those who have no certificate."""
+"""Connections at the probe address, which needs no certificate."""
 MAX_WATCHING = 64
-"""Pages and terminals that look at once; more are told to come back later."""
+"""Concurrent event streams of pages and terminals; further ones get a 503."""
 
 PAGE = {
     "": ("index.html", "text/html"),
@@ -87,32 +86,31 @@ HEADERS = {
 
 
 class Admin:
-    """Lets people and programs look at participants of this process, and change their clusters.
+    """An HTTP listener for monitoring, administering and using this process's participants.
 
     ::
 
         async with participant, Admin(participant, address="127.0.0.1:7200"):
             ...
 
-    Entered before its participants it answers probes while they start. ``app`` is an ASGI
-    application, for a server that there is already: mount it, and leave out ``address``.
+    If it is entered before its participants, it serves probes while they start. To use an existing
+    server, mount the ASGI application ``app`` and omit ``address``.
 
     Arguments:
-        participants: One or more, or stores, each of another cluster.
+        participants: One or more participants or stores, each of a different cluster.
         address: Where to listen, ``"host:port"``; None for ``app`` alone.
-        tls: Certificates. A client's tell what it may do (``calls.Permission``); without TLS
-            everybody may do everything.
-        plain_text: Without ``tls`` only a loopback address is taken; True takes any.
-        probe_address: Another address where only ``/livez``, ``/readyz`` and ``/metrics`` are
-            answered, in plain text: for those who have no certificate.
-        others: Where the admin listeners of other members are, by id, ``"host:port"`` each. Of
-            those that are not named here it is taken to be at the host of the member, with the same
-            port as this one.
+        tls: Certificates. A client's certificate determines its ``calls.Permission``; without TLS
+            every client has all of them.
+        plain_text: Allow a non-loopback address without ``tls``.
+        probe_address: A second address that serves only ``/livez``, ``/readyz`` and ``/metrics``,
+            without TLS.
+        others: The ``"host:port"`` of other members' admin listeners, by id. The default is the
+            member's host with this listener's port.
 
     Raises:
         SettingsError: no participant, or two of one cluster.
-        TransportError: an address cannot be parsed, a file of ``tls`` cannot be used, or plain text
-            was not asked for.
+        TransportError: an address is invalid or needs ``plain_text``, or a file of ``tls`` cannot
+            be used.
     """
 
     def __init__(
@@ -160,7 +158,7 @@ class Admin:
 
     @property
     def address(self) -> str | None:
-        """Where it listens, with the port that is really used."""
+        """The listening address, with the actual port."""
         return None if self._address is None else self._listeners[0].address
 
     async def __aenter__(self) -> Self:
@@ -219,7 +217,7 @@ class Admin:
         *,
         members: Callable[[Request, Tls, frozenset[str]], bool] = lambda *_: False,
     ) -> Callable[[Request], Awaitable[Response]]:
-        """For those who may make such a call, and for those of whom ``members`` says so."""
+        """Restrict a route to clients that may make the call ``like``, or pass ``members``."""
 
         async def guarded(request: Request) -> Response:
             try:
@@ -234,7 +232,7 @@ class Admin:
         return guarded
 
     def _is_member(self, request: Request, tls: Tls, names: frozenset[str]) -> bool:
-        """Whether a certificate speaks for a member of the very cluster that is asked for."""
+        """Return whether a certificate is issued to a member of the requested cluster."""
         seats = _members_of(self._asked(request).participant)
         return any(tls.speaks_for(names, seat.id) for seat in seats)
 
@@ -259,14 +257,16 @@ class Admin:
 
     async def _snapshot(self, request: Request) -> Response:
         if request.headers.get("sec-fetch-site") in ("cross-site", "same-site"):
-            raise DeniedError("a browser asks for this on behalf of another page, which may not")
+            raise DeniedError(
+                "a browser requested this on behalf of another page, which is not allowed"
+            )
         participant = self._asked(request).participant
-        await participant.ping_master()  # then it holds all that was acknowledged before
+        await participant.ping_master()  # so that the snapshot has every acknowledged change
         taken = await participant.snapshot()
         return FileResponse(taken.path, media_type="application/octet-stream")
 
     def _asked(self, request: Request) -> History:
-        """Of the cluster that a request names, or of the first one.
+        """Return the history of the requested cluster, by default the first.
 
         Raises:
             SettingsError: there is none of that name.
@@ -281,20 +281,22 @@ class Admin:
         asked = request.query_params
         history = self._asked(request)
         if self._closing is None or self._closing.done() or len(self._watches) >= MAX_WATCHING:
-            text = f"{len(self._watches)} look already, or the listener is not running\n"
+            text = (
+                f"{len(self._watches)} streams are already open, or the listener is not running\n"
+            )
             return PlainTextResponse(text, 503)
 
         async def relay(put: Put) -> None:
             if "alone" in asked:
                 return
-            relaying = await asyncio.to_thread(_relaying)  # the member goes on meanwhile
+            relaying = await asyncio.to_thread(_relaying)  # without blocking the member
             others = partial(self._streams_of, history.participant)
             await relaying.relay_all(history, others, self._tls, self._client_context, put)
 
         return EventStreamResponse(history, relay, self._closing, self._watches)
 
     def _streams_of(self, participant: Participant[Any]) -> dict[str, str]:
-        """Where the other members of a cluster tell of themselves."""
+        """Return the URLs of the other members' event streams."""
         scheme = "http" if self._tls is None else "https"
         found = {}
         for seat in _members_of(participant):
@@ -304,7 +306,7 @@ class Admin:
         return found
 
     def _beside(self, member_address: str) -> str:
-        """The host of a member with the port of this listener; empty where there is no such."""
+        """Return a member's host with this listener's port, or "" if either is unknown."""
         if self.address is None:
             return ""
         try:
@@ -315,14 +317,14 @@ class Admin:
 
 
 def _relaying() -> ModuleType:
-    """Imported for the first one who looks, because it takes a fifth of a second."""
+    """Import the relay on first use, because that takes a fifth of a second."""
     from clusterconsensus.admin import relay as relaying
 
     return relaying
 
 
 def _members_of(participant: Participant[Any]) -> tuple[Seat | Member, ...]:
-    """Who belongs to its cluster; or, for one that has lost its disk or is new, who should."""
+    """Return the cluster's members, or the configured ones if the participant has no data."""
     try:
         return participant.status().members or participant.listed
     except ParticipantClosedError:
@@ -330,8 +332,9 @@ def _members_of(participant: Participant[Any]) -> tuple[Seat | Member, ...]:
 
 
 def _is_any_known(_: Request, tls: Tls, names: frozenset[str]) -> bool:
-    """Whether a certificate speaks for some member or client. Who probes a host often has that of
-    the member, also while the participant has not started and knows no members."""
+    """Return whether a certificate is issued to any member or client. Probes often use the
+    member's, even before the participant has started and knows its members.
+    """
     return tls.name_shown(names, "") is not None or bool(tls.permissions(names))
 
 

@@ -91,7 +91,7 @@ class Client:
     async def aclose(self) -> None:
         """End the session and close the connections.
 
-        Calls under way end with an error, and their changes may be applied.
+        Calls in flight fail, and their changes may still be applied.
         """
         await self._channel.aclose()
 
@@ -103,7 +103,7 @@ class Client:
         Raises:
             ApplyError: ``State.apply`` raised.
             NotAppliedError: it was not applied and never will be.
-            OutcomeUnknownError: no answer came in time; see ``retry``.
+            OutcomeUnknownError: the request timed out; see ``retry``.
 
         **Cancellation**: the change may be applied, or may yet be.
         """
@@ -117,8 +117,8 @@ class Client:
     ) -> list[Any]:
         """Apply several changes, once, as one atomic batch.
 
-        Returns what each returned, with an ``ApplyError`` in the place of one that raised.
-        Otherwise as ``submit``.
+        Returns the result of each change, or an ``ApplyError`` for one that raised. Errors and
+        cancellation are as for ``submit``.
         """
         held = list(changes)
         if not held:
@@ -127,14 +127,14 @@ class Client:
         return decode_results(await self._channel.session.submit(held, deadline))
 
     async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> list[Any]:
-        """Ask again for the outcome of a submit; it is applied now if it was not.
+        """Find out the outcome of a submit. It is applied now if it was not applied before.
 
         Returns:
             As ``submit_all``, also for a single change.
 
         Raises:
-            SessionExpiredError: too much time has passed, or too many submits, to tell.
-            OutcomeUnknownError: no answer came in time again.
+            SessionExpiredError: the cluster no longer remembers the outcome.
+            OutcomeUnknownError: the request timed out again.
         """
         found: list[Any] = await answer_to(error, lambda: self._retry(error, timeout))
         return found
@@ -143,7 +143,7 @@ class Client:
         deadline = self._channel.deadline(timeout)
         return decode_results(await self._channel.session.retry(error, deadline))
 
-    # -- questions
+    # -- queries
 
     async def read(
         self,
@@ -153,10 +153,9 @@ class Client:
         max_staleness_seconds: float | None = None,
         timeout: float | None = None,
     ) -> Any:
-        """Ask the state by its method ``query(question)``, and return what that returns.
+        """Call the state's ``query(question)``, and return its result.
 
-        **Consistency**: as ``Participant.read``; a local read is answered by the member that
-        happens to be asked.
+        **Consistency**: as for ``Participant.read``. Any member may serve a local read.
         """
         call = calls.Read(
             question=question,
@@ -166,12 +165,12 @@ class Client:
         return await self.call(call, timeout=timeout)
 
     async def status(self, *, timeout: float | None = None) -> dict[str, Any]:
-        """``Participant.status`` of the member that happens to be asked, as a dict."""
+        """Return ``Participant.status`` of the member that responds, as a dict."""
         found: dict[str, Any] = await self.call(calls.Status(), timeout=timeout)
         return found
 
     async def ping_master(self, *, timeout: float | None = None) -> float:
-        """Prove that a master leads a quorum now; returns how many seconds that took there."""
+        """Verify that a master has a quorum now, and return the seconds that this took."""
         return float(await self.call(calls.Ping(), timeout=timeout))
 
     # -- the cluster
@@ -238,13 +237,13 @@ class Client:
         found: dict[str, Any] = await self.call(calls.Snapshot(), timeout=timeout)
         return found
 
-    # -- how
+    # -- any call
 
     async def call(self, call: Call, *, timeout: float | None = None) -> Any:
-        """Make any call of ``clusterconsensus.calls`` and return its answer as plain data.
+        """Make any call of ``clusterconsensus.calls``, and return its result as plain data.
 
         Raises:
-            ConsensusError: as the method of ``Participant`` that does the same.
+            ConsensusError: as the corresponding method of ``Participant``.
         """
         deadline = self._channel.deadline(timeout)
         return msgspec.json.decode((await self._channel.call(call, deadline)).body)

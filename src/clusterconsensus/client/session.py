@@ -135,7 +135,8 @@ class ClientSession:
         except TimeoutError:
             raise NoMasterError("timed out waiting for this client's session to open") from None
         try:
-            self.id = self.id or await self._open(deadline)
+            if not self.id:  # unless another task opened it meanwhile
+                self.id = await self._open(deadline)
             return self.id
         finally:
             self._opening.release()

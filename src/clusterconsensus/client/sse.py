@@ -1,4 +1,4 @@
-"""Hears the server-sent events of another process."""
+"""Reads the server-sent events of an admin listener."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ except ModuleNotFoundError as missing:
 CONNECT_SECONDS = 2.0
 MAX_REFUSAL_BYTES = 4096
 MAX_EVENT_BYTES = 4 * 1024 * 1024
-"""The longest event that is taken."""
+"""The size limit of one event."""
 
 
 class _MemberConnector(aiohttp.TCPConnector):
-    """Connects to members only: a client of the cluster has a good certificate, too."""
+    """A connector that accepts only members: clients have valid certificates too."""
 
     def __init__(self, tls: Tls, context: ssl.SSLContext) -> None:
-        context.check_hostname = False  # a member is who it is wherever it runs (I5)
+        context.check_hostname = False  # a member's identity does not depend on its host (I5)
         super().__init__(ssl=context)
         self._tls = tls
 
@@ -46,16 +46,16 @@ class _MemberConnector(aiohttp.TCPConnector):
         names = names_in(transport.get_extra_info("peercert") if transport else None)
         if self._tls.name_shown(names, "") is None:
             connection.close()
-            raise ConnectError("its certificate speaks for no member")
+            raise ConnectError("its certificate is not issued to a member")
         return connection
 
 
 def session_to_members(tls: Tls | None, context: ssl.SSLContext | None) -> aiohttp.ClientSession:
-    """A session in the running loop; with TLS it speaks to nobody but members.
+    """Create a session in the running loop. With TLS it connects only to members.
 
     Arguments:
         tls: Certificates; None for plain HTTP.
-        context: What ``tls.client_context()`` gave, when the files were first looked at.
+        context: The result of an earlier ``tls.client_context()``.
     """
     if tls is None or context is None:
         return aiohttp.ClientSession()
@@ -63,10 +63,10 @@ def session_to_members(tls: Tls | None, context: ssl.SSLContext | None) -> aioht
 
 
 class FollowError(Exception):
-    """A stream cannot be had, or broke; the message says why.
+    """A stream could not be opened, or broke.
 
     Arguments:
-        refusal: What the listener has answered, if it has refused the request.
+        refusal: The listener's error, if it refused the request.
     """
 
     def __init__(self, text: str, refusal: ConsensusError | None = None) -> None:
@@ -75,16 +75,16 @@ class FollowError(Exception):
 
 
 class ExpiredError(FollowError):
-    """The certificate of whoever listens there has expired."""
+    """The listener's certificate has expired."""
 
 
 async def follow(
     session: aiohttp.ClientSession, url: str, asked: Mapping[str, str]
 ) -> AsyncIterator[bytes]:
-    """The events of a listener's stream, each as it came, until it ends.
+    """Yield the raw events of a listener's stream until it ends.
 
     Raises:
-        FollowError: it does not answer, refuses, or has fallen silent.
+        FollowError: the listener is unreachable, refused the request, or timed out.
     """
     limits = aiohttp.ClientTimeout(
         total=None, sock_connect=CONNECT_SECONDS, sock_read=3 * KEEP_ALIVE_SECONDS
@@ -115,20 +115,20 @@ def _refused(status: int, said: bytes) -> FollowError:
 
 
 def _cause_of(error: Exception) -> OSError | None:
-    """Why there is no connection; None if there was one."""
+    """Return the error that prevented a connection, or None if one was made."""
     return error.os_error if isinstance(error, aiohttp.ClientConnectorError) else None
 
 
 def reason_of(error: Exception) -> str:
-    """Why a request failed, in a few words."""
+    """Describe briefly why a request failed."""
     if isinstance(error, aiohttp.ServerDisconnectedError) or (
         isinstance(error, aiohttp.ClientOSError) and error.errno == errno.ECONNRESET
-    ):  # either may come when a listener hangs up on a request that it has not read
-        return "closes the connection without an answer: it wants TLS, or another certificate"
+    ):  # either occurs when a listener closes a connection with an unread request
+        return "closed the connection without a response: it wants TLS, or another certificate"
     if isinstance(error, aiohttp.ClientResponseError) and "Bad status line" in error.message:
-        return "does not speak HTTP: is it where members talk? The admin listener is elsewhere"
+        return "does not speak HTTP: is this the port for members instead of the admin listener?"
     cause = _cause_of(error)
     if isinstance(cause, ssl.SSLError):
-        return f"the TLS handshake fails: {tls.reason_of(cause)}"
+        return f"the TLS handshake failed: {tls.reason_of(cause)}"
     code = None if cause is None else cause.errno
     return os.strerror(code) if code else str(error) or type(error).__name__

@@ -174,28 +174,28 @@ def _result(found: object) -> calls.Result:
     try:
         return calls.Result(value=plain(found))
     except TypeError as error:
-        # It was applied, and the client must hear that, whatever becomes of the answer.
-        unspeakable = ApplyError(type(found).__name__, f"the result has no plain form: {error}")
-        return calls.Result(error=calls.failure(unspeakable))
+        # The client must learn that the change was applied, even without its result.
+        failure = ApplyError(type(found).__name__, f"the result has no plain form: {error}")
+        return calls.Result(error=calls.failure(failure))
 
 
 _PLAIN = frozenset((str, int, float, bool, type(None)))
 
 
 def plain(value: object) -> Any:
-    """A value as JSON holds it: a struct as its named fields, bytes in base64.
+    """Convert a value to JSON's types: a struct to its named fields, bytes to base64.
 
     Raises:
-        TypeError: it holds something that has no such form.
+        TypeError: the value contains something that JSON cannot represent.
     """
     if type(value) in _PLAIN:
         return value
     if isinstance(value, msgspec.Struct):
         return {name: plain(getattr(value, name)) for name in value.__struct_fields__}
     if isinstance(value, dict):
-        return {str(key): plain(held) for key, held in value.items()}
+        return {str(key): plain(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        if _PLAIN.issuperset(map(type, value)):  # many times quicker where there are very many
+        if _PLAIN.issuperset(map(type, value)):  # much faster for long lists
             return list(value)
-        return [plain(held) for held in value]
+        return [plain(item) for item in value]
     return msgspec.to_builtins(value, str_keys=True)

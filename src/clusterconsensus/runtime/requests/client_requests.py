@@ -1,18 +1,17 @@
-"""Requests of clients that are no members, in sessions of their own (X6).
+"""Relays the requests of external clients, which have their own sessions (X6).
 
-Such a client may lose the answer, or the member that it asked, and repeat its request anywhere: the
-session table finds the repetition, as it does for members. This member only carries: it sends the
-request to whoever leads, again when no answers come and to every new master, until the entry that
-holds it is applied. Whether the client still listens then makes no difference.
+A client may lose a response or its member, and repeat the request at any member. The session table
+detects the repetition, as it does for members. This member sends the request to the master, and
+resends it after a timeout and to every new master, until its entry is applied. It continues even if
+the client has disconnected.
 
-A request that was sent once is never called *not applied*, whatever was answered to single
-sendings: the client has a better way to find out than this member's memory, which is to repeat it.
-So a master need not remember which sendings it refused; they have negative numbers, which tells
-them from a member's own.
+A request that was sent is never reported as *not applied*, even if single attempts were refused:
+the client finds out more reliably by repeating it. A master therefore need not remember which
+attempts it refused. Their negative numbers distinguish them from a member's own.
 
-That the session is gone is believed of what this member applies itself, in order: had an earlier
-sending been executed, it would have seen that first. Only where a snapshot took the place of
-entries, it cannot know.
+This member concludes that a session has ended only from entries that it applies itself, in order,
+because it would have seen an earlier successful attempt first. It cannot know if a snapshot
+replaced those entries.
 """
 
 from __future__ import annotations
@@ -50,14 +49,14 @@ from clusterconsensus.runtime.requests.flow_control import (
 )
 
 CLIENT_WINDOW = 64
-"""How many numbers behind the newest one a client may still repeat, and so have under way."""
+"""How many of its latest numbers a client may repeat, and thus have in flight."""
 
 NONCE_STEP = 1_000_000_000
-"""By how much a refused nonce grows at least: a second."""
+"""The smallest increase of a refused nonce: one second."""
 
 
 class _Waiting:
-    """One request, or the opening of one session, and who waits for it here."""
+    """A pending submit or session opening, with the futures of its callers."""
 
     __slots__ = (
         "deadline",
@@ -73,24 +72,24 @@ class _Waiting:
 
     def __init__(self, send: Callable[[Incarnation, int], None], number: int, size: int) -> None:
         self.send = send
-        """Sends it to a member under a number."""
+        """Sends the request to a member under a number."""
         self.number = number
         self.size = size
         self.futures: list[asyncio.Future[bytes]] = []
         self.made_at = self.deadline = self.since = -math.inf
-        """``since`` is when it was sent; if it was refused, when it goes again."""
+        """``since`` is the time of sending, or after a refusal the time of the next attempt."""
         self.was_sent = False
         self.was_skipped = False
         """Whether it may have been executed in an entry that this member never applied."""
 
 
 class ClientRequests:
-    """What one running participant carries for clients.
+    """The requests that one running participant relays for clients.
 
     Arguments:
         host: The running member.
-        window: Bounds what is on its way.
-        latency_seconds: Is given the time from each request to its outcome.
+        window: Limits the bytes in flight.
+        latency_seconds: Records the time from each request to its outcome.
     """
 
     def __init__(self, host: Host, window: SendWindow, latency_seconds: Histogram) -> None:
@@ -104,24 +103,24 @@ class ClientRequests:
         self._waiting: dict[tuple[int, int] | str, _Waiting] = {}
         """By session and number, or by the owner of the session that is to be opened."""
         self._keys: dict[int, tuple[int, int]] = {}
-        """Of the requests, by the number that each was sent under."""
+        """The keys of the requests, by the number that each was sent under."""
         self.pending_bytes = 0
         self.failed = 0
-        """Requests whose client was told an error, because nobody knew an outcome."""
+        """The number of requests that failed without an outcome."""
         self._latency_seconds = latency_seconds
-        # Where each of them stands, so that a turn looks only at those that it has to do with. A
-        # plain dict takes the longer to find its first item the more were taken out before it.
+        # One queue per state, so that a driver iteration visits only the requests that are due. A
+        # plain dict gets slower at finding its first item as items are removed from the front.
         self._unsent: OrderedDict[tuple[int, int] | str, _Waiting] = OrderedDict()
-        """To be sent in the next turn."""
+        """To be sent in the next driver iteration."""
         self._sent: OrderedDict[tuple[int, int] | str, _Waiting] = OrderedDict()
-        """Not answered yet, the one first that was sent first."""
+        """Awaiting a response, oldest first."""
         self._refused: OrderedDict[tuple[int, int] | str, _Waiting] = OrderedDict()
-        """To be sent again after a pause, the one first that was refused first."""
+        """To be resent after a pause, oldest first."""
         self._timer = RetransmissionTimer(settings.retry_seconds, clock)
         self._next_deadline = math.inf
-        """Nobody's time is up before."""
+        """No request times out before this."""
         self._next_number = -host.first_number
-        """Downwards: negative numbers tell these from a member's own (X4)."""
+        """Counts down: negative numbers distinguish these from a member's own (X4)."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -139,10 +138,10 @@ class ClientRequests:
         number in the table, as text.
 
         Arguments:
-            secret: What the client's own number is made of, if the master keeps such.
+            secret: The basis of the number that the client gets, if the master supports secrets.
 
         Raises:
-            OverloadedError: too much waits already.
+            OverloadedError: too many requests are pending.
         """
         assert not self.is_opening(client), "two clients would share a session"
 
@@ -164,14 +163,14 @@ class ClientRequests:
         timeout: float | None,
         acked_below: int = 0,
     ) -> asyncio.Future[bytes]:
-        """Carry a request, and return the future of its outcome.
+        """Relay a request, and return the future of its outcome.
 
         Arguments:
-            session: Its number in the table.
+            session: The session's number in the table.
             acked_below: The client has the outcomes of all requests below this one.
 
         Raises:
-            OverloadedError: too much waits already.
+            OverloadedError: too many requests are pending.
         """
         acked_below = min(number, max(acked_below, number - CLIENT_WINDOW, 0))
         group = Group(session, acked_below, number, 1, encode_requests([request]))
@@ -198,12 +197,13 @@ class ClientRequests:
         if waiting is None:
             if len(self._waiting) >= settings.max_pending_changes:
                 raise OverloadedError(
-                    f"{len(self._waiting)} requests of clients wait already (max_pending_changes)"
+                    f"{len(self._waiting)} client requests are already pending "
+                    "(max_pending_changes)"
                 )
             if self.pending_bytes + size > settings.max_pending_bytes:
                 raise OverloadedError(
-                    f"{self.pending_bytes} bytes of clients' changes wait already, {size} more "
-                    f"exceed max_pending_bytes ({settings.max_pending_bytes})"
+                    f"{self.pending_bytes} bytes of clients' changes are pending; {size} more "
+                    f"would exceed max_pending_bytes ({settings.max_pending_bytes})"
                 )
             waiting = self._waiting[key] = self._unsent[key] = _Waiting(send, number, size)
             waiting.made_at = self._clock()
@@ -219,14 +219,14 @@ class ClientRequests:
     # -- sending
 
     def on_leader(self) -> None:
-        """Somebody else leads, or nobody: the next one is sent everything."""
+        """Requeue all requests for the next master."""
         self._window.on_ended(sum(waiting.size for waiting in self._sent.values()))
         self._unsent = OrderedDict(self._waiting)
         self._sent.clear()
         self._refused.clear()
 
     def flush(self) -> None:
-        """Send what was not sent lately, as far as the window takes it, if somebody leads."""
+        """Send the requests that are due, if there is a master and the window has room."""
         leader = self._host.leader
         if leader is None or not self._waiting:
             return
@@ -243,7 +243,7 @@ class ClientRequests:
             leaving.append(key)
             waiting.send(leader, waiting.number)
             waiting.was_sent = True
-            # Read behind it, to be compared with how long the queue has been waiting.
+            # Read the clock after sending, for comparison with the age of the send queue.
             waiting.since = self._clock()
             self._sent[key] = waiting
         for key in leaving:
@@ -252,7 +252,7 @@ class ClientRequests:
     def _take_unanswered(
         self, leader: Incarnation, now: float
     ) -> list[tuple[tuple[int, int] | str, _Waiting]]:
-        """Take out what was sent and not answered for long, to send it again."""
+        """Remove and return the overdue requests, so that they can be resent."""
         waits = self._host.messenger.backlog_seconds(leader)
         lost = _due(self._sent, now - max(self._settings.retry_seconds, waits))
         self._window.on_ended(sum(waiting.size for _, waiting in lost))
@@ -262,13 +262,13 @@ class ClientRequests:
 
     @property
     def _sent_again_at(self) -> float:
-        """When what was sent and not answered is sent again."""
+        """The time of the next retransmission."""
         for waiting in islice(self._sent.values(), 1):
             return self._timer.expires(waiting.number, waiting.since)
         return math.inf
 
     def on_refused(self, number: int) -> None:
-        """Whoever was asked did not take it: ask again soon."""
+        """Schedule a refused request to be resent soon."""
         key = self._keys.get(number, "")
         waiting = self._sent.pop(key, None)
         if waiting is not None:
@@ -280,14 +280,13 @@ class ClientRequests:
     # -- outcomes
 
     def on_reply(self, number: int, outcomes: Sequence[bytes | None]) -> None:
-        """The master has answered a request. That there is no such session this member finds out
-        by itself."""
+        """Handle the master's response. A missing session is detected locally instead."""
         key = self._keys.get(number)
         if key is not None and outcomes and outcomes[0] is not None:
             self.on_outcome(*key, outcomes[0])
 
     def on_outcome(self, session: int, number: int, outcome: bytes | None) -> None:
-        """A request was applied, here or by the master; None: its session is not known."""
+        """Handle a request applied here or by the master; None means an unknown session."""
         if outcome is None:
             waiting = self._waiting.get((session, number))
             text = f"the session of request {number} is not known any more: it has ended"
@@ -295,21 +294,22 @@ class ClientRequests:
             self._end((session, number), SessionExpiredError(text, refusal=refusal))
         elif outcome == STALE:
             text = (
-                f"the session has gone on by more than {CLIENT_WINDOW} requests, or its client has "
-                f"told that it has the outcome of request {number}, which is not known any more"
+                f"the outcome of request {number} is not known any more: the client has "
+                f"acknowledged it, or has sent more than {CLIENT_WINDOW} requests since"
             )
             self._end((session, number), SessionExpiredError(text))
         else:
             self._end((session, number), outcome)
 
     def on_installed(self) -> None:
-        """A snapshot has taken the place of entries that were never applied here."""
+        """Note that a snapshot has replaced entries that were never applied here."""
         for waiting in self._waiting.values():
             waiting.was_skipped = waiting.was_skipped or waiting.was_sent
 
     def on_session(self, owner: str, nonce: int, session: int) -> None:
-        """A session was opened, or (0) refused: a later nonce is known, so the clock of whoever
-        made that one is ahead."""
+        """Handle an opened session, or a refusal (0). A refusal means that a later nonce exists,
+        from a member whose clock is ahead.
+        """
         waiting = self._waiting.get(owner)
         if waiting is None or waiting.number != nonce:
             return
@@ -332,7 +332,7 @@ class ClientRequests:
             self._unsent.pop(key, None)
         if isinstance(result, bytes):
             self._latency_seconds.add(self._clock() - waiting.made_at)
-        elif not isinstance(result, SessionExpiredError):  # which is for the client to know
+        elif not isinstance(result, SessionExpiredError):  # which is not this member's failure
             self.failed += 1
         self._keys.pop(waiting.number, None)
         self.pending_bytes -= waiting.size
@@ -348,7 +348,7 @@ class ClientRequests:
 
     @property
     def deadline(self) -> float:
-        """When there is something to do."""
+        """The time of the next timeout or retransmission."""
         if not self._waiting:
             return math.inf
         soonest = self._next_deadline
@@ -359,7 +359,7 @@ class ClientRequests:
         return soonest
 
     def on_tick(self, now: float) -> None:
-        """End what has waited too long."""
+        """Fail the requests that have timed out."""
         if now < self._next_deadline:
             return
         for key, waiting in tuple(self._waiting.items()):
@@ -371,14 +371,14 @@ class ClientRequests:
 
     def _late(self, key: tuple[int, int] | str, waiting: _Waiting) -> ConsensusError:
         if not waiting.was_sent or isinstance(key, str):
-            told = "no master took the request of a client in time"
+            told = "a client's request timed out before a master accepted it"
             return NoMasterError(because(told, self._host.why_no_master()))
         return OutcomeUnknownError(
-            f"no outcome of request {key[1]} in time; repeat it under the same number to learn it"
+            f"request {key[1]} timed out; repeat it under the same number to learn its outcome"
         )
 
     def close(self, error: NotAppliedError, reason: str) -> None:
-        """End everything: what never left was not applied, the rest is unknown."""
+        """Fail all requests: unsent ones as not applied, the others as unknown."""
         for key, waiting in tuple(self._waiting.items()):
             if not waiting.was_sent or isinstance(key, str):
                 self._end(key, error)
@@ -390,7 +390,7 @@ class ClientRequests:
 def _due(
     where: dict[tuple[int, int] | str, _Waiting], until: float
 ) -> list[tuple[tuple[int, int] | str, _Waiting]]:
-    """Take out those that are there since then or longer; they come first."""
+    """Remove and return the leading requests whose ``since`` is at most ``until``."""
     found = list(takewhile(lambda item: item[1].since <= until, where.items()))
     for key, _ in found:
         del where[key]

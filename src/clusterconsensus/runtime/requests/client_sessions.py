@@ -1,17 +1,16 @@
-"""Sessions of clients that are no members, as they are given out, found again and ended (X6).
+"""Opens, finds and closes the sessions of external clients (X6).
 
-**Numbers.** A client knows its session by a number that nobody guesses and that no other cluster
-gives out, nor one that was restored from a backup of this one: it is made of the secret part of the
-session, drawn by the member that was asked, and of the cluster's id. Applying knows the session by
-the sequence of its entry, as ever. Where some member does not know of secrets yet, that sequence is
-what the client is given, too.
+**Numbers.** A client's session number cannot be guessed, and no other cluster issues it, not even
+one restored from a backup of this one. It combines the cluster's id with a secret drawn by the
+member that opened the session. The log identifies a session by the sequence of its entry. While
+some member does not support secrets, the client gets that sequence instead.
 
-**Owners.** The owner of a session is the client's own name and, where a certificate proves who
-asks, a digest of that. So nobody else can go on in the session, or open one in its place.
+**Owners.** The owner of a session is the client's name plus a digest of its certificate's identity,
+if it has one. No other identity can use or replace the session.
 
-**What is certain.** Whether a session exists is found out before anything is sent, if need be by a
-linearizable read. Who is told that it does not, or that nobody leads, also hears that this very
-call did nothing (``OutcomeUnknownError.refusal``).
+**Certainty.** The session is looked up before anything is sent, with a linearizable read if
+necessary. If it does not exist, or there is no master, the error also states that this attempt had
+no effect (``OutcomeUnknownError.refusal``).
 """
 
 from __future__ import annotations
@@ -45,13 +44,13 @@ from clusterconsensus.runtime.requests.client_requests import ClientRequests
 from clusterconsensus.runtime.requests.reads import ReadRequests
 
 MAX_NAME_BEFORE = 64
-"""A master of an earlier version takes no longer name of a client."""
+"""The longest client name that a master of an earlier version accepts."""
 MAX_FINGERPRINTS = 16_384
 """How many relayed requests a member remembers, to detect a number used for other changes."""
 
 
 def _digest(data: bytes, key: bytes = b"") -> int:
-    """A number of ``SECRET_BITS``."""
+    """Hash data to ``SECRET_BITS`` bits."""
     found = blake2b(data, key=key, digest_size=8).digest()
     return int.from_bytes(found, "big") >> (64 - SECRET_BITS)
 
@@ -61,10 +60,10 @@ class ClientSessions:
 
     Arguments:
         host: The running member.
-        requests: Carries what clients ask for.
-        reads: Finds out whether a session exists that this member has not heard of.
-        membership: Knows what all members know.
-        apply_loop: Has a session closed, where this member leads.
+        requests: Relays the clients' requests.
+        reads: Catches up with sessions that were opened at other members.
+        membership: Provides the cluster's feature level.
+        apply_loop: Closes a session if this member is the master.
     """
 
     def __init__(
@@ -90,7 +89,7 @@ class ClientSessions:
         self._fingerprints: OrderedDict[tuple[int, int], int] = OrderedDict()
 
     async def open(self, client: str, caller: str, timeout: float | None) -> int:
-        """Open a session, in place of the client's earlier one; returns the client's number of it.
+        """Open a session that replaces the client's earlier one, and return its number.
 
         Raises:
             NotAppliedError: none was opened.
@@ -128,21 +127,21 @@ class ClientSessions:
         fingerprint: int = 0,
         timeout: float | None = None,
     ) -> bytes:
-        """Have a request applied in a client's session, once; returns its outcome.
+        """Apply a request in a client's session at most once, and return its outcome.
 
         Arguments:
-            session, number: The client's.
-            size: Of the request, in bytes.
-            caller: Who asks, as a certificate proves it, or empty; None if this process answers for
-                it.
+            session, number: As the client sent them.
+            size: The size of the request in bytes.
+            caller: The identity in the client's certificate, or empty; None for a trusted local
+                caller.
             acked_below: The client has the outcomes of all numbers below this one.
             fingerprint: A hash of the changes as the client sent them.
             timeout: Seconds; ``submit_timeout_seconds`` by default.
 
         Raises:
             DeniedError: the session is another client's.
-            NotAppliedError, ReadFailedError: this call did nothing.
-            OutcomeUnknownError: nobody knows it in time, or the session is gone.
+            NotAppliedError, ReadFailedError: this attempt had no effect.
+            OutcomeUnknownError: the request timed out, or the session has ended.
         """
         seconds = self._settings.submit_timeout_seconds if timeout is None else timeout
         deadline = self._clock() + seconds
@@ -152,15 +151,15 @@ class ClientSessions:
             held = self._find(session)
         if held is None:
             text = (
-                f"session {session} is not known: it has ended, or is of another cluster; request "
-                f"{number} was not taken in it"
+                f"session {session} is not known: it has ended, or belongs to another cluster; "
+                f"request {number} was refused"
             )
             raise SessionExpiredError(text, refusal=NotAppliedError(text))
         _demand(held, session, caller)
         self._check_repetition(held, number, fingerprint)
         outcome = held.outcomes.get(number)
         if outcome is not None:
-            return outcome  # it was applied here, so it is chosen, whoever leads now
+            return outcome  # it was applied here, so it is committed
         left = max(0.0, deadline - self._clock())
         return await self._requests.submit(held.number, number, request, size, left, acked_below)
 
@@ -181,8 +180,7 @@ class ClientSessions:
             )
 
     def close(self, session: int, caller: str | None) -> None:
-        """Let a session end, as its client needs it no more. What is lost of this does no harm: the
-        session ends when it was idle for long.
+        """Request the end of a session. If the request is lost, the session expires later.
 
         Raises:
             DeniedError: the session is another client's.
@@ -198,7 +196,7 @@ class ClientSessions:
             self._host.messenger.send(leader, CloseSession(held.number))
 
     def _find(self, session: int) -> Session | None:
-        """The client's session that has this number, as far as this member has applied."""
+        """Look up a client's session in the locally applied state."""
         table = self._applier.sessions
         if session >= FIRST_SECRET_NUMBER:
             return table.with_secret((session - FIRST_SECRET_NUMBER) ^ self._mask)
@@ -208,12 +206,11 @@ class ClientSessions:
 
     @property
     def _mask(self) -> int:
-        """Makes the numbers of one cluster mean nothing in another."""
+        """The mask that makes one cluster's session numbers meaningless in another."""
         return _digest(self._envelopes.cluster_id.encode())
 
     def _draw(self) -> int:
-        """A new secret part. Not the source's own numbers: with enough of them, all that follow
-        could be told."""
+        """Return a new secret. The generator's raw output would let a client predict later ones."""
         if not self._key:
             self._key = self._chance.getrandbits(256).to_bytes(32, "big")
         self._drawn += 1
@@ -221,8 +218,9 @@ class ClientSessions:
 
 
 def unknown(number: int, refusal: ConsensusError) -> OutcomeUnknownError:
-    """What is known of a client's request when this call came to nothing: an earlier one under its
-    number may have been heard elsewhere."""
+    """Return the error for a refused attempt. The outcome is unknown, because another member may
+    have received an earlier attempt.
+    """
     if isinstance(refusal, ReadFailedError):
         refusal = NoMasterError(str(refusal))
     text = (
@@ -237,8 +235,9 @@ def _proof(caller: str) -> str:
 
 
 def _demand(held: Session, session: int, caller: str | None) -> None:
-    """Let a session be used by its own client only. One that was opened without a certificate
-    belongs to whoever knows its number."""
+    """Raise ``DeniedError`` unless the caller owns the session. Without a certificate, knowing its
+    number is enough.
+    """
     proof = held.owner.partition("@")[2]
     if proof and caller is not None and proof != _proof(caller):
         raise DeniedError(f"session {session} belongs to a client with another certificate")

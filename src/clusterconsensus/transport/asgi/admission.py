@@ -1,12 +1,11 @@
-"""Who may be connected to a listener when more come than it has places for.
+"""Admission control: which connections a full listener keeps.
 
-A client gets its place with its first request, and keeps it as long as it goes on asking: nobody
-who is at work makes room for somebody who comes. Who has neither asked nor sent anything for
-``REST_SECONDS`` does, so that nobody is kept out by who is silent or slow; and before that, those
-who have said nothing yet. Where no place is free, a request is answered with the reason.
+A client gets a slot with its first request, and an active client is never evicted for a new one.
+Connections that have sent nothing are evicted first, then those that have been idle or slow for
+``REST_SECONDS``, so that they cannot lock others out. If no slot is free, the request is refused
+with the reason.
 
-Some places are never taken by clients: there is always one for a member, and for telling who comes
-that there are too many.
+Some slots are reserved for members, and for sending those refusals.
 """
 
 from __future__ import annotations
@@ -22,38 +21,38 @@ if TYPE_CHECKING:
     from clusterconsensus.transport.asgi.connection import HttpConnection
 
 KEPT_PART = 8
-"""Such a part of the places is not for clients."""
+"""One in this many slots is not available to clients."""
 REST_SECONDS = 5.0
-"""A client that is idle for so long, or whose request has been arriving for so long, makes room."""
+"""A client may be evicted once it has been idle, or sending one request, for this long."""
 LOOK_SECONDS = 0.1
-"""Where nobody could make room, nobody is looked for again before this."""
+"""The pause after a search that found no connection to evict."""
 MAX_UNREAD_BYTES = 128 * 1024 * 1024
 """Responses that all clients together may leave unread."""
 
 
 class Admission:
-    """Admission control of one listener: its connections, and who makes room.
+    """The connections of one listener, and the choice of which to evict.
 
     Arguments:
-        most: How many may stand.
-        is_member: Whether a request, of which the scope is given, is a member's.
+        most: The limit of open connections.
+        is_member: Returns whether the request with this scope comes from a member.
     """
 
     def __init__(self, most: int, is_member: Callable[[Mapping[str, Any]], bool]) -> None:
         self.most = most
         self.address = ""
-        """Where the listener listens."""
+        """The listener's address, for the log."""
         self.log = RateLimitedLog()
         self.emptied = asyncio.Event()
         """Set when the last connection has ended."""
         self._is_member = is_member
         self.for_clients = most - most // KEPT_PART
         self.connections: dict[HttpConnection, None] = {}
-        """Those that stand."""
+        """All open connections."""
         self._newcomers: dict[HttpConnection, None] = {}
-        """Those that have asked nothing yet, or were refused; the oldest first."""
+        """Connections without a request, or with a refused one; oldest first."""
         self._clients: dict[HttpConnection, None] = {}
-        """Those that have a client's place."""
+        """Connections that hold a client slot."""
         self._look_at = 0.0
         self._blocked: dict[HttpConnection, int] = {}
         """Buffered bytes of connections whose clients are not reading, longest blocked first."""
@@ -80,7 +79,7 @@ class Admission:
         self.unread_bytes -= self._blocked.pop(connection, 0)
 
     def enter(self, newest: HttpConnection) -> None:
-        """A connection is made. Where there are too many another ends for it, or it for them."""
+        """Add a connection. If the listener is full, evict another one or drop this one."""
         if len(self.connections) >= self.most:
             silent = (held for held in self._newcomers if held.may_end and not held.has_news)
             leaving = next(silent, None) or self._rested(self.connections) or newest
@@ -88,13 +87,13 @@ class Admission:
             self.log.warn(
                 self.address,
                 "crowd",
-                f"{self.most} connections stand, as many as max_connections and the limit of open "
-                "files (ulimit -n) allow; who is silent makes room for who comes",
+                f"{self.most} connections are open, as many as max_connections and the limit of "
+                "open files (ulimit -n) allow; idle ones are closed to admit new ones",
             )
         self.connections[newest] = self._newcomers[newest] = None
 
     def leave(self, connection: HttpConnection) -> None:
-        """A connection has ended."""
+        """Remove a closed connection."""
         self.on_drained(connection)
         for where in (self.connections, self._newcomers, self._clients):
             where.pop(connection, None)
@@ -102,7 +101,7 @@ class Admission:
             self.emptied.set()
 
     def ask(self, connection: HttpConnection) -> OverloadedError | None:
-        """A request has begun. Returns why it is not taken, if there is no place for its client."""
+        """Admit a request, or return the error if there is no slot for its client."""
         connection.is_member = self._is_member(connection.scope)
         if connection in self._clients:
             return None
@@ -123,8 +122,7 @@ class Admission:
         return None
 
     def _rested(self, among: Iterable[HttpConnection]) -> HttpConnection | None:
-        """Who makes room: the one that is idle longest, then the one whose request has been
-        arriving for longest; members after all others."""
+        """Choose a connection to evict: the longest idle, then the slowest sender; members last."""
         now = next(iter(self.connections)).loop.time()
         if now < self._look_at:
             return None

@@ -1,7 +1,7 @@
 """One accepted HTTP connection: uvicorn's protocol with limits, and with the client's names.
 
-uvicorn parses requests and runs the application. What it lacks is here: an end for a client that
-is too slow, silent or talkative in any phase of a request, and the names in its certificate.
+uvicorn parses requests and runs the application. This adds time and size limits for every phase of
+a request, and passes on the names in the client's certificate.
 """
 
 from __future__ import annotations
@@ -43,39 +43,39 @@ except ModuleNotFoundError as missing:
 logger = logging.getLogger("clusterconsensus.http")
 
 EXTENSION = "clusterconsensus"
-"""The key in ``scope["extensions"]`` under which the listener tells of the client."""
+"""The key of the listener's information in ``scope["extensions"]``."""
 
 MAX_HEAD_BYTES = 32 * 1024
-"""The first line and the headers of a request; likewise what stands around a body in pieces."""
+"""The limit for a request's first line and headers, and for the framing of a chunked body."""
 HEAD_SECONDS = 10.0
-"""The time for these, and for the first one from the connection on."""
+"""The time limit for a request's head. For the first request it starts at the connection."""
 SLOWEST_BYTES_PER_SECOND = 16 * 1024
-"""A body may take ``HEAD_SECONDS``, and as long as this pace allows..."""
+"""A body may take ``HEAD_SECONDS`` plus its size at this rate."""
 BODY_SECONDS = 120.0
-"""... but no longer than this, whatever its size."""
+"""The time limit for a body of any size."""
 UNREAD_SECONDS = 20.0
-"""A client that does not take its answer for this long is dropped."""
+"""A client that does not read its response for this long is dropped."""
 LINGER_SECONDS = 2.0
 """After a refusal the connection is closed by the client, or after this long."""
 
 
 def names_of(scope: Mapping[str, Any]) -> frozenset[str]:
-    """The DNS names in the certificate of the client that made a request; none without TLS, or
-    behind a server that does not tell them."""
+    """Return the DNS names in the client's certificate; none without TLS or under another ASGI
+    server.
+    """
     told = (scope.get("extensions") or {}).get(EXTENSION) or {}
     return cast(frozenset[str], told.get("names", frozenset()))
 
 
 def caller_of(scope: Mapping[str, Any]) -> str:
-    """Who made a request, as its certificate says (``tls.caller_in``); empty where ``names_of``
-    is."""
+    """Return the client's identity (``tls.caller_in``); empty whenever ``names_of`` is."""
     told = (scope.get("extensions") or {}).get(EXTENSION) or {}
     return cast(str, told.get("caller", ""))
 
 
 def on_next_request(scope: Mapping[str, Any], call: Callable[[], None] | None) -> None:
-    """Have a function called as soon as the client's next request has arrived behind this one,
-    which then had better be answered; None takes that back. Other servers than ours do not do it.
+    """Set a callback for when a pipelined request arrives after this one, which should then be
+    completed. None removes it. Other ASGI servers never call it.
     """
     told = (scope.get("extensions") or {}).get(EXTENSION) or {}
     if "on_next_request" in told:
@@ -93,13 +93,13 @@ def mark_endless(scope: Mapping[str, Any]) -> bool:
 
 
 class HttpConnection(HttpToolsProtocol):
-    """A connection that a client made.
+    """An accepted connection.
 
     Arguments:
-        config, state: uvicorn's.
+        config, state: uvicorn's configuration and server state.
         max_body_bytes: The longest body of a request.
-        lifetime_seconds: After at most so long the next answer is the last one.
-        admission: Decides whether it may stand, and whether each request is taken.
+        lifetime_seconds: After at most this long, the next response closes the connection.
+        admission: Admits the connection and each request.
     """
 
     def __init__(
@@ -115,19 +115,19 @@ class HttpConnection(HttpToolsProtocol):
         self.logger = logger
         self.access_log = False
         self.due = self.loop.time() + HEAD_SECONDS
-        """When the client must have done what it is expected to do now."""
+        """The client's deadline for the current phase of its request."""
         self.used_at = self.loop.time()
         """When its last request began, had arrived, or was answered."""
         self.is_member = False
-        """Whether a member of a cluster speaks here."""
+        """Whether the peer is a member of a cluster."""
         self._max_body_bytes = max_body_bytes
-        # Up to a tenth less, so that those made together do not all end together.
+        # Jitter, so that connections made together do not all end together.
         self._ends_at = self.loop.time() + lifetime_seconds * random.uniform(0.9, 1)
         self._admission = admission
         self._extensions: dict[str, dict[object, object]] = {}
         self._on_next: Callable[[], None] | None = None
         self._around_bytes = 0
-        """Of the request that is arriving: all that is not its body."""
+        """The bytes of the incoming request that are not its body."""
         self._body_bytes = 0
         self._body_due = math.inf
         self._is_given = False
@@ -138,23 +138,23 @@ class HttpConnection(HttpToolsProtocol):
 
     @property
     def is_busy(self) -> bool:
-        """Whether a request is being answered."""
+        """Whether a request is being served."""
         cycle: RequestResponseCycle | None = self.cycle
         return cycle is not None and not cycle.response_complete
 
     @property
     def is_arriving(self) -> bool:
-        """Whether its client has not sent the whole of that yet."""
+        """Whether that request is still being received."""
         return self.is_busy and self.cycle.more_body
 
     @property
     def may_end(self) -> bool:
-        """Whether no whole request would be left without its answer."""
+        """Whether closing would leave no complete request without a response."""
         return not self.transport.is_closing() and (self.is_arriving or not self.is_busy)
 
     @property
     def has_news(self) -> bool:
-        """Whether its client has sent something that is not read yet."""
+        """Whether the socket has unread input."""
         poll = select.poll()
         poll.register(self.transport.get_extra_info("socket").fileno(), select.POLLIN)
         return bool(poll.poll(0))
@@ -164,7 +164,7 @@ class HttpConnection(HttpToolsProtocol):
         sock = transport.get_extra_info("socket")
         option = getattr(socket, "TCP_USER_TIMEOUT", None)
         if option is not None and sock.family != socket.AF_UNIX:
-            # Below TLS an answer can wait of which the writing side hears nothing.
+            # A response can be stuck below the TLS layer without pausing the writer.
             sock.setsockopt(socket.IPPROTO_TCP, option, int(UNREAD_SECONDS * 1000))
         certificate = transport.get_extra_info("peercert")
         names = names_in(certificate)
@@ -201,7 +201,7 @@ class HttpConnection(HttpToolsProtocol):
         try:
             self.parser.feed_data(data)
         except httptools.HttpParserUpgrade:
-            pass  # an upgrade is an offer, and we decline: the request is answered as it is
+            pass  # decline the upgrade, and serve the request as it is
         except httptools.HttpParserError as error:
             self._refuse(HTTPStatus.BAD_REQUEST, f"not HTTP: {error}\n".encode())
         if self._around_bytes > MAX_HEAD_BYTES:
@@ -261,7 +261,7 @@ class HttpConnection(HttpToolsProtocol):
         super().on_response_complete()
 
     def shutdown(self) -> None:
-        """End when the request that is being answered has its answer; now, if there is none."""
+        """Close after the current response; at once if there is none, or it is endless."""
         if self.is_busy and self.cycle is self._endless:
             self.transport.abort()
         elif self.is_busy and not self.cycle.response_started:
@@ -270,15 +270,17 @@ class HttpConnection(HttpToolsProtocol):
             super().shutdown()
 
     def _answer_last(self) -> None:
-        """End the connection behind the answer, and have the client told so in it. Who is not told
-        may send a request that nobody reads."""
+        """Close after this response, and announce that in it. Otherwise the client might send a
+        request that is never read.
+        """
         self.cycle.default_headers = [*self.cycle.default_headers, (b"connection", b"close")]
 
-    # -- a client that does not behave
+    # -- misbehaving clients
 
     def expire(self, now: float) -> None:
-        """Drop the connection if the client is late with what it is expected to do, or if its
-        certificate was shown too long ago."""
+        """Drop the connection if the client missed a deadline, or if its certificate was verified
+        too long ago.
+        """
         is_old = now > self._ends_at + CONNECTION_SECONDS  # with TLS, and busy ever since
         if is_old or now - self._unread_since > UNREAD_SECONDS:
             self.transport.abort()
@@ -317,8 +319,8 @@ class HttpConnection(HttpToolsProtocol):
     def _refuse(
         self, status: HTTPStatus, told: bytes, kind: bytes = b"text/plain; charset=utf-8"
     ) -> None:
-        """Answer the request that is arriving, unless it has its answer, and read no more. The
-        client is left the time to take the answer: closing now would reset the connection under it.
+        """Refuse the incoming request, unless it already has a response, and stop reading. The
+        connection lingers: closing it now would reset it before the client reads the response.
         """
         if self._refused:
             return
@@ -326,11 +328,11 @@ class HttpConnection(HttpToolsProtocol):
         self.due = self.loop.time() + LINGER_SECONDS
         logger.debug("%s: refused with %d: %r", self.client, status, told)
         if self._is_given and not self.is_busy:
-            return  # the application did not wait for the whole of it
+            return  # the application responded before the body was complete
         if self.is_busy:
             cycle = self.cycle
             if self.pipeline or cycle.response_started or not cycle.more_body:
-                self.transport.abort()  # another answer is on its way
+                self.transport.abort()  # another response is in flight
                 return
             cycle.disconnected = True
             cycle.message_event.set()

@@ -1,12 +1,11 @@
 """Serves any ASGI application in the running event loop, with TLS and limits.
 
-The requests are uvicorn's business, the connections ours: uvicorn's own server takes over signals
-and ends the process when a port is taken, neither of which a library may do. Nothing here touches
-the configuration of logging.
+uvicorn handles requests, but this module handles connections: uvicorn's server installs signal
+handlers and exits if a port is taken, which a library must not do. The logging configuration is
+left alone.
 
-**Limits.** A client costs little before it has proven itself: few TLS handshakes run at once, and
-the oldest makes room. ``admission`` tells who may be connected, ``connection`` has the limits on
-each request.
+**Limits.** An unauthenticated client costs little: few TLS handshakes run at once, and the oldest
+is evicted. ``admission`` limits connections, and ``connection`` limits each request.
 """
 
 from __future__ import annotations
@@ -46,28 +45,27 @@ if TYPE_CHECKING:
 
 MAX_BODY_BYTES = 16 * 1024 * 1024
 MAX_CONNECTIONS = 4096
-"""Unless somebody says otherwise, as ``Settings.max_connections`` does for members."""
+"""The default; members use ``Settings.max_connections``."""
 PART_OF_FILES = 4
-"""A listener takes at most such a part of the files that the process may open."""
+"""A listener uses at most one in this many of the files that the process may open."""
 MAX_HANDSHAKES = 64
 HANDSHAKE_SECONDS = 5.0
 IDLE_SECONDS = 75
 """A connection may wait this long for its next request."""
 GRACE_SECONDS = 1.0
-"""Requests that are being answered when the listener stops are given this long."""
+"""The time that requests in flight get when the listener stops."""
 TICK_SECONDS = 1.0
 BACKLOG = 1024
-"""Connections that the system keeps for us until the loop accepts them: all clients of another
-member may come at once."""
+"""The length of the accept queue. All clients of a failed member may connect at once."""
 PAUSE_SECONDS = 0.5
-"""After a failure to accept (no more open files) the next attempt waits."""
+"""The pause after a failed accept, such as when the process is out of files."""
 
 
 class Listener:
     """Listens on an address and runs an application for each request.
 
-    The scope of each request tells who the client's certificate speaks for: see
-    ``connection.names_of``. WebSockets are not served.
+    The scope of each request has the names in the client's certificate: see
+    ``connection.names_of``. WebSockets are not supported.
 
     Arguments:
         app: An ASGI application.
@@ -77,16 +75,16 @@ class Listener:
         max_body_bytes: The longest body of a request.
         max_connections: How many clients may be connected; by default ``MAX_CONNECTIONS``, or as
             many as fit the limit of open files.
-        is_member: Whether a request, of which the scope is given, is a member's: it finds a place
-            when clients have taken all others.
-        lifespan: Whether the application is told when it starts and stops.
+        is_member: Returns whether the request with this scope comes from a member, which is
+            admitted even when clients have taken all their slots.
+        lifespan: Whether to send lifespan events to the application.
 
     Raises:
         TransportError: the address cannot be parsed.
     """
 
     protocols: tuple[str, ...] = ()
-    """What clients may choose from during the TLS handshake, by ALPN's names."""
+    """The ALPN protocols offered in the TLS handshake."""
 
     def __init__(
         self,
@@ -128,16 +126,16 @@ class Listener:
 
     @property
     def connections(self) -> Collection[HttpConnection]:
-        """Those that stand."""
+        """The open connections."""
         return self._admission.connections
 
     @property
     def address(self) -> str:
-        """The address given, and while listening with the port that is really used."""
+        """The configured address; while listening, with the actual port."""
         return self._listening or self._address
 
     async def start(self) -> None:
-        """Begin to listen.
+        """Start listening.
 
         Raises:
             TransportError: the address cannot be listened on, or the application does not start.
@@ -169,8 +167,9 @@ class Listener:
         self._tick()
 
     async def stop(self) -> None:
-        """Stop to listen, give the requests that are being answered ``GRACE_SECONDS``, and end
-        everything. Safe to repeat."""
+        """Stop listening, give requests in flight ``GRACE_SECONDS``, and close all connections.
+        Idempotent.
+        """
         accepting, self._accepting = self._accepting, []
         if not accepting:
             return
@@ -189,11 +188,11 @@ class Listener:
             for connection in list(self.connections):
                 connection.transport.abort()
         await self._all_gone()
-        if self._state.tasks:  # they have heard that their clients are gone
+        if self._state.tasks:  # they have been notified of the disconnect
             await asyncio.wait(self._state.tasks, timeout=GRACE_SECONDS)
             await _cancelled(list(self._state.tasks))
         await self._lifespan.shutdown()
-        await asyncio.sleep(0)  # a connection closes its socket in the turn after its end
+        await asyncio.sleep(0)  # a connection closes its socket one loop iteration after it ends
 
     async def _all_gone(self) -> None:
         """Wait until no connection is left, for a bounded time."""
@@ -224,7 +223,7 @@ class Listener:
             await asyncio.sleep(0)  # the task owns the socket only once it runs
 
     async def _greet(self, accepted: socket.socket, context: ssl.SSLContext | None) -> None:
-        """Make a connection of a socket; with TLS that takes a client with a good certificate."""
+        """Set up a connection on a socket. With TLS the client needs a valid certificate."""
         options: dict[str, Any] = {}
         if context is not None:
             options = {
@@ -258,7 +257,7 @@ class Listener:
         )
 
     def _tick(self) -> None:
-        """Once a second: see who is late, and what time it is."""
+        """Enforce deadlines and update the ``Date`` header, once a second."""
         loop = asyncio.get_running_loop()
         now = loop.time()
         for connection in list(self.connections):

@@ -1,13 +1,13 @@
-"""What a page in a browser may ask: nothing that changes anything, on whatever path.
+"""Keeps web pages from making requests that change anything.
 
-A page from anywhere can make the browser that shows it send requests to this host, even with the
-certificate that its user has installed. Two things give it away:
+Any page can make a browser send requests to this host, even with the user's client certificate. Two
+headers reveal that:
 
-- ``Origin``: browsers put it into whatever a page sends but for a mere ``GET``, whose answer they
-  then keep from the page.
-- ``Host``: the owner of a name can point it at the loopback interface of whoever shows the page,
-  and then both are one origin to the browser. So a plain listener there answers only who asks for
-  it by a name that leads there everywhere.
+- ``Origin``: browsers add it to every request of a page except a simple ``GET``, whose response
+  they hide from the page.
+- ``Host``: the owner of a name can point it at the user's loopback interface (DNS rebinding), and
+  the browser then sees one origin. So a loopback listener without TLS accepts only names that
+  always mean loopback.
 
 Neither members nor other programs send an ``Origin`` by themselves.
 """
@@ -37,17 +37,17 @@ Headers = Iterable[tuple[bytes, bytes]]
 
 
 def demand_no_page(method: str, headers: Headers) -> None:
-    """Let pass what no page has sent, and what does no harm.
+    """Allow a request if it is harmless or does not come from a web page.
 
     Raises:
-        DeniedError: a page has sent it.
+        DeniedError: a web page sent it.
     """
     if method not in ("GET", "HEAD") and any(name == b"origin" for name, _ in headers):
-        raise DeniedError("a browser sends this on behalf of a page, which may not ask")
+        raise DeniedError("a browser sent this on behalf of a page, which is not allowed")
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a host's name or address leads to the loopback interface everywhere."""
+    """Return whether a host name or address always means the loopback interface."""
     name = host.lower().removesuffix(".")
     if name == "localhost" or name.endswith(".localhost"):
         return True
@@ -58,7 +58,7 @@ def is_loopback(host: str) -> bool:
 
 
 def only_by_own_name(app: ASGIApp) -> ASGIApp:
-    """An application that answers only requests for the loopback interface."""
+    """Wrap an application so that it refuses any ``Host`` other than loopback."""
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
@@ -78,7 +78,7 @@ def only_by_own_name(app: ASGIApp) -> ASGIApp:
 
 
 def hosts_in(headers: Headers) -> list[str]:
-    """Which hosts a request is for, without their ports: one, or none from an old program."""
+    """Return the ``Host`` headers without ports; an old client may send none."""
     found = []
     for name, value in headers:
         if name == b"host":

@@ -1,8 +1,8 @@
-"""The service for programs that are no members: each call becomes one of ``calls``, and is answered
-by the desk of the cluster that it names.
+"""The gRPC service for external clients. Each request becomes one of ``calls``, and goes to the
+client handler of the cluster that it names.
 
-A request has the fields of its call, under the same names. An error travels as a status that any
-gRPC client understands, with a ``Failure`` beside it for those who want to know more.
+A request has the fields of its call, under the same names. An error is a standard gRPC status, with
+a detailed ``Failure`` in the metadata.
 """
 
 from __future__ import annotations
@@ -43,16 +43,17 @@ from clusterconsensus.transport.responder import ALL_PERMISSIONS, Caller, respon
 from clusterconsensus.transport.tls import Tls
 
 FAILURE = "clusterconsensus-failure-bin"
-"""Where a ``Failure`` stands in the trailing metadata."""
+"""The key of the ``Failure`` in the trailing metadata."""
 MAX_CALLS = 16_384
-"""Calls of clients that wait for an answer, in all."""
+"""Pending calls of all clients."""
 MAX_CHANGES = 250_000
-"""In one request; the participant's own limit (``max_pending_changes``) is usually lower."""
+"""Changes in one request; ``max_pending_changes`` is usually lower."""
 MAX_DETAIL_CHARACTERS = 1_000
 """Metadata has to be short."""
 IN_TIME = 0.9
-"""The part of a client's deadline that the participant may use, so that the client hears what is
-known before its own library gives up."""
+"""The fraction of a client's deadline that the participant may use, so that its error arrives
+before the client times out.
+"""
 
 _STATUS: tuple[tuple[type[ConsensusError], grpc.StatusCode], ...] = (
     (OverloadedError, grpc.StatusCode.RESOURCE_EXHAUSTED),
@@ -71,7 +72,7 @@ _STATUS: tuple[tuple[type[ConsensusError], grpc.StatusCode], ...] = (
 
 
 def status_of(error: ConsensusError) -> grpc.StatusCode:
-    """The status that tells a client what to do about an error."""
+    """Return the gRPC status for an error."""
     error = calls.reason(error)
     for kind, code in _STATUS:
         if isinstance(error, kind):
@@ -86,7 +87,7 @@ def status_of(error: ConsensusError) -> grpc.StatusCode:
 
 
 def failure(told: calls.Failure) -> pb.Failure:
-    """A failure as its protocol buffer."""
+    """Convert a failure to its protocol buffer."""
     return pb.Failure(
         code=told.code,
         detail=told.detail[:MAX_DETAIL_CHARACTERS],
@@ -101,7 +102,7 @@ def failure(told: calls.Failure) -> pb.Failure:
 
 
 def _arguments(request: Message) -> dict[str, Any]:
-    """What a request says, by name; what is absent is left out where that means something."""
+    """Return a request's fields by name, without the optional ones that are absent."""
     return {
         field.name: getattr(request, field.name)
         for field in request.DESCRIPTOR.fields
@@ -113,12 +114,13 @@ def _json(text: str, what: str) -> Any:
     try:
         return msgspec.json.decode(text)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise InvalidChangeError(f"{what} is no JSON: {error}") from None
+        raise InvalidChangeError(f"{what} is not JSON: {error}") from None
 
 
 def _has_too_many(data: bytes) -> bool:
-    """Whether a request surely has more than ``MAX_CHANGES``: to take it apart would take long. The
-    byte before each change stands in no JSON, and in the length of a change three times at most."""
+    """Detect more than ``MAX_CHANGES`` without the cost of parsing. The tag byte of a change never
+    occurs in JSON, and at most three times in the change's length.
+    """
     before = pb.SubmitRequest.CHANGES_FIELD_NUMBER << 3 | 2
     return data.count(before) > 4 * MAX_CHANGES
 
@@ -145,7 +147,7 @@ def _read(request: pb.ReadRequest) -> dict[str, Any]:
     return fields
 
 
-# -- answers
+# -- responses
 
 
 class _EncodedResult(msgspec.Struct):
@@ -225,8 +227,8 @@ class ClientService:
     """Serves ``Clients`` for all clusters of one transport.
 
     Arguments:
-        desks: Who answers, by cluster; looked into at each call.
-        tls: Tells what a certificate allows; without it everybody may do everything.
+        desks: The client handlers by cluster, looked up at each call.
+        tls: Maps certificates to permissions. Without it every client has all of them.
     """
 
     def __init__(self, desks: Mapping[str, ClientHandler], tls: Tls | None) -> None:
@@ -236,7 +238,7 @@ class ClientService:
         self.unread = UnreadResponses()
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """What a gRPC server needs to know of it."""
+        """Return the handler to register with a gRPC server."""
         handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
             name: unary.handler(self._serving(method)) for name, method in METHODS.items()
         }
@@ -260,23 +262,23 @@ class ClientService:
         caller = Caller(caller_of(context), permissions)
         # The cluster is named in the request, which is read only if some cluster might accept it.
         if needed not in permissions and not any(
-            responder_of(desk).admits(method.call, caller) for desk in self._desks.values()
+            responder_of(handler).admits(method.call, caller) for handler in self._desks.values()
         ):
-            await _fail(context, DeniedError(f"the certificate does not allow to {needed}"))
+            await _fail(context, DeniedError(f"the certificate lacks the permission '{needed}'"))
         data = await unary.request_of(context)
         if _has_too_many(data):
             await _fail(context, _too_many())
         try:
             request: Any = method.request.FromString(data)
         except DecodeError:
-            reason = f"{len(data)} bytes are no {method.request.__name__}"
+            reason = f"{len(data)} bytes are not a valid {method.request.__name__}"
             await _fail(context, InvalidChangeError(reason))
-        desk = self._desks.get(request.cluster)
-        if desk is None:
+        handler = self._desks.get(request.cluster)
+        if handler is None:
             missing = NotAppliedError(f"the cluster {request.cluster!r} is not here")
             await _fail(context, missing, grpc.StatusCode.NOT_FOUND)
         try:
-            responder = responder_of(desk)
+            responder = responder_of(handler)
             responder.admit(method.call, caller)
             metadata = {name: value for name, value in context.invocation_metadata() or ()}  # noqa: C416
             check_cluster_id(responder, str(metadata.get(CLUSTER_ID_HEADER.lower(), "")))
@@ -289,8 +291,8 @@ class ClientService:
         except ConsensusError as error:
             await _fail(context, error)
         except Exception as error:
-            logger.exception("a client's %s failed on a defect", method.call.__name__)
-            detail = f"a defect: {type(error).__name__}; the member's log has more"
+            logger.exception("internal error in a client's %s", method.call.__name__)
+            detail = f"internal error: {type(error).__name__}; see the member's log"
             await context.abort(grpc.StatusCode.INTERNAL, detail)
 
 
@@ -304,6 +306,6 @@ async def _fail(
 
 
 def _seconds(context: Context) -> float | None:
-    """How long a client waits, less what the answer needs to arrive; None if it does not say."""
+    """Return the time that the member may use, or None if the client set no deadline."""
     left: float | None = context.time_remaining()
     return None if left is None else max(left * IN_TIME, 0.001)

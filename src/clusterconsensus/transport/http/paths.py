@@ -1,7 +1,7 @@
-"""The paths and headers of requests over HTTP, and what else both sides must know.
+"""The paths, headers and constants that HTTP clients and servers share.
 
-A client that is no member asks ``POST /_clusterc/<cluster>/<verb>``, with the fields of the call as
-a JSON object. Those that the headers below tell may be left out of it.
+An external client sends ``POST /_clusterc/<cluster>/<verb>`` with the fields of the call as a JSON
+object. Some fields may be sent as headers instead.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ VERBS: dict[str, type[Any]] = {
     "elect": calls.Elect,
     "snapshot": calls.Snapshot,
 }
-"""What the last part of a path asks for."""
+"""The call for the last segment of a path."""
 
 VERB_OF = {kind: verb for verb, kind in VERBS.items()}
 
@@ -42,7 +42,7 @@ SESSION_HEADER = "Clusterconsensus-Session"
 REQUEST_HEADER = "Clusterconsensus-Request"
 """``number`` of a submit."""
 ACKED_HEADER = "Clusterconsensus-Acked-Below"
-"""``acked_below`` of a submit. Members of an earlier version pass over it."""
+"""``acked_below`` of a submit. Members of an earlier version ignore it."""
 CLUSTER_ID_HEADER = "Clusterconsensus-Cluster-Id"
 """The id of the cluster that a request is meant for. A member of another cluster refuses it."""
 INFO_HEADER = "Clusterconsensus-Cluster"
@@ -53,14 +53,15 @@ WATCH_VERB = "watch"
 
 JSON_TYPE = "application/json"
 FRAMES_TYPE = "application/vnd.clusterconsensus.frames"
-"""A store's binary responses (``store.wire``), for clients that name it in ``Accept``."""
+"""The format of ``store.remote.wire``, for clients that name it in ``Accept``."""
 
 UNIX_PREFIX = "unix:"
 """Marks an address as the path of a Unix socket."""
 
 KEEP_ALIVE_SECONDS = 5.0
-"""Whoever tells a stream of events says something at least this often, so that both sides notice a
-broken connection."""
+"""An admin event stream sends something at least this often, so that both sides notice a broken
+connection.
+"""
 
 
 class ClusterInfo(NamedTuple):
@@ -84,5 +85,5 @@ class ClusterInfo(NamedTuple):
 
 
 def path_of(cluster: str, verb: str) -> str:
-    """Where a verb is asked of a cluster."""
+    """Return the path of a verb for a cluster."""
     return f"{PREFIX}/{quote(cluster, safe='')}/{verb}"

@@ -1,13 +1,13 @@
-"""``HttpTransport``: members speak JSON over HTTP, and clients ask on the same port.
+"""``HttpTransport``: JSON over HTTP between members, and for clients on the same port.
 
 Slower than TCP, and easy to use and to debug: every message is a request that a person can read in
 a log and write with ``curl``.
 
 - ``json_messages``: the messages as objects with named fields;
-- ``bodies``: what stands in a request and in a response;
+- ``bodies``: the bodies of requests and responses;
 - ``outgoing``: the sending side; ``incoming``: the receiving side;
-- ``client_api``: what others may ask;
-- this module: which request is whose.
+- ``asgi.client_api``: the calls of clients;
+- this module: routes each request to one of them.
 """
 
 from __future__ import annotations
@@ -40,23 +40,21 @@ if TYPE_CHECKING:
 class HttpTransport(ConnectionManager):
     """Carries messages as JSON over HTTP, and the calls of clients; a ``ServingTransport``.
 
-    ``app`` is the ASGI application that answers. The transport serves it by itself, unless it is
-    told not to ``listen``: then mount it at ``/_clusterc`` in an application of your own, which
-    runs in the event loop of the participant.
+    ``app`` is its ASGI application. With ``listen=False`` the transport does not serve it: mount it
+    at ``/_clusterc`` in your own application, which must run in the participant's event loop.
 
     Arguments:
-        address: ``"host:port"`` to listen on, or where your server does.
-        tls: Encrypts every connection and proves who is at its other end. All members of a cluster
-            have it or none has. Where ``app`` is mounted in another server, nobody is believed,
-            because that does not tell whose certificate a client has.
-        plain_text: Without ``tls`` only loopback addresses are taken, here and in ``attach``. True
-            takes any, for a network that keeps strangers out by itself.
+        address: The ``"host:port"`` to listen on, or that of your own server.
+        tls: Encrypts and authenticates every connection. Either all members use it or none does.
+            Other ASGI servers do not pass on certificates, so under them every request is refused.
+        plain_text: Allow non-loopback addresses without ``tls``, here and in ``attach``. Use it
+            only on a trusted network.
         settings: ``max_message_bytes``, ``peer_queue_bytes`` and ``max_connections`` are used.
         listen: Whether to serve ``app``.
 
     Raises:
-        TransportError: the address cannot be parsed, or plain text was not asked for.
-        SettingsError: settings that contradict themselves.
+        TransportError: the address is invalid, or needs ``tls`` or ``plain_text``.
+        SettingsError: the settings are inconsistent.
     """
 
     def __init__(
@@ -92,7 +90,7 @@ class HttpTransport(ConnectionManager):
             await respond(send, cluster, HTTPStatus.NOT_FOUND, b"no cluster is attached here")
 
     def serve(self, cluster: str, desk: ClientHandler) -> None:
-        """Answer clients that name this cluster by its desk, until it is detached."""
+        """Serve this cluster's clients with a handler until the cluster is detached."""
         self._desks[cluster] = desk
 
     async def detach(self, cluster: str) -> None:
@@ -142,7 +140,7 @@ class HttpTransport(ConnectionManager):
         return self._members
 
     def _is_member(self, scope: Mapping[str, Any]) -> bool:
-        """Whether a request is a member's, as far as its head tells."""
+        """Return whether a request's head identifies it as a member's."""
         return (
             scope["method"] == "POST"
             and scope["path"].rpartition("/")[2] in PATHS
