@@ -137,7 +137,7 @@ class Admin:
         self._tls = tls
         self._client_context = None if tls is None else tls.client_context()
         self._others = dict(others or {})
-        self._desks = {held.cluster: ParticipantClientHandler(held) for held in members}
+        self._handlers = {held.cluster: ParticipantClientHandler(held) for held in members}
         self._watches: set[EventStreamResponse] = set()
         self._closing: asyncio.Future[None] | None = None
         self._stack = AsyncExitStack()
@@ -146,7 +146,7 @@ class Admin:
         if address is not None:
             check_protection(address, tls, plain_text=plain_text)
             is_here = tls is None and is_loopback(parse_address(address)[0])
-            app = ClientApi(self._desks.get, tls=tls).before(self.app)
+            app = ClientApi(self._handlers.get, tls=tls).before(self.app)
             app = only_by_own_name(app) if is_here else app
             self._listeners.append(Listener(app, address, tls=tls))
         if probe_address is not None:
@@ -193,7 +193,7 @@ class Admin:
             Route("/snapshot", self._guarded(self._snapshot, calls.Snapshot)),
             Route("/livez", self._guarded(self._livez, members=_is_any_known)),
             Route("/readyz", self._guarded(self._readyz, members=_is_any_known)),
-            *client_routes(self._desks.get, tls=self._tls),
+            *client_routes(self._handlers.get, tls=self._tls),
         ]
         page = resources.files(__package__).joinpath("page")
         for path, (file, kind) in PAGE.items():

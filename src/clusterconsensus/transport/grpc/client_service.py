@@ -232,7 +232,7 @@ class ClientService:
     """
 
     def __init__(self, desks: Mapping[str, ClientHandler], tls: Tls | None) -> None:
-        self._desks = desks
+        self._handlers = desks
         self._tls = tls
         self._open = 0
         self.unread = UnreadResponses()
@@ -262,7 +262,7 @@ class ClientService:
         caller = Caller(caller_of(context), permissions)
         # The cluster is named in the request, which is read only if some cluster might accept it.
         if needed not in permissions and not any(
-            responder_of(handler).admits(method.call, caller) for handler in self._desks.values()
+            responder_of(handler).admits(method.call, caller) for handler in self._handlers.values()
         ):
             await _fail(context, DeniedError(f"the certificate lacks the permission '{needed}'"))
         data = await unary.request_of(context)
@@ -273,7 +273,7 @@ class ClientService:
         except DecodeError:
             reason = f"{len(data)} bytes are not a valid {method.request.__name__}"
             await _fail(context, InvalidChangeError(reason))
-        handler = self._desks.get(request.cluster)
+        handler = self._handlers.get(request.cluster)
         if handler is None:
             missing = NotAppliedError(f"the cluster {request.cluster!r} is not here")
             await _fail(context, missing, grpc.StatusCode.NOT_FOUND)

@@ -68,9 +68,9 @@ class HttpTransport(ConnectionManager):
     ) -> None:
         super().__init__(address, tls=tls, plain_text=plain_text, settings=settings)
         self._listen = listen
-        self._desks: dict[str, ClientHandler] = {}
+        self._handlers: dict[str, ClientHandler] = {}
         limit = self._settings.max_message_bytes
-        self._clients = ClientApi(self._desks.get, tls=tls, max_body_bytes=limit)
+        self._clients = ClientApi(self._handlers.get, tls=tls, max_body_bytes=limit)
         self._packer = Packer()
         self._reader = Reader(limit, self._counters)
         self._members: HttpServer | None = None
@@ -91,11 +91,11 @@ class HttpTransport(ConnectionManager):
 
     def serve(self, cluster: str, desk: ClientHandler) -> None:
         """Serve this cluster's clients with a handler until the cluster is detached."""
-        self._desks[cluster] = desk
+        self._handlers[cluster] = desk
 
     async def detach(self, cluster: str) -> None:
         """See ``ConnectionManager``."""
-        self._desks.pop(cluster, None)
+        self._handlers.pop(cluster, None)
         await super().detach(cluster)
 
     def send(self, cluster: str, to: Member, parts: Sequence[bytes]) -> None:
