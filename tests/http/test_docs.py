@@ -21,7 +21,10 @@ from tests.transport.helpers import free_port
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "http.md").read_text(encoding="utf-8")
 MARK = "-- the next command --"
-TLS = 'HttpTransport(address, tls=Tls(certificate="a.pem", key="a.key", authority="authority.pem"))'
+TLS = (
+    'HttpTransport(address, tls=Tls(certificate="member-a.pem", key="member-a.key", '
+    'authority="authority.pem"))'
+)
 
 
 def blocks(kind: str) -> list[str]:

@@ -143,7 +143,7 @@ def test_a_session_that_went_on_or_ended_is_not_known_any_more() -> None:
         for number in range(1, 71):
             assert await submit(first, number) == [number]
         assert await submit(first, 7) == [7], "still remembered"
-        with pytest.raises(SessionExpiredError, match="gone on"):
+        with pytest.raises(SessionExpiredError, match="more than 64 requests"):
             await submit(first, 2)
         second = await machine.ask(lambda asked: asked.open_session("x"))
         with pytest.raises(SessionExpiredError, match="not known"):
