@@ -10,8 +10,14 @@ from clusterconsensus import sync
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.sync.helpers import served, until
 
-# Python reports and ignores an exception in a finalizer or weak reference callback.
-pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+
+@pytest.fixture(autouse=True)
+def _ignore_interrupted_finalizers(monkeypatch):
+    """Python only prints an exception in a finalizer; pytest would keep it, and its object."""
+    report = sys.unraisablehook
+    monkeypatch.setattr(
+        sys, "unraisablehook", lambda raised: raised.exc_type is TimeLimitError or report(raised)
+    )
 
 
 class TimeLimitError(Exception):

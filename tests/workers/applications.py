@@ -54,6 +54,6 @@ if "runserver" in sys.argv:
     from django.http import JsonResponse
     from django.urls import path
 
-    settings.configure(ROOT_URLCONF=__name__, SECRET_KEY="test", ALLOWED_HOSTS=["127.0.0.1"])
+    settings.configure(ROOT_URLCONF=__name__, SECRET_KEY="test", DEBUG=True)
     urlpatterns = [path("", lambda request: JsonResponse(work()))]
     execute_from_command_line()
