@@ -1,0 +1,146 @@
+"""The kinds of store that the contract tests run on, behind one asynchronous interface."""
+
+import asyncio
+import contextlib
+import functools
+import types
+from concurrent.futures import ThreadPoolExecutor
+
+from clusterconsensus import sync
+from clusterconsensus.admin import Admin
+from clusterconsensus.store import Store, StoreClient
+from tests.participant import helpers
+from tests.store import virtual
+
+ASYNCHRONOUS = ("virtual", "fallback", "embedded", "remote")
+ALL = (*ASYNCHRONOUS, "blocking")
+
+_FACTORIES = {"lock", "semaphore", "read_lock", "write_lock", "election", "lead", "queue", "take"}
+_FACTORIES |= {"counter", "map", "group", "join", "barrier", "double_barrier", "lease"}
+
+
+class Threaded:
+    """Presents a blocking object as an asynchronous one. Each object has a thread of its own."""
+
+    def __init__(self, target, stack):
+        self._target = target
+        self._stack = stack
+        self._thread = ThreadPoolExecutor(1)
+        stack.callback(self._thread.shutdown, wait=False)
+
+    async def _call(self, function, *args, **options):
+        call = functools.partial(function, *args, **options)
+        return await asyncio.get_running_loop().run_in_executor(self._thread, call)
+
+    def __getattr__(self, name):
+        found = getattr(self._target, name)
+        if name in _FACTORIES:
+            return lambda *args, **options: Threaded(found(*args, **options), self._stack)
+        return functools.partial(self._call, found) if callable(found) else found
+
+    async def __aenter__(self):
+        return await self._call(self._target.__enter__)
+
+    async def __aexit__(self, *error):
+        return await self._call(self._target.__exit__, *error)
+
+
+class Setup:
+    """``store`` is under test; ``other`` is an asynchronous store of the same cluster."""
+
+    def __init__(self, kind, store, other, state):
+        self.kind = kind
+        self.store = store
+        self.other = other
+        self.state = state
+
+    def keys(self, prefix=b""):
+        return [kv for kv in self.state.space.keys.values() if kv.key.startswith(prefix)]
+
+    def _leftovers(self):
+        files = {task: task.get_coro().cr_code.co_filename for task in asyncio.all_tasks()}
+        ours = ("/store/recipes/", "/store/lease.py", "/store/keeper.py", "/store/connection.py")
+        found = {
+            "keys": self.keys(),
+            "leases": list(self.state.leases),
+            "watches": len(self.state.watches),
+            "tasks": [task for task, file in files.items() if any(each in file for each in ours)],
+            "renewals": self.kind != "blocking" and list(self.store._keeper.registered),
+        }
+        return {what: left for what, left in found.items() if left}
+
+    async def assert_nothing_left(self):
+        """The tests use leases that are too long to expire while this waits."""
+        with contextlib.suppress(AssertionError):
+            await helpers.until(lambda: not self._leftovers())
+        assert not self._leftovers()
+
+
+def run(kind, directory, test):
+    """Run ``test(setup)`` on one kind of store, and check that it leaves nothing behind."""
+
+    async def checked(store, other, state):
+        setup = Setup(kind, store, other, state)
+        await test(setup)
+        await setup.assert_nothing_left()
+
+    async def real():
+        async with contextlib.AsyncExitStack() as stack:
+            ports = stack.enter_context(contextlib.closing(helpers.Ports()))
+            store = member = Store("a", members={"a": ports.take()}, directory=directory / "a")
+            await stack.enter_async_context(member)
+            await member.get("ready")
+            if kind != "embedded":
+                address = ports.take()
+                await stack.enter_async_context(Admin(member, address=address))
+                if kind == "remote":
+                    store = StoreClient([address])
+                else:
+                    store = Threaded(sync.StoreClient([address]), stack)
+                await stack.enter_async_context(store)
+            await checked(store, member, member.state)
+
+    if kind in ("virtual", "fallback"):
+        level = 4 if kind == "virtual" else 3
+        virtual.run(lambda each: checked(each.process(), each.process(), each.state), level)
+    else:
+        helpers.run(real())
+
+
+async def cancel_at(point, coroutine):
+    """Cancel a coroutine at a numbered point; return False if it ends before that point.
+
+    Each suspension has two points: when it begins, and when the awaited future is already done.
+    """
+    reached = False
+
+    @types.coroutine
+    def stepped():
+        nonlocal reached
+        suspensions, error = 0, None
+        while True:
+            try:
+                future = coroutine.throw(error) if error else coroutine.send(None)
+            except StopIteration:
+                return
+            if suspensions == point // 2:
+                reached = True
+                if point % 2 and future is not None:
+                    future.add_done_callback(lambda _: task.cancel())
+                else:
+                    task.cancel()
+            suspensions, error = suspensions + 1, None
+            try:
+                yield future
+            except BaseException as thrown:
+                error = thrown
+
+    async def main():
+        await stepped()
+
+    task = asyncio.create_task(main())
+    await asyncio.wait([task])
+    if not task.cancelled():
+        task.result()
+    assert task.cancelled() == reached, f"the cancellation at point {point} was swallowed"
+    return reached

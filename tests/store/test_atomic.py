@@ -1,0 +1,83 @@
+"""The indexes of the atomic operations never change a result, whatever is done to their keys."""
+
+import random
+
+import pytest
+
+from clusterconsensus.state import Context
+from clusterconsensus.store import (
+    Delete,
+    Put,
+    Range,
+    SortOrder,
+    SortTarget,
+    StoreError,
+    StoreState,
+    Transaction,
+)
+from clusterconsensus.store.atomic import indexes
+from clusterconsensus.store.atomic.operations import (
+    Claim,
+    Enqueue,
+    QueuePut,
+    Release,
+    Settle,
+    Verdict,
+)
+from tests.searches import how_many
+
+
+def random_change(rng, state):
+    keys = [kv.key for kv in state.space.keys.values()] or [b"x"]
+    old, new = rng.choice([*state.leases, 1]), rng.randrange(1, 400)
+    queue, delay = rng.choice([b"q", b"q", b"q", b"q/claims"]), rng.choice([0, 0, 30])
+    value = rng.choice([b"read", b"", b"7"])
+    prefix = rng.choice([b"a/", b"b/", b"b/nested/"])
+
+    def stray():
+        parts = [b"queue/q/%b/" % part for part in (b"entries", b"claims", b"tries/due")]
+        return rng.choice([prefix, prefix, *parts]) + rng.choice([b"", b"%d" % rng.randrange(30)])
+
+    flags = rng.random() < 0.5, rng.random() < 0.5
+    return rng.choice(
+        [
+            Enqueue(prefix, b"%d" % rng.randrange(60), value, new, 9, rng.randint(1, 4), *flags),
+            Release(rng.choice(keys), old),
+            *[QueuePut(queue, value, rng.randrange(3), delay)] * 2,
+            *[Claim(queue, 2, new, 9, flags[0])] * 2,
+            Claim(queue, 1, old, rng.choice([0, 9])),  # may fail after it has written
+            Settle(queue, b"", old, rng.choice(list(Verdict)), delay),
+            Delete(rng.choice(keys)),
+            Put(rng.choice(keys), value),
+            Transaction((), (Put(stray(), value), Put(stray(), value))),
+        ]
+    )
+
+
+def outcome(state, change, step):
+    try:
+        return state.apply(change, Context(step, 0, float(step), 1))
+    except StoreError as error:
+        return repr(error)
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("seed", range(how_many(4, 200)))
+def test_members_with_and_without_indexes_agree(seed, monkeypatch):
+    monkeypatch.setattr(indexes, "WORTH_INDEXING", 2)
+    rng, warm, cold, indexed = random.Random(seed), StoreState(), StoreState(), 0
+    for step in range(1, 600):
+        change = random_change(rng, warm)
+        cold.space.indexes = indexes.Indexes()
+        assert outcome(warm, change, step) == outcome(cold, change, step), change
+        name, order = (
+            rng.choice([b"a", b"b"]),
+            (rng.choice(list(SortOrder)), rng.choice(list(SortTarget))),
+        )
+        query = Range(
+            name + b"/", name + b"0", step % 4, 0, *order, max_create_revision=rng.randint(1, step)
+        )
+        assert warm.read_ranges([query]) == [cold.space.range(query)]
+        indexed += warm.space.indexed_range(query) is not None
+    assert indexed
+    assert list(warm.space.keys.values()) == list(cold.space.keys.values())

@@ -1,0 +1,110 @@
+"""Delays, retries and idle consumers of work queues."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from clusterconsensus.store import LeaseLostError, WaitTimeoutError
+from clusterconsensus.store.operations import SetQuota
+from tests.store.virtual import at_levels, hold, started, stop
+
+
+@at_levels(3, 4)
+async def test_delayed_entries_are_delivered_when_they_are_due(cluster):
+    times, queue = {}, cluster.process().queue("x")
+
+    async def consume(store):
+        async with store.queue("x").take() as entry:
+            times[int(entry.value)] = store.now()
+
+    tasks = [await started(consume(cluster.process())) for _ in range(4)]
+    began = asyncio.get_running_loop().time()
+    for delay in (70, 3, 0, 5):
+        await queue.put(str(delay), delay=delay)
+    await asyncio.gather(*tasks)
+    assert list(times) == [0, 3, 5, 70]
+    assert all(0 <= time - began - delay < 0.2 for delay, time in times.items())
+    assert len(cluster.state.space.keys) == 0
+
+
+@at_levels(3, 4)
+async def test_backoff_doubles_up_to_its_limit(cluster):
+    store, times = cluster.process(), []
+    queue = store.queue("x", backoff=2, max_backoff=10)
+    await queue.put("bad")
+    for _ in range(5):
+        with contextlib.suppress(ValueError):
+            async with queue.take() as entry:
+                times.append(round(store.now()))
+                int(entry.value)
+    assert times == [0, 2, 6, 14, 24]
+    with pytest.raises(WaitTimeoutError):
+        await hold(queue.take(timeout=0))
+    assert await queue.dead() == [b"bad"]
+
+
+@at_levels(3, 4)
+async def test_abandoned_delivery_is_not_counted(cluster):
+    queue, tries = cluster.process().queue("x", max_tries=3), []
+    await queue.put("bad")
+    claim = queue.take()
+    for abandons in (True, False, True, True, False, False):
+        with contextlib.suppress(ValueError):
+            async with claim as entry:
+                tries.append(entry.tries)
+                claim.abandon() if abandons else int(entry.value)
+    assert tries == [1, 1, 2, 2, 2, 3]
+
+
+@at_levels(3, 4)
+async def test_dead_idle_consumers_do_not_block_the_queue(cluster):
+    *dead, live = (cluster.process() for _ in range(4))
+    tasks = [await started(hold(store.queue("x").take(), 0)) for store in (*dead, live)]
+    for store in dead:
+        store.is_partitioned = True
+    await live.queue("x").put("entry")
+    await asyncio.wait_for(tasks[-1], 1.5)
+    assert await live.queue("x").size() == 0
+    await stop(*tasks)
+
+
+@at_levels(3, 4)
+async def test_former_consumer_cannot_acknowledge_the_claim_of_another(cluster):
+    store = cluster.process()
+    queue = store.queue("x")
+    await queue.put("entry")
+    former = queue.take()
+    first = await former.__aenter__()
+    with pytest.raises(RuntimeError, match="already in use"):
+        await former.__aenter__()
+    await store.delete_range("queue/x/claims/")
+    async with queue.take() as second:
+        assert second.token > first.token
+        with pytest.raises(LeaseLostError, match="lost before it was done"):
+            await former.__aexit__(None, None, None)
+        assert await queue.size() == 1
+
+
+@at_levels(4)
+async def test_thousand_idle_consumers_each_get_one_entry(cluster):
+    queue, seen = cluster.process().queue("x"), []
+
+    async def consume():
+        async with queue.take() as entry:
+            seen.append(int(entry.value))
+
+    tasks = [asyncio.create_task(consume()) for _ in range(1000)]
+    await asyncio.sleep(1)
+    await asyncio.gather(*(queue.put(str(number)) for number in range(1000)), *tasks)
+    assert sorted(seen) == list(range(1000))
+
+
+@at_levels(4)
+async def test_full_store_can_be_drained(cluster):
+    store = cluster.process()
+    await store.queue("x").put("entry")
+    async with store.lock("x"):
+        await store.change(SetQuota(1))
+        await hold(store.queue("x").take(timeout=0), 40)
+    assert cluster.state.size_bytes == 0

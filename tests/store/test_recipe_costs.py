@@ -1,0 +1,96 @@
+"""The cost of a recipe does not depend on how many tasks or processes compete."""
+
+import asyncio
+
+import pytest
+
+from tests.store.virtual import at_levels, hold, started, stop
+
+competitors = pytest.mark.parametrize("kind", ["tasks", "processes"])
+
+
+def stores(cluster, kind, count):
+    if kind == "tasks":
+        return [cluster.process()] * count
+    return [cluster.process() for _ in range(count)]
+
+
+@competitors
+@at_levels(4)
+async def test_addition_costs_one_change(cluster, kind):
+    await asyncio.gather(*(store.counter("x").add() for store in stores(cluster, kind, 200)))
+    assert (len(cluster.changes), cluster.reads) == (200, 0)
+
+
+@at_levels(3)
+async def test_tasks_do_not_compete_for_a_counter_in_the_fallback(cluster):
+    await asyncio.gather(*(store.counter("x").add() for store in stores(cluster, "tasks", 50)))
+    assert len(cluster.changes) == 50
+
+
+@at_levels(4)
+async def test_uncontended_cycle_costs_two_changes_and_nothing_else(cluster):
+    store = cluster.process()
+    await store.queue("x").put("entry")
+    for block in (store.lock("x"), store.queue("x").take()):
+        cluster.reset_counts()
+        await hold(block, 0)
+        await asyncio.sleep(20)
+        assert (len(cluster.changes), cluster.reads, cluster.watches) == (2, 0, 0)
+
+
+@competitors
+@pytest.mark.parametrize("limit", [1, 3])
+@at_levels(4)
+async def test_release_wakes_a_bounded_number_of_waiters(cluster, kind, limit):
+    first = await started(hold(cluster.process().semaphore("x", limit, ttl=600)))
+    waiting = stores(cluster, kind, 100)
+    tasks = [asyncio.create_task(hold(store.semaphore("x", limit, ttl=600))) for store in waiting]
+    await asyncio.sleep(1)
+    cluster.reset_counts()
+    await stop(first)
+    await asyncio.sleep(1)
+    assert len(cluster.changes) == 1
+    assert 1 <= cluster.reads <= limit
+    await stop(*tasks)
+
+
+@competitors
+@at_levels(4)
+async def test_entry_costs_four_changes_with_many_idle_consumers(cluster, kind):
+    async def consume(store):
+        while True:
+            async with store.queue("x", ttl=600).take() as entry:
+                delays.append(store.now() - float(entry.value))
+
+    delays, producer = [], cluster.process()
+    tasks = [asyncio.create_task(consume(store)) for store in stores(cluster, kind, 100)]
+    await asyncio.sleep(0.5)
+    cluster.reset_counts()
+    for _ in range(20):
+        await producer.queue("x").put(str(producer.now()))
+        await asyncio.sleep(0.1)
+    assert len(delays) == 20
+    assert max(delays) < 0.01
+    assert len(cluster.changes) <= 4 * 20
+    await stop(*tasks)
+
+
+@at_levels(4)
+async def test_thousand_leases_are_renewed_in_one_change(cluster):
+    store = cluster.process()
+    leases = await asyncio.gather(*(store.lease(4).start() for _ in range(1000)))
+    cluster.reset_counts()
+    await asyncio.sleep(5.5)
+    assert all(lease.alive for lease in leases)
+    assert len(cluster.changes) == 5
+
+
+@at_levels(4)
+async def test_refreshed_key_keeps_one_lease(cluster):
+    store = cluster.process()
+    async with store.lease(10) as lease:
+        await store.put("x", "", lease=lease)
+        for _ in range(10):
+            await store.put("x", "", ttl=600)
+        assert set(cluster.state.leases) == {lease.id, (await store.entry("x")).lease}

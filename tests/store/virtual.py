@@ -1,0 +1,146 @@
+"""Store objects that share one state machine in virtual time, like the processes of a cluster."""
+
+import asyncio
+import functools
+import inspect
+import random
+
+from clusterconsensus import NoMasterError, ReadFailedError
+from clusterconsensus.simulation.world.loop import World
+from clusterconsensus.state import Context
+from clusterconsensus.store import BaseStore, HistoryRetention, StoreState
+from clusterconsensus.store.housekeeping import Housekeeping
+from clusterconsensus.store.keys import end_of
+from clusterconsensus.store.validation import check
+
+EPOCH = 1_800_000_000.0
+
+
+class Cluster:
+    """The shared state machine. It records what the processes request."""
+
+    def __init__(self, level):
+        self.level = level
+        self.state = StoreState()
+        self.processes = []
+        self.changes = []
+        self.reads = 0
+        self.watches = 0
+        self._sequence = 0
+
+    async def apply(self, change):
+        self.state._admit_at_level(change, self.level)
+        self._sequence += 1
+        time = EPOCH + asyncio.get_running_loop().time()
+        return self.state.apply(change, Context(self._sequence, 0, time, 1, level=self.level))
+
+    def process(self):
+        self.processes.append(Process(self, len(self.processes)))
+        return self.processes[-1]
+
+    def reset_counts(self):
+        self.changes, self.reads, self.watches = [], 0, 0
+
+
+class Process(BaseStore):
+    """A store whose requests overtake each other, and arrive even if their caller has left."""
+
+    def __init__(self, cluster, seed):
+        super().__init__()
+        self.cluster = cluster
+        self.chance = random.Random(seed)
+        self.is_partitioned = False
+        self.response_seconds = 0.001
+
+    async def start(self):
+        pass
+
+    async def aclose(self):
+        await self.settle()
+
+    def now(self):
+        return asyncio.get_running_loop().time()
+
+    async def change(self, change, *, timeout=None):
+        check(change)
+        self.cluster.state._admit_at_level(change, self.cluster.level)
+        if self.is_partitioned:
+            await asyncio.sleep(timeout or 10)
+            raise NoMasterError("partitioned")
+        return await asyncio.shield(self._deliver(change))
+
+    async def _deliver(self, change):
+        await asyncio.sleep(self.chance.uniform(0, 0.002))
+        self.cluster.changes.append(change)
+        result = await self.cluster.apply(change)
+        await asyncio.sleep(self.response_seconds)
+        return result
+
+    async def retry(self, error, *, timeout=None):
+        raise error
+
+    async def ask_all(self, questions, *, consistency="linearizable", timeout=None):
+        await asyncio.sleep(0.001)
+        if self.is_partitioned:
+            raise ReadFailedError("partitioned")
+        self.cluster.reads += 1
+        return self.cluster.state.read_ranges(questions)
+
+    def watch_range(self, question):
+        self.cluster.watches += 1
+        return self.cluster.state.watches.open(*end_of(question), question.revision)
+
+
+def run(main, level=4):
+    """Run ``main(cluster)`` in virtual time, and close the stores that it created."""
+
+    async def whole():
+        cluster, clock = Cluster(level), asyncio.get_running_loop().time
+        master = Housekeeping(cluster.state, cluster.apply, lambda: True, clock, HistoryRetention())
+        housekeeping = asyncio.create_task(master.run())
+        try:
+            async with asyncio.timeout(2000):
+                await main(cluster)
+        finally:
+            for store in cluster.processes:
+                await store.aclose()
+            await stop(housekeeping)
+
+    world = World(1)
+    try:
+        world.run(whole())
+    finally:
+        world.close()
+
+
+def at_levels(*levels):
+    """Make a test of ``async def test(cluster, ...)``, which runs at each feature level."""
+
+    def decorate(test):
+        @functools.wraps(test)
+        def wrapper(**arguments):
+            for level in levels:
+                run(functools.partial(test, **arguments), level)
+
+        wrapper.__signature__ = inspect.signature(functools.partial(test, None))
+        return wrapper
+
+    return decorate
+
+
+async def stop(*tasks):
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def hold(block, seconds=1000):
+    async with block:
+        await asyncio.sleep(seconds)
+
+
+async def started(work):
+    """Run a coroutine in a task until it waits for something other than a response."""
+    task = asyncio.create_task(work)
+    await asyncio.sleep(0.1)
+    return task
