@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import functools
 import types
 from concurrent.futures import ThreadPoolExecutor
@@ -126,7 +127,7 @@ async def cancel_at(point, coroutine):
             if suspensions == point // 2:
                 reached = True
                 if point % 2 and future is not None:
-                    future.add_done_callback(lambda _: task.cancel())
+                    future.add_done_callback(lambda _: task.cancel(), context=contextvars.Context())
                 else:
                     task.cancel()
             suspensions, error = suspensions + 1, None

@@ -87,7 +87,9 @@ async def test_holder_notices_a_deletion_that_was_compacted(cluster):
 
 def test_subtasks_and_threads_see_the_hold_but_cannot_release_it():
     async def main():
-        async with MemoryStore() as store, store.lock("x", ttl=600) as lock:
+        store = MemoryStore()
+        store.now = asyncio.get_running_loop().time
+        async with store, store.lock("x", ttl=600) as lock:
 
             def look():
                 return lock.held, lock.token, lock.key

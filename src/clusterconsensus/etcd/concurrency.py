@@ -9,12 +9,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from typing import Any
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.etcd import translate
 from clusterconsensus.etcd.backend import Backend
-from clusterconsensus.etcd.errors import EMPTY_KEY, Code, EtcdError, translated
+from clusterconsensus.etcd.errors import EMPTY_KEY, Code, EtcdError
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.atomic.operations import Enqueue, Position
 from clusterconsensus.store.errors import KeyNotFoundError
@@ -40,6 +39,11 @@ DEFAULT_TTL = 60
 
 RETRY_SECONDS = 0.5
 
+MAX_GRANTS = 256
+
+_Grants = dict[int, bytes]
+"""The keys of recent successful calls, by token. Repeating such a call needs no write."""
+
 
 def _created_in(key: bytes, revision: int) -> tuple[Compare]:
     return (Compare(key, CompareTarget.CREATE, CompareResult.EQUAL, revision),)
@@ -48,7 +52,10 @@ def _created_in(key: bytes, revision: int) -> tuple[Compare]:
 class _Waiter:
     """One Lock or Campaign call. If it fails or is cancelled, it leaves the queue."""
 
-    def __init__(self, backend: Backend, name: bytes, lease: int, value: bytes | None) -> None:
+    def __init__(
+        self, backend: Backend, granted: _Grants, name: bytes, lease: int, value: bytes | None
+    ) -> None:
+        self._granted = granted
         self._backend = backend
         self._store = backend.store
         self._sets_value = value is not None
@@ -72,35 +79,41 @@ class _Waiter:
             self._store.spawn(self._leave(joining))
             if isinstance(error, KeyNotFoundError):
                 raise EtcdError(Code.UNKNOWN, "mutex: session is expired") from error
-            if isinstance(error, ConsensusError):
-                raise translated(error) from error
             raise
+        self._granted[position.token] = self.key
+        if len(self._granted) > MAX_GRANTS:
+            del self._granted[next(iter(self._granted))]
         return position.token
 
     async def _join(self) -> Position:
-        position = await self._store._atomic(self._enqueue, Position)
-        if position.created:
-            self._own(position.token)
-            return position
-        # The client has repeated its call. Rewriting the key keeps the earlier call, which may
-        # still be waiting on another member, from deleting it.
-        key, value = self.key, self._enqueue.value
-        conditions = list(_created_in(key, position.token))
-        if not position.blockers:
-            if not self._sets_value:
+        while True:
+            position = await self._store._atomic(self._enqueue, Position)
+            if position.created:
+                self._own(position.token)
                 return position
-            conditions.append(Compare(key, CompareTarget.VALUE, CompareResult.NOT_EQUAL, 0, value))
-        put = Put(key, value, self.lease, ignore_value=not self._sets_value)
-        result = await self._store.transaction(conditions, [put])
-        if result.succeeded and position.blockers:
-            self._own(result.revision)
-        return position
+            if self._granted.get(position.token) == self.key and not self._changes_value():
+                return position
+            # The client has repeated its call. Rewriting the key keeps the earlier call, which may
+            # still be waiting on another member, from deleting it when that call is cancelled.
+            put = Put(self.key, self._enqueue.value, self.lease, ignore_value=not self._sets_value)
+            result = await self._store.transaction(_created_in(self.key, position.token), [put])
+            if result.succeeded:
+                if position.blockers:  # otherwise the client may be holding the lock already
+                    self._own(result.revision)
+                return position
+
+    def _changes_value(self) -> bool:
+        current = self._backend.state.space.keys.get(self.key)
+        is_stale = self._store.known_revision > self._backend.state.space.revision
+        return self._sets_value and (
+            is_stale or not current or current.value != self._enqueue.value
+        )
 
     def _own(self, revision: int) -> None:
         self._is_own = (Compare(self.key, CompareTarget.MOD, CompareResult.EQUAL, revision),)
 
     async def _leave(self, joining: asyncio.Task[Position]) -> None:
-        with contextlib.suppress(EtcdError):
+        with contextlib.suppress(EtcdError, ConsensusError):
             await joining
         if not (self._enqueue.ttl or self._is_own):
             return
@@ -120,15 +133,16 @@ class Locks:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self._granted: _Grants = {}
 
-    async def lock(self, request: Any) -> Any:
+    async def lock(self, request: messages.LockRequest) -> messages.LockResponse:
         """Wait for a lock."""
-        waiter = _Waiter(self._backend, request.name, request.lease, None)
+        waiter = _Waiter(self._backend, self._granted, request.name, request.lease, None)
         await waiter.acquire()
         header = self._backend.header(self._backend.store.known_revision)
         return messages.LockResponse(header=header, key=waiter.key)
 
-    async def unlock(self, request: Any) -> Any:
+    async def unlock(self, request: messages.UnlockRequest) -> messages.UnlockResponse:
         """Release a lock."""
         if not request.key:
             raise EtcdError(Code.UNKNOWN, f"etcdserver: {EMPTY_KEY}")
@@ -141,10 +155,11 @@ class Elections:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self._granted: _Grants = {}
 
-    async def campaign(self, request: Any) -> Any:
+    async def campaign(self, request: messages.CampaignRequest) -> messages.CampaignResponse:
         """Wait to become the leader."""
-        waiter = _Waiter(self._backend, request.name, request.lease, request.value)
+        waiter = _Waiter(self._backend, self._granted, request.name, request.lease, request.value)
         token = await waiter.acquire()
         leader = messages.LeaderKey(
             name=request.name, key=waiter.key, rev=token, lease=waiter.lease
@@ -152,7 +167,9 @@ class Elections:
         header = self._backend.header(self._backend.store.known_revision)
         return messages.CampaignResponse(header=header, leader=leader)
 
-    async def _as_leader(self, request: Any, change: Put | Delete) -> int:
+    async def _as_leader(
+        self, request: messages.ProclaimRequest | messages.ResignRequest, change: Put | Delete
+    ) -> int:
         if not request.HasField("leader"):
             raise EtcdError(Code.UNKNOWN, '"leader" field must be provided')
         is_leader = _created_in(request.leader.key, request.leader.rev)
@@ -162,18 +179,18 @@ class Elections:
             raise EtcdError(Code.UNKNOWN, "election: not leader")
         return result.revision
 
-    async def proclaim(self, request: Any) -> Any:
+    async def proclaim(self, request: messages.ProclaimRequest) -> messages.ProclaimResponse:
         """Change the leader's value."""
         put = Put(request.leader.key, request.value, request.leader.lease)
         revision = await self._as_leader(request, put)
         return messages.ProclaimResponse(header=self._backend.header(revision))
 
-    async def resign(self, request: Any) -> Any:
+    async def resign(self, request: messages.ResignRequest) -> messages.ResignResponse:
         """End the leader's term."""
         revision = await self._as_leader(request, Delete(request.leader.key))
         return messages.ResignResponse(header=self._backend.header(revision))
 
-    async def leader(self, request: Any) -> Any:
+    async def leader(self, request: messages.LeaderRequest) -> messages.LeaderResponse:
         """Return the current leader."""
         found = await self._backend.ask(_oldest_key(request.name))
         if not found.kvs:
@@ -182,7 +199,9 @@ class Elections:
             header=self._backend.header(found.revision), kv=translate.key_value(found.kvs[0])
         )
 
-    async def observe(self, request: Any) -> AsyncIterator[Any]:
+    async def observe(
+        self, request: messages.LeaderRequest
+    ) -> AsyncIterator[messages.LeaderResponse]:
         """Yield the current leader, and each later leader or value."""
         oldest, reported = _oldest_key(request.name), None
         while True:
@@ -193,10 +212,7 @@ class Elections:
                     header=self._backend.header(found.revision), kv=translate.key_value(reported)
                 )
             key, end = (found.kvs[0].key, b"") if found.kvs else (oldest.key, oldest.range_end)
-            try:
-                await next_change(self._backend.store, key, end, found.revision)
-            except ConsensusError as error:
-                raise translated(error) from error
+            await next_change(self._backend.store, key, end, found.revision)
 
 
 def _oldest_key(name: bytes) -> Range:

@@ -71,8 +71,8 @@ class Consumer:
         self._local: _LocalConsumers = store._recipe_state.setdefault(
             ("consumers", name), _LocalConsumers()
         )
-        self._clock_offset = 0.0
-        """The replicated clock minus the local one."""
+        self._clock_offset = math.inf
+        """The replicated clock minus the local one. While unknown, every timer looks due."""
 
     async def attempt(self, lease: Lease, id: int) -> tuple[Lease, ClaimResult]:
         """Claim an entry under a lease, or raise ``TimeoutError`` at the deadline."""
@@ -115,7 +115,7 @@ class Consumer:
 
     async def _idle(self, id: int, result: ClaimResult, position: Position) -> None:
         """Wait until another claim is likely to succeed."""
-        self._clock_offset = position.time - self._store.now()
+        self._clock_offset = position.time - self._store.now() if position.time else math.inf
         view = _View(result.revision, 0, b"", result.due)
         if position.blockers:
             waiter = Enqueue(self._keys.consumers, waiter_name(id), b"", id)

@@ -4,14 +4,16 @@ A hold is *owned* by the task that called ``acquire`` and by the task that ran i
 ``wait_for``, ``shield`` and ``gather``. Only an owner may release it. Subtasks and threads inherit
 a view of it through their context.
 
-A hold whose owners have all ended, as after a helper function in a task of its own, may be adopted
-by any task. That ends once another ``acquire`` on the object has failed, because the adopter could
-then be the caller that failed.
+A hold whose owners have all ended, as after a helper function in a task of its own, passes to the
+tasks that were awaiting them. Any other task may adopt it too, but only until another ``acquire``
+on the object fails, because the adopter could then be the caller that failed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import Container
 from contextvars import ContextVar
 from typing import Any
 from weakref import WeakSet
@@ -32,6 +34,30 @@ def current_task() -> asyncio.Task[Any] | None:
         return None
 
 
+def _awaiting(task: asyncio.Task[Any]) -> WeakSet[asyncio.Future[Any]]:
+    """Return the tasks and futures that wait for a task, as far as they can be found.
+
+    Before Python 3.14 asyncio has no interface for this, so this follows the done callbacks. If it
+    finds nothing, the stricter rule for adopting a hold applies.
+    """
+    found: WeakSet[asyncio.Future[Any]] = WeakSet()
+    pending: list[asyncio.Future[Any]] = [task]
+    while pending:
+        for callback, _ in getattr(pending.pop(), "_callbacks", None) or ():
+            targets = [getattr(callback, "__self__", None)]  # a task that awaits directly
+            function = getattr(callback, "func", callback)
+            if getattr(function, "__module__", None) == "asyncio.tasks":  # wait_for and the like
+                targets += getattr(callback, "args", ())
+                for cell in getattr(function, "__closure__", None) or ():
+                    with contextlib.suppress(ValueError):
+                        targets.append(cell.cell_contents)
+            for target in targets:
+                if isinstance(target, asyncio.Future) and target not in found:
+                    found.add(target)
+                    pending.append(target)
+    return found
+
+
 class Hold:
     """One call of ``acquire``. It has a lease, a key and a token once it has succeeded."""
 
@@ -42,6 +68,7 @@ class Hold:
     def __init__(self, holders: Holders) -> None:
         self.holders = holders
         self.owners: list[asyncio.Task[Any]] = []
+        self.heirs: Container[object] = ()
         self.is_over = False
         self.failures_before = holders.failures
 
@@ -71,6 +98,7 @@ class Holders:
 
     def add(self, hold: Hold) -> None:
         """Record a successful ``acquire``."""
+        hold.heirs = _awaiting(hold.owners[0])
         self._holds[hold] = None
         for task in hold.owners:
             self._owned.setdefault(task, []).append(hold)
@@ -107,10 +135,15 @@ class Holders:
         if owned := self.owned(task):
             return owned[-1]
         inherited = [hold for hold in _inherited.get() if hold.holders is self]
-        if inherited and task not in self._outsiders:
-            return next((hold for hold in reversed(inherited) if hold in self._holds), None)
+        if task not in self._outsiders:
+            for hold in reversed(inherited):
+                if hold in self._holds:
+                    return hold
         holds = list(self._holds)
-        if task is None and len(holds) == 1:  # a thread that was started without a context
+        if task is None and not inherited and len(holds) == 1:  # a thread without a context
             return holds[0]
-        undisputed = (hold for hold in holds if hold.failures_before == self.failures)
-        return next((hold for hold in undisputed if hold.is_orphaned), None)
+        orphans = [hold for hold in holds if hold.is_orphaned]
+        adoptable = [hold for hold in orphans if task in hold.heirs] or [
+            hold for hold in orphans if hold.failures_before == self.failures
+        ]
+        return adoptable[0] if adoptable else None

@@ -7,6 +7,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from clusterconsensus.codec.models import json_dec_hook, json_enc_hook
 from clusterconsensus.store.arguments import text_key
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import CompactedError
@@ -34,19 +35,20 @@ class Map(Generic[ValueT]):
         await flags.set("dark-mode", Flag(on=True))
         async for change in flags.watch(): ...
 
-    Values are stored as JSON. ``value_type`` can be any type that ``msgspec`` supports.
+    Values are stored as JSON. ``value_type`` is a type that ``msgspec`` supports, or a pydantic
+    model.
     """
 
     def __init__(self, verbs: KeyStore, name: Text, value_type: type[ValueT]) -> None:
         self._store = verbs
         self._prefix = b"map/" + encoded(name) + b"/"
-        self._decode = msgspec.json.Decoder(value_type).decode
+        self._decode = msgspec.json.Decoder(value_type, dec_hook=json_dec_hook).decode
 
     def _key(self, key: str) -> bytes:
         return self._prefix + text_key("a map's key", key)
 
     def _encode(self, value: ValueT) -> bytes:
-        data = msgspec.json.encode(value)
+        data = msgspec.json.encode(value, enc_hook=json_enc_hook)
         try:
             self._decode(data)
         except msgspec.DecodeError as error:

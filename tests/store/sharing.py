@@ -1,0 +1,47 @@
+"""A workload that runs unchanged on this version and on the first one that had a store.
+
+``client ADDRESS`` runs it and prints the entries it took. ``member ADDRESS PEER DIRECTORY`` serves
+a store until its input ends.
+"""
+
+import asyncio
+import json
+import sys
+
+from clusterconsensus.admin import Admin
+from clusterconsensus.store import Store, StoreClient
+
+ROUNDS = 8
+
+
+async def work(address, name, other):
+    """Compete with the other client, and exchange queue entries with it."""
+    taken = []
+    async with StoreClient([address], timeout=60) as store, store.double_barrier("go", 2, name):
+        for number in range(ROUNDS):
+            for lock in (store.lock("x"), store.semaphore("x", 1), store.write_lock("x")):
+                async with lock:
+                    key = f"guarded/{type(lock).__name__}"
+                    await store.put(key, str(int(await store.get(key) or 0) + 1))
+                    if key == "guarded/Lock":
+                        await store.queue("ordered").put(await store.get(key))
+            await store.counter("x").add()
+            await store.queue(other).put(f"{name}{number}")
+            async with store.queue(name).take() as entry:
+                taken.append(entry.value.decode())
+    return taken
+
+
+async def serve(address, peer, directory):
+    store = Store("a", members={"a": peer}, directory=directory)
+    async with store, Admin(store, address=address):
+        await store.get("ready")
+        print("ready", flush=True)
+        await asyncio.to_thread(sys.stdin.read)
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "member":
+        asyncio.run(serve(*sys.argv[2:]))
+    else:
+        print(json.dumps(asyncio.run(work(sys.argv[2], "old", "new"))))
