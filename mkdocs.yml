@@ -67,6 +67,8 @@ nav:
   - Home: index.md
   - Use:
       - "A store: locks, elections, queues": store.md
+      - "Locks, elections and leases": locks.md
+      - Work queues: queues.md
       - "Store limits, history and watches": store-limits.md
       - A plain class: machine.md
       - Guide: embedding.md

@@ -4,6 +4,7 @@ import asyncio
 import json
 import re
 import sys
+import textwrap
 from asyncio.subprocess import PIPE
 from pathlib import Path
 
@@ -11,8 +12,10 @@ import pytest
 
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
+from tests.store.virtual import at_levels
 
-PAGE = (Path(__file__).parents[2] / "docs" / "store.md").read_text()
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "store.md").read_text()
 SECTION = PAGE.partition("## Recipes")[2].partition("## From outside")[0]
 
 
@@ -32,7 +35,7 @@ def members():
 
 def test_the_recipes_survive_their_hosts(tmp_path, members):
     """All of them at once, on the same three processes."""
-    assert len(RECIPES) == 10
+    assert len(RECIPES) == 11
     assert max(len(source.splitlines()) for source in RECIPES.values()) <= 10
     sources = json.dumps({name: each.replace("ttl=10", "ttl=1") for name, each in RECIPES.items()})
     processes = {}
@@ -81,3 +84,20 @@ def test_the_recipes_survive_their_hosts(tmp_path, members):
                 await process.communicate()
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("page", "expected"), [("locks.md", [()] * 3), ("queues.md", [(b"reminder",)])]
+)
+@at_levels(4)
+async def test_examples_of_the_topic_pages_run(cluster, page, expected):
+    calls = []
+
+    async def work(*arguments):
+        calls.append(arguments)
+
+    for source in re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL):
+        names = {"store": cluster.process(), "name": "a", "work": work, "send": work}
+        exec(f"async def example():\n{textwrap.indent(source, '    ')}", names)
+        await names["example"]()
+    assert calls == expected

@@ -622,3 +622,17 @@ def test_a_body_that_another_task_ends_frees_its_lock(run):
         assert not (await store.range("lock/")).kvs
 
     run(main)
+
+
+def test_map_stores_pydantic_models(run):
+    class Limit(pytest.importorskip("pydantic").BaseModel):
+        requests: int
+
+    async def main(store):
+        limits = store.map("limits", Limit)
+        await limits.set("free", Limit(requests=10))
+        with pytest.raises(ValueError, match="could not decode"):
+            await limits.set("paid", {"requests": "many"})
+        assert await limits.items() == {"free": Limit(requests=10)}
+
+    run(main)

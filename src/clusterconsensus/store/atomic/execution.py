@@ -83,11 +83,16 @@ def _use_lease(draft: Draft, lease: int, ttl: int) -> None:
 def enqueue(draft: Draft, change: Enqueue) -> Position:
     """Execute an ``Enqueue``."""
     prefix, key = change.prefix, change.prefix + change.name
-    if draft.keys.count(prefix, end_of_directory(prefix)) >= MAX_WAITERS:
+    count = draft.count(prefix, end_of_directory(prefix))
+    if count >= MAX_WAITERS:
         raise InvalidOperationError(
             f"the wait queue {prefix!r:.80} has reached the limit of {MAX_WAITERS} keys"
         )
     existing = draft.get(key)
+    # The charge must not depend on the index. It usually makes appending cheap, but is of no help
+    # with nested keys or with a key in the middle of the queue.
+    may_scan = change.nested or existing is not None
+    draft.cost.charge(count // (2 if may_scan else 16) + min(count, change.limit))
     token = existing.create_revision if existing else draft.next_revision
     conflicting = draft.space.indexes.conflicting(
         draft.keys, prefix, shared=change.shared, nested=change.nested
@@ -204,6 +209,7 @@ def settle(draft: Draft, change: Settle) -> Applied:
     if lease is None:
         return Applied(draft.revision, False)
     queue = QueueKeys(change.queue)
+    draft.cost.charge(len(lease.keys) // 2)
     name = change.name or min(
         (key[len(queue.claims) :] for key in lease.keys if key.startswith(queue.claims)),
         default=b"",
