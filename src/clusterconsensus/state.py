@@ -1,4 +1,4 @@
-"""What a user implements: the state, and (rarely) the codec of its changes."""
+"""The interfaces that an application implements: the state and, rarely, its codec."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from clusterconsensus.errors import SettingsError
 
 
 class Context(msgspec.Struct, frozen=True, gc=False):
-    """What ``State.apply`` is told beside the change; identical on every member.
+    """Metadata that ``State.apply`` receives with a change; identical on every member.
 
     Arguments:
         sequence: The log entry that holds the change. Never decreases, and jumps forward when the
             cluster is restored. Changes in one entry share it, so use ``token`` for fencing.
-        index: The change's place in that entry, from 0. ``(sequence, index)`` is unique.
+        index: The index of the change in that entry, from 0. ``(sequence, index)`` is unique.
         time: The replicated clock: seconds since the Unix epoch, as the master stamped the entry.
             Never goes backwards. Use it instead of any clock.
-        session: Whose change it is; each running participant has a session of its own.
+        session: The session that submitted the change; each running participant has its own.
         token: A fencing token: higher than that of every earlier change, even after a restore.
         level: The cluster's feature level when the change was logged. A replay sees the same level.
         position: The change's position in its atomic batch, from 0; 0 for a single change.
@@ -36,11 +36,12 @@ class Context(msgspec.Struct, frozen=True, gc=False):
 
 
 class Readable(Protocol):
-    """Where ``State.install`` reads a snapshot from, however large it is."""
+    """The stream from which ``State.install`` reads a snapshot of any size."""
 
     def read(self, size: int = -1, /) -> bytes:
-        """Up to ``size`` bytes, exactly that many unless the end comes first; all that is left
-        without it; ``b""`` at the end."""
+        """Read ``size`` bytes, or all remaining bytes by default. Returns fewer only at the end,
+        and then ``b""``.
+        """
         ...
 
 
@@ -54,48 +55,46 @@ class State(Protocol):
     """
 
     def apply(self, change: Any, context: Context) -> Any:
-        """Apply one change and return its result, which is handed to whoever submitted it.
+        """Apply one change and return the result for its submitter.
 
-        An exception is an answer too: the submitter gets it as ``ApplyError``, on every member it
-        is the same, and the next change is applied as usual. Whatever was altered before raising
-        stays altered, so check first and alter afterwards.
+        An exception is also a result: it must be the same on every member, the submitter receives
+        it as ``ApplyError``, and the next change is applied as usual. Nothing is rolled back, so
+        validate before modifying the state.
         """
         ...
 
     def snapshot(self) -> bytes | Iterable[bytes]:
-        """The whole state, as bytes or as an iterable of pieces.
+        """Return the entire state, as bytes or as an iterable of chunks.
 
-        This call must be quick: nothing is applied while it runs. For a state that takes long to
-        serialise, make a cheap copy here (``dict.copy()``, an immutable map) and return a generator
-        over it: it is run piece by piece in another thread, while ``apply`` goes on, so it must not
-        read what ``apply`` changes. Pieces of some ten kilobytes are best: while one is made,
-        the interpreter does nothing else.
+        This call must be quick, because nothing is applied while it runs. If serialising takes
+        long, make a cheap copy here (``dict.copy()``, an immutable map) and return a generator over
+        it. The generator runs in another thread while ``apply`` continues, so it must not read data
+        that ``apply`` modifies. Chunks of tens of kilobytes are best, because producing one holds
+        the interpreter lock.
         """
         ...
 
     def install(self, snapshot: Readable) -> None:
-        """Replace the whole state by a snapshot; nothing of the old may remain.
+        """Replace the entire state with a snapshot; none of the old state may remain.
 
         May run in another thread, but never at the same time as any other call or query.
 
         Arguments:
-            snapshot: Gives the bytes that ``snapshot`` returned, in pieces of any size:
-                ``snapshot.read()`` for all of them.
+            snapshot: A stream of the bytes that ``snapshot`` returned. ``snapshot.read()`` returns
+                them all.
         """
         ...
 
 
 SIGNATURES = {"apply": ("change", "context"), "snapshot": (), "install": ("snapshot",)}
-"""The methods of a state, and what each is given."""
+"""The methods of a state and their parameters."""
 
 
 def check_instance(argument: str, given: object, method: str) -> None:
-    """Refuse a class in the place of an instance, unless it has a method of its own, not of its
-    instances.
+    """Check that an argument has a method, and is not a class where an instance is needed.
 
     Raises:
-        SettingsError: it is a class, or something else without that method; the message has the
-            remedy.
+        SettingsError: the argument is unsuitable; the message has the remedy.
     """
     if isinstance(given, type) and inspect.isfunction(inspect.getattr_static(given, method, None)):
         name = given.__name__
@@ -104,14 +103,14 @@ def check_instance(argument: str, given: object, method: str) -> None:
             f"{argument}={name}()"
         )
     if given is not None and not callable(getattr(given, method, None)):
-        raise SettingsError(f"the {argument} {given!r:.80} is none: it has no method {method!r}")
+        raise SettingsError(f"the {argument} {given!r:.80} is invalid: it has no method {method!r}")
 
 
 def check_state(state: object) -> None:
-    """Find plain mistakes in what is given as a state, which would show only much later.
+    """Detect simple mistakes in a state that would otherwise appear much later.
 
     Raises:
-        SettingsError: it cannot be one; the message has the remedy.
+        SettingsError: the object cannot be a state; the message has the remedy.
     """
     name = state.__name__ if isinstance(state, type) else type(state).__name__
     for method in SIGNATURES:
@@ -121,7 +120,7 @@ def check_state(state: object) -> None:
         check_instance("state", state, method)
         if inspect.iscoroutinefunction(found) or inspect.isasyncgenfunction(found):
             raise SettingsError(
-                f"{name}.{method} is an 'async def', and nobody would await it: it must be a plain "
+                f"{name}.{method} is an 'async def', but is never awaited: it must be a plain "
                 "function"
             )
         _check_signature(f"{name}.{method}", found, SIGNATURES[method])
@@ -133,7 +132,7 @@ def _check_signature(
     try:
         signature = inspect.signature(function)
     except (TypeError, ValueError):
-        return  # it is built in, and does not tell
+        return  # a built-in without a signature
     try:
         signature.bind(*arguments)
     except TypeError:
@@ -142,31 +141,30 @@ def _check_signature(
 
 
 class Queryable(Protocol):
-    """A state that clients may read from outside: optional, beside the methods of ``State``."""
+    """An optional addition to ``State`` that lets external clients read it."""
 
     def query(self, question: Any) -> Any:
-        """Answer a question; both are plain data. Must not change the state.
+        """Return the result of a query; both are plain data. Must not change the state.
 
-        An awaitable answer is awaited outside of the read: for questions that wait for something.
+        An awaitable result is awaited after the read, so a query can wait for an event.
         """
         ...
 
 
 def whole(snapshot: bytes | Iterable[bytes]) -> bytes:
-    """What ``State.snapshot`` returned, in one piece."""
+    """Join the return value of ``State.snapshot`` into one bytes object."""
     return snapshot if isinstance(snapshot, bytes) else b"".join(snapshot)
 
 
 class Codec(Protocol):
-    """Turns changes and results into bytes and back.
+    """Converts changes and results to bytes and back.
 
-    ``decode_change(encode_change(x))`` is what every member's ``apply`` gets, the submitter's own
-    included; likewise for results. Raise any exception from an ``encode`` method for what cannot be
-    encoded: the caller puts the value's name into its own error.
+    ``apply`` receives ``decode_change(encode_change(x))`` on every member, including the submitter;
+    likewise for results. An ``encode`` method may raise any exception for an unsupported value; the
+    caller adds the value to its own error.
 
-    Members compare results by their bytes. A codec whose ``encode_result`` leaves some of them to
-    chance, as the order of a set is, may have a method ``encode_canonical_result`` beside it, which
-    does not.
+    Members compare the bytes of results. If ``encode_result`` is not deterministic, for example in
+    the order of a set, add a deterministic method ``encode_canonical_result``.
     """
 
     def encode_change(self, change: Any) -> bytes: ...

@@ -331,5 +331,10 @@ def test_diverged_member_starts_with_the_correct_program(tmp_path):
     run(main())
 
 
+def test_fingerprint_ignores_objects_of_other_packages():
+    edits = ("FEE = 1", "import prometheus_client as p; FEE = p.Counter('fee', '', registry=None)")
+    assert fingerprint(version(*edits).Shop()) == fingerprint(version(*edits).Shop())
+
+
 def test_fingerprint_ignores_layout_and_comments():
     assert fingerprint(version().Shop()) == fingerprint(version("\n\n", "\n# remark\n\n").Shop())

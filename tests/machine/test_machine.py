@@ -65,7 +65,7 @@ def through(till, function, *args, **named):
     return method.result(codec.decode_result(codec.encode_result(found)))
 
 
-def test_arguments_and_results_arrive_as_what_they_are():
+def test_arguments_and_results_keep_their_types():
     till = Till()
     assert through(till, Till.sell, Sale("tea", 2), Sale("bun"), at=7) == 3
     assert till.sales == [Sale("tea", 2), Sale("bun")]
@@ -74,7 +74,7 @@ def test_arguments_and_results_arrive_as_what_they_are():
     assert Till().sales == []
 
 
-def test_a_snapshot_is_all_attributes():
+def test_snapshot_contains_all_attributes():
     till = Till()
     through(till, Till.sell, Sale("tea"), at=7)
     copy = Till()
@@ -83,7 +83,7 @@ def test_a_snapshot_is_all_attributes():
     assert copy.snapshot() == till.snapshot()
 
 
-def test_an_attribute_that_the_class_got_since_begins_with_its_value():
+def test_added_attribute_gets_its_initial_value():
     class Later(Till):
         returned: int = 5
 
@@ -104,12 +104,12 @@ def test_an_attribute_that_the_class_got_since_begins_with_its_value():
         (len, (), "no method 'len'"),
     ],
 )
-def test_what_cannot_be_called_is_refused_where_it_is_called(function, args, told):
+def test_invalid_call_is_rejected_before_submission(function, args, told):
     with pytest.raises(InvalidChangeError, match=told):
         call(Till(), function, args, {})
 
 
-def test_only_a_machine_is_called():
+def test_call_requires_a_machine():
     with pytest.raises(InvalidChangeError, match="object is not a Machine"):
         call(object(), Till.sell, (), {})
 
@@ -121,12 +121,12 @@ def test_an_attribute_that_would_be_lost_is_refused():
     assert not hasattr(till, "extra")
 
 
-def test_a_result_that_is_not_what_its_method_says_is_told():
+def test_result_that_contradicts_its_annotation_is_an_error():
     with pytest.raises(ApplyError, match="does not match its annotation"):
         through(Till(), Till.lie)
 
 
-def test_an_attribute_needs_a_value_to_begin_with():
+def test_attribute_requires_an_initial_value():
     class Bare(Machine):
         count: int
 
@@ -134,12 +134,12 @@ def test_an_attribute_needs_a_value_to_begin_with():
         Bare()
 
 
-def test_annotations_may_name_what_is_defined_later():
-    @dataclass
-    class Own:
-        kept: list[Sale] = field(default_factory=list)
+def test_annotations_may_name_a_class_that_is_defined_later(monkeypatch):
+    class Early(Machine):
+        kept: "list[Late]" = [Sale("tea")]  # noqa: F821, RUF012
 
-    assert Own().kept == []
+    monkeypatch.setitem(globals(), "Late", Sale)
+    assert restarted(Early()).kept == [Sale("tea")]
 
 
 @dataclass(frozen=True)
@@ -194,14 +194,14 @@ def test_a_restart_changes_no_result():
         hall = after
 
 
-def test_what_could_not_be_read_again_is_not_saved():
+def test_value_that_contradicts_its_annotation_is_not_saved():
     hall = Hall()
     result(hall, Hall.sell, None)
     with pytest.raises(TypeError, match=r"Hall\.owner does not match its annotation"):
         hall.snapshot()
 
 
-def test_a_reserved_name_is_told():
+def test_reserved_method_name_is_rejected():
     with pytest.raises(InvalidChangeError, match="reserved by Machine"):
         call(Till(), Till.install, (), {})
 
@@ -236,7 +236,7 @@ class Shelf(Machine):
         (lambda shelf: shelf.shared.update(tea=4), "shared has changed but is not part"),
     ],
 )
-def test_what_a_restart_would_lose_is_not_saved(change, told):
+def test_state_that_a_restart_would_lose_is_not_saved(change, told):
     shelf = Shelf()
     change(shelf)
     try:
@@ -257,7 +257,7 @@ def test_equal_sets_have_equal_snapshots():
     assert first.snapshot() == second.snapshot() == restarted(first).snapshot()
 
 
-def test_a_change_of_a_method_that_is_gone_is_told_once(caplog):
+def test_call_of_removed_method_is_logged_once(caplog):
     class Renamed(Machine):
         def sell(self, who: str, count: int) -> None: ...
 
@@ -271,7 +271,7 @@ def test_a_change_of_a_method_that_is_gone_is_told_once(caplog):
     assert "missing a required argument: 'count'" in caplog.text
 
 
-def test_an_attribute_that_is_gone_is_told(caplog):
+def test_removed_attribute_is_logged(caplog):
     class Renamed(Machine):
         amount: int = 0
 
@@ -335,7 +335,7 @@ class Purse(Machine):
         return f"{self.total} {self.won}"
 
 
-def test_numbers_are_what_they_are_after_a_restart():
+def test_numbers_get_their_annotated_type():
     purse = Purse()
     for _ in range(2):
         after = restarted(purse)
@@ -346,7 +346,7 @@ def test_numbers_are_what_they_are_after_a_restart():
     assert "fee" not in vars(purse), "a constant is no part of the state"
 
 
-def test_what_a_bare_dict_would_change_is_refused():
+def test_decimal_in_untyped_dict_is_not_saved():
     purse = Purse()
     purse.accounts["ann"] = Decimal("11.50")
     with pytest.raises(TypeError, match="accounts holds a Decimal"):

@@ -1,10 +1,9 @@
-"""How changes and results become bytes, and back: the default codec, and the limits of any.
+"""The default codec for changes and results, and the limits that apply to every codec.
 
-What one member encodes every other must decode, whatever Python it runs on and however deep its
-stack is at that moment. So there is a limit of the library's own on nesting, far below that of any
-interpreter (``nesting``). And members compare the bytes of their results (R9), so equal results
-have
-equal bytes in every process (``canonical``).
+Every member must be able to decode what another encodes, regardless of its Python version and stack
+depth. The library therefore has its own nesting limit, far below that of any interpreter
+(``nesting``). Members compare the bytes of their results (R9), so equal results must have equal
+bytes in every process (``canonical``).
 """
 
 from clusterconsensus.codec.canonical import result_encoder

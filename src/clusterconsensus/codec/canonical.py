@@ -1,8 +1,8 @@
-"""Results as bytes that are the same in every process.
+"""Encodes results identically in every process.
 
-Members compare what they computed by its bytes (R9), and two things are left to chance in them: the
-order of a set, which differs from process to process, and the sign of a NaN, which differs between
-processors. Here a set is encoded in the order of its members' bytes, and NaN in one form.
+Members compare the bytes of their results (R9). Two things vary: the order of a set between
+processes, and the sign of a NaN between CPUs. This module sorts sets by the encoding of their
+members, and uses one form of NaN.
 """
 
 from __future__ import annotations
@@ -23,12 +23,13 @@ from clusterconsensus.state import Codec
 _encode = msgspec.msgpack.Encoder().encode
 
 _ODD_NAN = re.compile(rb"\xcb(?!\x7f\xf8\0{6}|[\x7f\xff]\xf0\0{6})[\x7f\xff][\xf0-\xff]", re.DOTALL)
-"""An encoded NaN other than ``math.nan``. In the middle of a string it may mean nothing."""
+"""An encoded NaN other than ``math.nan``. A match inside a string is a false positive."""
 
 
 def result_encoder(codec: Codec) -> Callable[[Any], bytes]:
-    """How a codec encodes results by the rules of feature level 3 (R8): canonically, if it has a
-    method ``encode_canonical_result``, and never what is nested too deeply."""
+    """Return a codec's result encoder for feature level 3 and above (R8). It enforces the nesting
+    limit, and is ``encode_canonical_result`` if the codec has that method.
+    """
     canonical: Callable[[Any], bytes] | None = getattr(codec, "encode_canonical_result", None)
     if canonical is not None:
         return canonical
@@ -42,22 +43,25 @@ def result_encoder(codec: Codec) -> Callable[[Any], bytes]:
 
 
 def is_canonical(kinds: Collection[type[Any]], data: bytes) -> bool:
-    """Whether a value of these kinds (``kinds_in``) leaves nothing of its MessagePack to chance."""
+    """Return whether the MessagePack of a value with these types (``kinds_in``) is
+    deterministic.
+    """
     if kinds and any(issubclass(kind, (*SETS, Enum)) or is_dataclass(kind) for kind in kinds):
         return False
     return 0xCB not in data or not _ODD_NAN.search(data)
 
 
 def canonical(value: Any) -> Any:
-    """The same value with each set as a tuple in the order of its members' bytes, and each NaN as
-    ``math.nan``. What needs no change stays the very same object: msgspec leaves out fields that
-    have their default."""
+    """Return the value with each set as a sorted tuple and each NaN as ``math.nan``.
+
+    Unchanged parts keep their identity, because msgspec omits fields that are their default.
+    """
     if type(value) in EXACT:
         return value
     held = value.value if isinstance(value, Enum) else value
     found = held
     if type(held) is float:
-        # Another one each time: as keys of a dict they are not equal.
+        # A new object each time, because NaNs are distinct as dict keys.
         found = float("nan") if _ODD_NAN.match(_encode(held)) else held
     elif isinstance(held, dict):
         found = {canonical(key): canonical(part) for key, part in held.items()}
@@ -71,7 +75,7 @@ def canonical(value: Any) -> Any:
         for name in fields_of(held) or ():
             part = getattr(held, name, None)
             better = canonical(part)
-            # msgspec leaves out what an object has only from its class, as one that was decoded.
+            # msgspec omits fields that an object inherits from its class, as decoded objects do.
             if better is not part or name not in getattr(held, "__dict__", (name,)):
                 found = copy.copy(held) if found is held else found
                 force_setattr(found, name, better)
@@ -79,7 +83,7 @@ def canonical(value: Any) -> Any:
 
 
 def force_setattr(holder: Any, name: str, value: Any) -> None:
-    """Set an attribute, also of what is frozen."""
+    """Set an attribute, even of a frozen object."""
     if isinstance(holder, msgspec.Struct):
         msgspec.structs.force_setattr(holder, name, value)
     else:

@@ -1,4 +1,4 @@
-"""Says at once that something arrives as another type than it was given."""
+"""Warns when a value is decoded as a different type than it was encoded from."""
 
 from __future__ import annotations
 
@@ -13,16 +13,17 @@ from clusterconsensus.codec.nesting import SETS, SIMPLE, TEXTS, kinds_in
 logger = logging.getLogger("clusterconsensus.codec")
 
 LOOKS = 100
-"""So many values with a ``datetime`` that arrives as it was are looked at: the next one may have no
-time zone, and arrive as text."""
+"""The number of values to inspect whose ``datetime`` survives decoding. A later one may lack a time
+zone and arrive as text.
+"""
 
 
 class Conversions:
-    """Logs what a decoder makes another type of, once for each type.
+    """Logs each type that a decoder converts to another, once.
 
     Arguments:
         decode: The decoder.
-        sentence: Begins the line; gets the type's name and what arrives instead.
+        sentence: The log format; receives the type's name and its replacement.
     """
 
     def __init__(self, decode: Callable[[bytes], Any], sentence: str) -> None:
@@ -32,7 +33,7 @@ class Conversions:
         self._looks = LOOKS
 
     def look(self, kinds: Collection[type[Any]], data: bytes) -> None:
-        """Look at something encoded that was made of these types (``kinds_in``)."""
+        """Inspect the encoding of a value that contained these types (``kinds_in``)."""
         new = set(kinds).difference(self._seen)
         if not new:
             return
@@ -40,7 +41,7 @@ class Conversions:
         try:
             arrived = kinds_in(self._decode(data))
         except Exception:
-            return  # whoever needs it decoded hears why
+            return  # the caller that decodes it gets the error
         if datetime in new & arrived and self._looks:
             self._looks -= 1
             self._seen.discard(datetime)
@@ -51,7 +52,7 @@ class Conversions:
 
 
 def _plainer(kind: type[Any]) -> str:
-    """What is left of a type without a type to decode to; empty if it is as good as the same."""
+    """Describe the result of decoding a type without an annotation; empty if it is equivalent."""
     if issubclass(kind, (*SIMPLE, dict, bytearray, memoryview)):
         return ""
     if issubclass(kind, (list, tuple, *SETS)):

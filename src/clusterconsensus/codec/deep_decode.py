@@ -1,8 +1,8 @@
 """Decodes MessagePack that is nested too deeply for the interpreter.
 
-A decoder that calls itself for each level ends where the stack does: at 1,000 levels on one Python,
-at 10,000 on the next. Such changes are refused, but a log of an earlier version may hold them, and
-they must be applied. Here only lists and maps are taken apart; all else is msgspec's.
+A recursive decoder is limited by the stack: 1,000 levels on one Python version, 10,000 on another.
+Such changes are rejected now, but the log of an earlier version may contain them, and they must be
+applied. This module parses only lists and maps, and leaves the rest to msgspec.
 """
 
 from __future__ import annotations
@@ -15,21 +15,20 @@ _decode = msgspec.msgpack.Decoder().decode
 
 _LISTS = {0xDC: 2, 0xDD: 4}
 _MAPS = {0xDE: 2, 0xDF: 4}
-"""How many bytes hold the count of a long list or map, by the first byte."""
+"""The width of the count of a long list or map, by first byte."""
 
 _FIXED = {0xCA: 4, 0xCB: 8, 0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8, 0xD0: 1, 0xD1: 2, 0xD2: 4, 0xD3: 8}
 _FIXED |= {0xD4: 2, 0xD5: 3, 0xD6: 5, 0xD7: 9, 0xD8: 17}
-"""How many bytes follow the first one: numbers, and small extensions with their type."""
+"""The length after the first byte of numbers, and of small extensions including their type."""
 
 _SIZED = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xC7: 1, 0xC8: 2, 0xC9: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
-"""How many bytes hold the size of bytes, extensions and strings."""
+"""The width of the size of bytes, extensions and strings."""
 
 _EXTENSIONS = (0xC7, 0xC8, 0xC9)
 
 
 class _Open:
-    """A list or map that is not complete. What stands in a key is made of tuples, as a key must
-    be."""
+    """An incomplete list or map. Lists inside a key become tuples, so that the key is hashable."""
 
     __slots__ = ("in_key", "is_map", "items", "wanted")
 
@@ -40,21 +39,21 @@ class _Open:
         self.items: list[Any] = []
 
     def next_in_key(self) -> bool:
-        """Whether what comes next is a key, or a part of one."""
+        """Return whether the next item is a key or part of one."""
         return self.in_key or (self.is_map and len(self.items) % 2 == 0)
 
     def value(self) -> Any:
-        """What it has become."""
+        """Return the completed container."""
         if self.is_map:
             return dict(zip(self.items[::2], self.items[1::2], strict=True))
         return tuple(self.items) if self.in_key else self.items
 
 
 def decode_nested(data: bytes) -> Any:
-    """What ``msgspec.msgpack.decode`` would return, with a stack without end.
+    """Decode like ``msgspec.msgpack.decode``, without recursion.
 
     Raises:
-        Exception: it is no MessagePack.
+        Exception: the data is not MessagePack.
     """
     place = 0
     held: list[_Open] = []
@@ -77,7 +76,7 @@ def decode_nested(data: bytes) -> Any:
 
 
 def _container(data: bytes, place: int) -> tuple[bool, int, int] | None:
-    """Of a list or map: whether it is a map, how many items it has, and where they begin."""
+    """Parse a container's header: whether it is a map, its item count, and the items' offset."""
     first = data[place]
     place += 1
     if 0x80 <= first < 0xA0:
@@ -94,7 +93,7 @@ def _container(data: bytes, place: int) -> tuple[bool, int, int] | None:
 
 
 def _end_of_leaf(data: bytes, place: int) -> int:
-    """Where something ends that holds nothing else."""
+    """Return the end offset of a scalar."""
     first = data[place]
     place += 1
     if 0xA0 <= first < 0xC0:

@@ -13,14 +13,15 @@ from clusterconsensus.codec.deep_decode import decode_nested
 from clusterconsensus.codec.nesting import EXACT, NestingError, is_flat, kinds_in
 
 LOOKS = 100
-"""So many changes are looked at for what arrives as another type. A newcomer's mistake shows in the
-first ones, and the later ones need not pay for it."""
+"""The number of changes inspected for type conversions. Mistakes show in the first few, so later
+changes skip the cost.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class MsgpackCodec:
-    """Encodes by MessagePack.
+    """The MessagePack codec.
 
     Without types, what travels is plain data: None, booleans, numbers, strings, bytes, datetimes
     with a time zone, lists and dicts. What else can be encoded arrives as one of these: tuples and
@@ -46,7 +47,7 @@ class MsgpackCodec:
         )
         self._looks = LOOKS
         self._is_told = True
-        remedy = "; to get what it was, give every member codec=MsgpackCodec"
+        remedy = "; to keep the type, give every member codec=MsgpackCodec"
         self._changes = Conversions(
             self.decode_change,
             f"a change holds a %s, and State.apply gets %s instead{remedy}(change_type=...)",
@@ -57,14 +58,14 @@ class MsgpackCodec:
         )
 
     def be_quiet(self) -> None:
-        """Log no conversions: somebody else gives everything its type back."""
+        """Disable conversion warnings, for callers that restore the types themselves."""
         self._looks, self._is_told = 0, False
 
     def encode_change(self, change: Any) -> bytes:
-        """A change as bytes. What ``decode_change`` makes another type of is logged, once.
+        """Encode a change. Logs once for each type that ``decode_change`` would convert.
 
         Raises:
-            Exception: it cannot be encoded.
+            Exception: the change cannot be encoded.
         """
         try:
             data = _encode(change)
@@ -76,10 +77,10 @@ class MsgpackCodec:
         return data
 
     def decode_change(self, data: bytes) -> Any:
-        """A change from its bytes.
+        """Decode a change.
 
         Raises:
-            Exception: they are no change, or not of ``change_type``.
+            Exception: the data is invalid or does not match ``change_type``.
         """
         try:
             return self._decode_change(data)
@@ -87,18 +88,18 @@ class MsgpackCodec:
             return msgspec.convert(decode_nested(data), self._types[0])
 
     def encode_result(self, result: Any) -> bytes:
-        """A result as bytes, with sets in the order in which they come.
+        """Encode a result, with sets in iteration order.
 
         Raises:
-            Exception: it cannot be encoded.
+            Exception: the result cannot be encoded.
         """
         return _encode(result)
 
     def encode_canonical_result(self, result: Any) -> bytes:
-        """A result as bytes that are the same in every process for equal results.
+        """Encode a result so that equal results have equal bytes in every process.
 
         Raises:
-            Exception: it cannot be encoded.
+            Exception: the result cannot be encoded.
         """
         if type(result) in EXACT:
             return self._encode_exact(result)
@@ -112,10 +113,10 @@ class MsgpackCodec:
         return data if is_canonical(kinds, data) else self.encode_result(canonical(result))
 
     def decode_result(self, data: bytes) -> Any:
-        """A result from its bytes.
+        """Decode a result.
 
         Raises:
-            Exception: they are no result, or not of ``result_type``.
+            Exception: the data is invalid or does not match ``result_type``.
         """
         try:
             return self._decode_result(data)

@@ -1,4 +1,4 @@
-"""What a value is made of, and how deeply it is nested."""
+"""Determines the types within a value, and limits its nesting depth."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 MAX_NESTING = 128
-"""So many lists and dicts may stand in each other, in a change and in a result. Not a setting:
-every member must judge alike. A function that calls itself for each level gets through this on
-every Python, too."""
+"""The maximum depth of lists and dicts in a change or result. Not a setting, because every member
+must apply the same limit. Recursive functions can handle this depth on every Python version.
+"""
 
 SIMPLE = frozenset({type(None), bool, int, float, str, bytes})
-"""What holds nothing and arrives as it was given."""
+"""Scalar types that survive decoding unchanged."""
 
 EXACT = SIMPLE - {float}
-"""What has one encoding: it holds no set, and is no NaN."""
+"""Types with exactly one encoding per value: no sets and no NaN."""
 
 _are_simple = SIMPLE.issuperset
 
@@ -42,7 +42,7 @@ class NestingError(ValueError):
 
 
 def is_flat(value: Any) -> bool:
-    """Whether a value is simple, or holds nothing but what is. Most are and do, and it is quick."""
+    """Return whether a value is simple or contains only simple values; the fast, common case."""
     kind = type(value)
     if kind is dict:
         return _are_simple(map(type, value.values())) and _are_simple(map(type, value))
@@ -50,11 +50,10 @@ def is_flat(value: Any) -> bool:
 
 
 def kinds_in(value: Any) -> set[type[Any]]:
-    """The types of a value and of everything in it, but for simple ones, and plain lists, tuples
-    and dicts.
+    """Return the types within a value, except simple types and plain lists, tuples and dicts.
 
     Raises:
-        NestingError: it is nested too deeply.
+        NestingError: the value is nested too deeply.
     """
     kinds: set[type[Any]] = set()
     level = [value]
@@ -74,7 +73,7 @@ def kinds_in(value: Any) -> set[type[Any]]:
         level = [held for held in below if type(held) not in SIMPLE]
         if not level:
             return kinds - SIMPLE
-        if len(level) > _MANY:  # what holds itself, and more than once, would grow without end
+        if len(level) > _MANY:  # a value with several cycles would grow exponentially
             level = list({id(held): held for held in level}.values())
     if any(parts_of(held) is not None for held in level):
         raise NestingError
@@ -82,10 +81,10 @@ def kinds_in(value: Any) -> set[type[Any]]:
 
 
 def check_nesting(value: Any) -> None:
-    """Let a value pass that is not nested too deeply.
+    """Check the nesting depth of a value.
 
     Raises:
-        NestingError: it is.
+        NestingError: the value is nested too deeply.
     """
     if is_flat(value) or (isinstance(value, Struct) and _are_simple(map(type, astuple(value)))):
         return
@@ -93,7 +92,7 @@ def check_nesting(value: Any) -> None:
 
 
 def parts_of(value: Any) -> Collection[Any] | None:
-    """What a value holds, as an encoder sees it; None if it is of a kind that holds nothing."""
+    """Return the parts of a value as an encoder sees them, or None for a scalar."""
     kind = type(value)
     if kind in _LEAVES:
         return None
@@ -108,7 +107,7 @@ def parts_of(value: Any) -> Collection[Any] | None:
 
 
 def fields_of(value: Any) -> Collection[str] | None:
-    """The names of what an object holds; None if encoders do not take objects of its kind apart."""
+    """Return the field names of an object, or None if encoders do not treat it as a record."""
     kind = type(value)
     if isinstance(value, Struct):
         return value.__struct_fields__

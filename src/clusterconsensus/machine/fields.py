@@ -73,7 +73,9 @@ def _record_fields(kind: Any) -> tuple[Field, ...] | None:
         )
     try:
         hints = get_type_hints(kind, include_extras=True)
-    except (NameError, TypeError):
+    except Exception:  # annotations are arbitrary expressions
+        if issubclass(kind, msgspec.Struct):
+            return None
         hints = {}
     declared: Any
     if issubclass(kind, msgspec.Struct):

@@ -1,11 +1,10 @@
-"""When entries are applied, and who hears of it.
+"""Schedules the applier and delivers its results.
 
-``applier`` does the work, slice by slice; here is when. The first slice is taken at the end of a
-turn, while others' disks work. As long as something is left the next one follows by itself, and the
-event loop gets to everything else in between. Whoever waits here for what was applied is told, and
-so are the members that sent it, and the core.
+The first slice runs at the end of a driver iteration, while other members' disks work. Further
+slices are scheduled until nothing is left, and the event loop runs between them. Results go to
+local callers, to the members that submitted the changes, and to the core.
 
-Applying opens sessions, so it is here too that idle ones are looked for (X2).
+Applying opens sessions, so this module also closes idle ones (X2).
 """
 
 from __future__ import annotations
@@ -33,26 +32,27 @@ from clusterconsensus.runtime.snapshots.manager import SnapshotManager
 from clusterconsensus.runtime.snapshots.snapshotter import checked_pieces
 
 LOOK_FOR_IDLE_SESSIONS_SECONDS = 60.0
-"""So often, or twice in the time in which a session expires."""
+"""The interval between scans for idle sessions; at most half the session expiry time."""
 MAKE_ROOM_SECONDS = 5.0
-"""Where there are too many sessions, room is made so often: once for all that came meanwhile."""
+"""The minimum interval between evictions when there are too many sessions."""
 QUIET_SECONDS = 90.0
-"""A client counts on its session for a minute after the last use. So long it makes no room, unless
-there are twice as many sessions as there may be; or half the time in which a session expires."""
+"""A client relies on its session for a minute after the last use. A session is not evicted for this
+long (at most half the expiry time), unless there are twice as many sessions as allowed.
+"""
 
 TRIED_PIECES = 4
-"""So many pieces of a state's content are looked at when its first change is applied."""
+"""The number of chunks checked in the trial snapshot after the first change."""
 
 
 class ApplyLoop:
-    """Has one running member's applier work. Also the listener of it.
+    """The scheduler and the listener of a running member's applier.
 
     Arguments:
         host: The running member.
-        submits, clients, reads: Who waits for what is applied.
-        snapshots: Are told if none can be taken of what is applied.
-        publisher: Hears the changes and encoded results of each entry, where they are collected.
-        monitor: Tells of changes that take too long.
+        submits, clients, reads: The pending requests.
+        snapshots: Is notified if the trial snapshot fails.
+        publisher: Receives the changes and encoded results of each entry, if they are collected.
+        monitor: Reports slow changes.
     """
 
     def __init__(
@@ -81,32 +81,32 @@ class ApplyLoop:
         self._publisher = publisher
         self._monitor = monitor
         self._tried = bool(parts.store.ids)
-        """Whether it is known what ``State.snapshot`` returns."""
+        """Whether ``State.snapshot`` has been tried."""
         self._stopped = False
         self.busy = False
-        """Whether the next slice comes by itself."""
+        """Whether the next slice is already scheduled."""
         self.idle_sessions_at = 0.0
-        """When to look for idle sessions."""
+        """The time of the next scan for idle sessions."""
         half = parts.settings.session_expiry_seconds / 2
         self._look_seconds = min(LOOK_FOR_IDLE_SESSIONS_SECONDS, half)
         self._quiet_seconds = min(QUIET_SECONDS, half)
         self._looked_at = -math.inf
         self._look_at_bytes = parts.settings.max_session_bytes / 8
-        """After so many bytes of results they are looked for again."""
+        """The total result size that triggers the next scan."""
         self.slice_seconds = Histogram()
-        """How long each slice took."""
+        """The duration of each slice."""
         self.entry_sizes = EntrySizes()
 
     def start(self) -> None:
-        """Look for idle sessions from now on."""
+        """Start scanning for idle sessions."""
         self.idle_sessions_at = self._clock() + self._look_seconds
 
     def stop(self) -> None:
-        """Apply nothing more."""
+        """Stop applying."""
         self._stopped = True
 
     def take_slice(self) -> None:
-        """Apply what is chosen, for as long as a slice may take."""
+        """Apply committed entries for one slice."""
         if self._stopped:
             return
         applier, local = self._applier, self._local
@@ -132,7 +132,7 @@ class ApplyLoop:
         self.slice_seconds.add(seconds)
         self._monitor.on_slice(seconds, applier.applied)
         if applier.applied > before:
-            # The core hears of it in the next turn, whenever that is: nothing waits for it there.
+            # The core is not waiting for this, so it needs no wake-up.
             self._host.enter(events.Applied(applier.applied, applier.checksum, applier.level))
             self._reads.on_applied(applier.applied)
             if self._recorder is not None:
@@ -148,8 +148,9 @@ class ApplyLoop:
             self._loop.call_soon(self.take_slice)
 
     def _try_snapshot(self) -> None:
-        """Ask the state for its content once, as soon as it has one. The first snapshot may be due
-        only in months, and whoever wrote ``State.snapshot`` should hear today what is wrong."""
+        """Try ``State.snapshot`` once after the first change, to report mistakes early. The first
+        real snapshot may be months away.
+        """
         self._tried = True
         try:
             content = self._applier.capture().state
@@ -165,12 +166,12 @@ class ApplyLoop:
             chunks = islice(checked_pieces(content), TRIED_PIECES)
             self._host.parts.archiver.call(lambda: deque(chunks, maxlen=0), done)
 
-    # -- what the applier tells
+    # -- ApplyListener
 
     def on_group(
         self, seq: int, place: int, session: int, first: int, found: Sequence[bytes | None]
     ) -> None:
-        """A group was applied (``Listener``): tell whoever waits for it."""
+        """Deliver the outcomes of a group to its submitter."""
         self.entry_sizes.on_group(len(found))
         if session == self._submits.session:
             if found[0] is None:
@@ -186,7 +187,7 @@ class ApplyLoop:
                 self._host.messenger.reply(origin.source, origin.attempt, found)
 
     def on_session(self, seq: int, owner: str, nonce: int, session: int) -> None:
-        """A session was opened (``Listener``)."""
+        """Deliver a new session to its owner."""
         if len(self._applier.sessions) > self._settings.max_sessions:
             soon = max(self._clock(), self._looked_at + MAKE_ROOM_SECONDS)
             self.idle_sessions_at = min(self.idle_sessions_at, soon)
@@ -199,7 +200,7 @@ class ApplyLoop:
                 self._host.messenger.send(origin.source, messages.SessionOpened(nonce, session))
 
     def on_entry(self, seq: int, changes: list[Any], results: list[bytes]) -> None:
-        """An entry was applied (``Listener``)."""
+        """Count and publish an applied entry."""
         self._master.origins.pop(seq, None)
         self.entry_sizes.on_entry()
         if self._applier.result_bytes > self._look_at_bytes:
@@ -210,8 +211,9 @@ class ApplyLoop:
     # -- sessions
 
     def close_idle_sessions(self, now: float) -> None:
-        """On a master, end what nobody has used for long, and some where there are too many (X2).
-        How long that is, its own steady clock tells: replicated time may have leapt."""
+        """On the master, close expired sessions and evict excess ones (X2). Idle time is measured
+        by the local monotonic clock, because replicated time may jump.
+        """
         self.idle_sessions_at = now + self._look_seconds
         self._looked_at = now
         self._look_at_bytes = self._applier.result_bytes + self._settings.max_session_bytes / 8
@@ -230,7 +232,7 @@ class ApplyLoop:
             self._host.enter(events.CloseSessionsLocal(order))
 
     def close_session(self, number: int) -> None:
-        """On a master, end a session whose client has gone."""
+        """On the master, close the session of a client that has left."""
         held = self._applier.sessions.get(number)
         if held is not None and self._local.role is Role.MASTER:
             order = CloseSessions(((number, held.last_time),))

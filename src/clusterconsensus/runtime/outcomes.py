@@ -1,6 +1,6 @@
-"""What became of a change, as bytes: stored in session tables and sent to whoever waits.
+"""Encoded outcomes of changes, as stored in session tables and sent to submitters.
 
-The first byte tells the kind: a result (the codec's bytes follow), a failure (the exception's class
+The first byte is the kind: a result (the codec's bytes follow), a failure (the exception's class
 name and text), or a batch (the outcomes of its changes).
 """
 
@@ -18,13 +18,14 @@ RESULT = b"\0"
 FAILURE = b"\1"
 BATCH = b"\2"
 STALE = b""
-"""For a request that its own session acknowledged long ago: nobody waits for it."""
+"""The outcome of a request that its session has already acknowledged, so no caller is waiting."""
 
 MAX_DETAIL_CHARACTERS = 1_000
 
 FORMER_NAMES = {b"PatternError": b"error"}
-"""Exceptions of Python that are called otherwise in a later version, and their earlier names:
-``re.error`` is ``PatternError`` from 3.13 on."""
+"""Renamed Python exceptions and their earlier names: ``re.error`` is ``PatternError`` since
+3.13.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_failure = msgspec.msgpack.Decoder(tuple[bytes, bytes]).decode
@@ -32,23 +33,23 @@ _decode_batch = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 def failure(error: Exception) -> bytes:
-    """The outcome of a change whose ``apply`` raised."""
+    """Encode the outcome of a change whose ``apply`` raised."""
     try:
         detail = str(error)[:MAX_DETAIL_CHARACTERS]
     except Exception as unspeakable:
-        detail = f"(its text cannot be had: {type(unspeakable).__name__})"
+        detail = f"(str() of the exception failed: {type(unspeakable).__name__})"
     parts = (type(error).__name__, detail)
-    # An answer must never fail to travel; lone surrogates, as in undecodable file names, would.
+    # Encoding must not fail, even for lone surrogates such as those in undecodable file names.
     return FAILURE + _encode([part.encode("utf-8", "backslashreplace") for part in parts])
 
 
 def batch(outcomes: list[bytes]) -> bytes:
-    """The outcome of an atomic batch."""
+    """Encode the outcome of an atomic batch."""
     return BATCH + _encode(outcomes)
 
 
 def unpack(outcome: bytes, decode_result: Callable[[bytes], Any]) -> Any:
-    """The result of one change.
+    """Decode the result of one change.
 
     Raises:
         ApplyError: ``apply`` raised, or the codec cannot decode what it returned.
@@ -59,12 +60,12 @@ def unpack(outcome: bytes, decode_result: Callable[[bytes], Any]) -> Any:
     try:
         return decode_result(outcome[1:])
     except Exception as error:
-        # The change was applied, and the caller must hear that, whatever its codec makes of it.
+        # The caller must learn that the change was applied, even if its codec fails.
         raise ApplyError(type(error).__name__, f"the result does not decode: {error}") from error
 
 
 def unpack_batch(outcome: bytes, decode_result: Callable[[bytes], Any]) -> list[Any]:
-    """The results of an atomic batch, with an ``ApplyError`` in the place of each failed change."""
+    """Decode the results of an atomic batch, with an ``ApplyError`` for each failed change."""
     results: list[Any] = []
     for part in _decode_batch(outcome[1:]):
         try:
@@ -75,10 +76,10 @@ def unpack_batch(outcome: bytes, decode_result: Callable[[bytes], Any]) -> list[
 
 
 def comparable(outcome: bytes, level: int = FEATURE_LEVEL) -> bytes:
-    """The part of an outcome that must be equal on every member (R9), by the rules of a feature
-    level (R8).
+    """Return the part of an outcome that must be equal on every member (R9) at a feature level
+    (R8).
 
-    The text of an exception is left out: it often holds addresses of objects.
+    The text of an exception is excluded: it may hold object addresses, and varies between versions.
     """
     if outcome[:1] == FAILURE:
         name = _decode_failure(outcome[1:])[0]

@@ -1,8 +1,8 @@
-"""From a directory to a running member, and back.
+"""Opens a member's directory, and closes it again.
 
-Opening takes the directory's lock, learns who it is, lets the journal recover (``restore``),
-installs the newest snapshot, and applies again what is known to be chosen behind it (W7). Entries
-behind that are kept in memory: whether they are chosen, the next master will say.
+Opening locks the directory, reads the identity, recovers the journal (``restore``), installs the
+newest snapshot, and replays the later entries that are known to be committed (W7). The remaining
+entries stay in memory until the next master decides on them.
 """
 
 from __future__ import annotations
@@ -56,28 +56,28 @@ class Workers:
 
 @dataclass
 class OpenedMember:
-    """An opened directory and everything made from it."""
+    """An opened directory and the components built from it."""
 
     parts: MemberComponents
     directory: Directory
     founding: bool = False
 
     def attach(self, driver: Driver) -> None:
-        """Let the driver hear what is applied from now on."""
+        """Notify the driver of applied entries from now on."""
         self.parts.applier.listener = driver.apply_loop
 
     async def found(self, driver: Driver, snapshot: bytes | None) -> None:
-        """Found a new cluster on this directory (I1).
+        """Create a new cluster in this directory (I1).
 
         Raises:
-            DirectoryNotEmptyError: it belongs to a cluster already.
-            InvalidChangeError: the state does not install the snapshot.
+            DirectoryNotEmptyError: the directory already belongs to a cluster.
+            InvalidChangeError: the state failed to install the snapshot.
         """
         parts, identity = self.parts, self.directory.identity
         local = parts.replica.local
         if self.founding and not local.log.last_seq:
             raise DirectoryNotEmptyError(
-                f"a cluster is being founded on directory {self.directory.path} already"
+                f"a cluster is already being created in directory {self.directory.path}"
             )
         begun = identity.founder and not local.log.last_seq
         if not begun and (identity.cluster_id or local.log.last_seq):
@@ -88,12 +88,12 @@ class OpenedMember:
         if not begun:
             await self._look_for_a_cluster()
         if snapshot is not None:
-            # Refused now rather than by every start of every member.
+            # Reject it now, or every start of every member would fail.
             try:
                 parts.applier.state.install(io.BytesIO(snapshot))
             except Exception as error:
                 raise InvalidChangeError(
-                    f"the state does not install the snapshot of {len(snapshot)} bytes: {error}"
+                    f"the state failed to install the snapshot of {len(snapshot)} bytes: {error}"
                 ) from error
         cluster_id = identity.cluster_id or parts.environment.new_id()
         self.founding = True
@@ -109,14 +109,14 @@ class OpenedMember:
         )
 
     async def _look_for_a_cluster(self) -> None:
-        """See whether a cluster exists that misses this very member: its directory is gone then,
-        and a second cluster must not be founded in the place of the first.
+        """Check whether an existing cluster expects this member. If so, the member has lost its
+        directory and must not create a second cluster.
 
-        Whoever misses it dials it again and again. On an address of this host only nobody is waited
-        for: clusters on one host are made for a test, and often.
+        Such a cluster redials the member regularly; ``look_seconds`` decides how long to wait for
+        that.
 
         Raises:
-            DirectoryNotEmptyError: there is one.
+            DirectoryNotEmptyError: such a cluster exists.
         """
         parts = self.parts
         if seconds := look_seconds(parts):
@@ -130,21 +130,21 @@ class OpenedMember:
             )
 
     async def aclose(self, driver: Driver | None = None) -> None:
-        """Take a last snapshot, mark the journal clean, close it and give the directory back.
+        """Take a last snapshot, close the journal cleanly, and unlock the directory.
 
         Arguments:
-            driver: What ran on it, if anything did.
+            driver: The member's driver, if it was started.
         """
         parts = self.parts
         local = parts.replica.local
         journal = parts.journal
-        # What was to be written and never will be may have replaced entries that the disk still
-        # has: these must not be called chosen in their place (W7).
+        # Abandoned writes may have replaced entries that are still on disk. Those old entries must
+        # not be marked as committed (W7).
         known = min(local.commit, local.log.durable_seq)
         if driver is None:
             await parts.archiver.aclose()
         else:
-            # What a member in trouble holds is in doubt, and not to be kept.
+            # The state of a failed or diverged member must not be saved.
             sound = not driver.failed and not local.quarantined
             await driver.snapshots.snapshotter.aclose(take=sound)
             await driver.journal_writer.aclose()
@@ -159,10 +159,10 @@ class OpenedMember:
             try:
                 journal.close(known)
                 if is_free:
-                    with contextlib.suppress(DiskFullError):  # then a start is careful for longer
+                    with contextlib.suppress(DiskFullError):  # the next start then waits longer
                         self.directory.note_lease(local.settings.lease_seconds)
             except StoragePoisonedError as error:
-                parts.logger.error("the journal was not closed: %s", error)
+                parts.logger.error("failed to close the journal: %s", error)
             finally:
                 self.directory.close()
 
@@ -183,14 +183,14 @@ async def open_member(
     environment: Environment,
     transport: Transport,
 ) -> OpenedMember:
-    """Open a member's directory and bring its state to what is known to be chosen.
+    """Open a member's directory and replay the entries known to be committed.
 
     Arguments:
-        expected: The list of members that this one was given, sorted by id.
+        expected: The configured list of members, sorted by id.
 
     Raises:
-        StorageError: the directory is in use, foreign or damaged.
-        BrokenInvariantError: a committed entry cannot be applied again.
+        StorageError: the directory is in use, corrupt, or belongs to another member.
+        BrokenInvariantError: a committed entry cannot be replayed.
     """
     writer = environment.make_worker(f"clusterconsensus-writer-{member.id}")
     reader = environment.make_worker(f"clusterconsensus-reader-{member.id}")
@@ -216,7 +216,7 @@ async def open_member(
             taken, member, expected, state, codec, settings, environment, transport, workers
         )
     except BaseException:
-        await call(writer, release)  # after whatever a cancelled call is still doing
+        await call(writer, release)  # runs after any cancelled call has finished
         await reader.aclose()
         await writer.aclose()
         raise
@@ -270,7 +270,7 @@ async def _open(
         raise
     bound = held.identity.lease_seconds
     if bound is None:
-        # The version before did not write it, and had the same E on all members.
+        # Older versions did not record it, and used the same election timeout on all members.
         bound = settings.election_timeout_seconds if recovered.last_seq else 0.0
     await call(workers.writer, lambda: held.note_lease(max(bound, settings.lease_seconds)))
     durable = DurableState(

@@ -33,14 +33,27 @@ def fingerprint(state: object) -> bytes:
     """Return the fingerprint of a state that has not applied any change yet."""
     digest = blake2b(digest_size=16)
     pending: list[Any] = [state]
+    package = type(state).__module__.partition(".")[0]
     seen: set[int] = set()
     for value in pending:  # the list grows, breadth first
         if type(value) in SIMPLE or type(value) is Decimal:
             digest.update((hex(value) if type(value) is int else ascii(value)).encode() + b",")
         elif id(value) not in seen and len(pending) < MAX_OBJECTS:
             seen.add(id(value))
-            pending += _parts(value)
+            if not _is_third_party(value, package):
+                pending += _parts(value)
     return digest.digest()
+
+
+def _is_third_party(value: Any, package: str) -> bool:
+    """Return whether a value belongs to another installed package than the state.
+
+    Such objects, for example metrics, often differ at every start.
+    """
+    owner = value if issubclass(type(value), type | FunctionType) else type(value)
+    name = str(getattr(owner, "__module__", ""))
+    path = str(getattr(sys.modules.get(name), "__file__", ""))
+    return name.partition(".")[0] != package and "-packages" in path
 
 
 def _parts(value: Any) -> Iterator[Any]:
