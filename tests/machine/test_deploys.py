@@ -338,3 +338,15 @@ def test_fingerprint_ignores_objects_of_other_packages():
 
 def test_fingerprint_ignores_layout_and_comments():
     assert fingerprint(version().Shop()) == fingerprint(version("\n\n", "\n# remark\n\n").Shop())
+
+
+def test_level_4_is_visible_and_allows_results_of_4_mib(tmp_path):
+    async def main():
+        async with cluster(tmp_path, "ab", state=returning(bytes)) as members:
+            assert members.make("c").feature_level == 0
+            assert len(await members["b"].submit(4 * 2**20 - 5)) == 4 * 2**20 - 5
+            with pytest.raises(ApplyError, match="exceeds MAX_RESULT_BYTES"):
+                await members["b"].submit(4 * 2**20 - 4)
+            assert members["a"].feature_level == members["b"].feature_level == 4
+
+    run(main())

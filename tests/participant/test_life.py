@@ -92,7 +92,7 @@ def test_a_class_in_the_place_of_an_instance_is_refused(argument: str, given: An
 @pytest.mark.parametrize(
     ("changed", "told"),
     [
-        ({"transport": "tcp"}, "the transport 'tcp' is none: it has no method 'send'"),
+        ({"transport": "tcp"}, "the transport 'tcp' is invalid: it has no method 'send'"),
         ({"settings": {}}, "the settings {} is none"),
         ({"codec": "json"}, "the codec 'json' is none"),
         ({"directory": None}, "the path of the member's directory is no path: None"),

@@ -229,7 +229,7 @@ def test_an_entry_that_is_not_understood_stops(entry: Entry, said: str) -> None:
 def test_a_group_that_lies_about_its_size_stops() -> None:
     member = Member()
     good = group(1, 1, request("x"))
-    with pytest.raises(BrokenInvariantError, match="promises 2 requests and holds 1"):
+    with pytest.raises(BrokenInvariantError, match="declares 2 requests but holds 1"):
         member.feed(session(1), changes(2, msgspec.structs.replace(good, count=2)))
 
 
@@ -577,10 +577,10 @@ def test_an_older_snapshot_is_refused() -> None:
     member = Member()
     member.feed(noop(1), noop(2))
     member.applier.begin_install()
-    with pytest.raises(BrokenInvariantError, match="no successor of 2"):
+    with pytest.raises(BrokenInvariantError, match="older than the applied sequence 2"):
         member.applier.install(1, 0, 0.0, [], io.BytesIO())
     member = Member()
-    with pytest.raises(BrokenInvariantError, match="beside the applying"):
+    with pytest.raises(BrokenInvariantError, match="without begin_install"):
         member.applier.install(1, 0, 0.0, [], io.BytesIO())
 
 

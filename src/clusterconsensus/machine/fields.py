@@ -132,7 +132,7 @@ def fields_in(*annotations: Any) -> Fields:
 def layout_of(*annotations: Any) -> int:
     """Return a checksum of the structure of types. The names of record types do not count."""
     names = [
-        [field.key for field in record_fields(kind) or ()] or getattr(kind, "__name__", "")
+        [field.key for field in record_fields(kind) or ()] or [getattr(kind, "__name__", "")]
         for kind in types_in(*annotations)
     ]
     return crc32(msgspec.msgpack.encode(names))

@@ -12,7 +12,13 @@ from clusterconsensus.machine.base import Machine, methods_of
 from clusterconsensus.machine.fields import encode_default, layout_of, record_fields
 from clusterconsensus.machine.methods import Signature, check_order
 
-_KINDS = list(type(inspect.Parameter.POSITIONAL_ONLY))
+_KINDS = (
+    inspect.Parameter.POSITIONAL_ONLY,
+    inspect.Parameter.POSITIONAL_OR_KEYWORD,
+    inspect.Parameter.VAR_POSITIONAL,
+    inspect.Parameter.KEYWORD_ONLY,
+    inspect.Parameter.VAR_KEYWORD,
+)
 
 
 class MethodInterface(msgspec.Struct, frozen=True, array_like=True):

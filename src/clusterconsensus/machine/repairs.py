@@ -121,7 +121,7 @@ def undeclared(record: Any) -> dict[str, Any]:
 def _check_undeclared(record: Any, decoded: Any) -> None:
     for name, value in undeclared(record).items():
         twin = getattr(decoded, name, ...)
-        is_comparable = type(value).__eq__ is not object.__eq__
+        is_comparable = any("__eq__" in vars(base) for base in type(value).__mro__[:-1])
         if type(twin) is not type(value) or (is_comparable and twin != value):
             raise TypeError(
                 f"holds a {type(record).__qualname__} whose attribute {name!r} is not a field and "
