@@ -8,7 +8,7 @@ import pytest
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.state import whole
 from clusterconsensus.store.housekeeping import HistoryRetention, Housekeeping
-from clusterconsensus.store.operations import GrantLease, Put, RenewLease
+from clusterconsensus.store.operations import Compact, Delete, GrantLease, Put, RenewLease
 from tests.store.test_state import Store
 
 
@@ -120,3 +120,18 @@ def test_history_is_compacted_by_number_time_and_size():
         world.run(main())
     finally:
         world.close()
+
+
+def test_retention_without_limits_leaves_compaction_to_clients(run):
+    async def main(default):
+        manual = Master(HistoryRetention(revisions=None, seconds=None, bytes=None))
+        value = bytes(2**20)
+        for master in (default, manual):
+            for number in range(70):
+                master.store(Put(b"k%d" % number, value))
+            master.store(Delete(b"k", b"l"))  # one revision that exceeds the limit by itself
+        await asyncio.sleep(5)
+        assert (default.proposed, manual.proposed) == ([Compact(72)], [])
+        manual.running.cancel()
+
+    run(main)

@@ -2,14 +2,23 @@
 
 import asyncio
 import gc
-from itertools import pairwise
+import io
+from functools import partial
+from itertools import islice, pairwise
+from random import Random
 
 import pytest
 
-from clusterconsensus.store import CompactedError, Put
+from clusterconsensus.errors import BrokenInvariantError
+from clusterconsensus.state import whole
+from clusterconsensus.store import CompactedError, Put, Transaction
+from clusterconsensus.store.history import events_in
 from clusterconsensus.store.operations import Compact, Delete, Follow, Range
 from clusterconsensus.store.state import StoreState
 from clusterconsensus.store.watch import MAX_WAITING_REVISIONS
+from tests.patience import PATIENCE
+from tests.searches import how_many
+from tests.store.random_changes import KEYS
 from tests.store.test_state import Store
 
 
@@ -91,3 +100,120 @@ def test_single_keys_that_nobody_watches_any_more_are_forgotten():
         assert not state.watches._watches
 
     asyncio.run(main())
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("seed", range(how_many(10, 300)))
+def test_watches_report_exactly_their_revisions_across_installs_and_compactions(seed, monkeypatch):
+    monkeypatch.setattr("clusterconsensus.store.history.SEGMENT_EVENTS", 8)
+    monkeypatch.setattr("clusterconsensus.store.history.SCANNED_EVENTS", 2)
+    monkeypatch.setattr("clusterconsensus.store.watch.MAX_DISPATCHED_EVENTS", 10)
+    rng, master, member, log, watches = Random(seed), Store(), Store(), [], {}
+    hub, lagging, ready = member.state.watches, False, set()
+    hub.max_waiting = 3
+
+    def read(watch, count):
+        start, seen = watches[watch]
+        try:
+            seen += islice(iter(watch.poll, None), count)
+        except CompactedError:
+            assert watch.progress + 1 < member.state.space.compacted
+            del watches[watch]
+        assert seen == [
+            (number, selected)
+            for number, events in log
+            if start <= number <= watch.progress
+            and (selected := events_in(events, watch.first, watch.end))
+        ]
+
+    for step in range(1, 120):
+        first, revision = rng.choice(KEYS), master.state.space.revision
+        start = max(1, revision + rng.randrange(-9, 4))
+        watch = hub.open(first, rng.choice([None, first + b"\0", rng.choice(KEYS)]), start)
+        watch.on_ready = partial(ready.add, watch)
+        watches[watch] = start, []
+        ready.add(watch)
+        cleared = [Delete(rng.choice(KEYS), b"\0")] * rng.randrange(2)
+        changes = [Transaction((), (*cleared, *map(Put, rng.sample(KEYS, rng.randint(1, 3)))))]
+        changes += [Compact(revision - 9)] * (step % 25 == 0)
+        for change in changes:
+            for store in [master] if lagging else [master, member]:
+                store(change)
+        log.append(master.state.space.history[-1])
+        if lagging and rng.random() < 0.3:
+            member.state.install(io.BytesIO(whole(master.state.snapshot())))
+            lagging = False
+        lagging |= rng.random() < 0.1
+        if step % 7 == 0:
+            hub.trim()
+        read(rng.choice(list(watches)), 2)
+        for each in rng.sample(list(watches), min(2, len(watches))):
+            if each.progress < member.state.space.revision:
+                assert each in ready
+            ready.discard(each)
+            read(each, None)
+            assert each not in watches or each.progress == member.state.space.revision
+
+
+def test_install_in_another_thread_wakes_a_waiting_reader():
+    async def main():
+        master, member = Store(), Store()
+        master(Put(b"k"))
+        reader = asyncio.ensure_future(anext(member.state.watches.open(b"k", b"l", 0)))
+        await asyncio.sleep(0)
+        await asyncio.to_thread(member.state.install, io.BytesIO(whole(master.state.snapshot())))
+        assert (await asyncio.wait_for(reader, PATIENCE))[0] == 2
+
+    asyncio.run(main())
+
+
+def test_restore_ends_old_watches_and_keeps_the_keys():
+    store = Store()
+    store(Put(b"k"))
+    watch = store.state.watches.open(b"k", b"l", 0)
+    store.state.on_cluster_restored(10**15)
+    assert store(Put(b"k", want_previous=True)).previous.mod_revision == 2
+    with pytest.raises(CompactedError):
+        watch.poll()
+    assert store.state.watches.open(b"k", b"l", 10**15).poll()[0] == 10**15 + 1
+
+
+def test_stalled_reader_does_not_keep_compacted_events():
+    store = Store()
+    stalled, prompt, idle = (store.state.watches.open(key, b"z", 0) for key in (b"k", b"k", b"x"))
+    for change in (Put(b"k"), Put(b"k"), Compact(3)):
+        store(change)
+    store.state.watches.trim()
+    assert prompt.poll()[0] == 2
+    store.state.watches.trim()
+    with pytest.raises(CompactedError):
+        stalled.poll()
+    assert (prompt.poll()[0], idle.poll(), idle.progress) == (3, None, 3)
+
+
+def test_failing_callback_ends_the_watch_but_not_the_change(caplog):
+    store = Store()
+    watch = store.state.watches.open(b"k", b"l", 0)
+    watch.on_ready = lambda: 1 / 0
+    assert store(Put(b"k")).revision == watch.poll()[0]
+    with pytest.raises(BrokenInvariantError, match="ZeroDivisionError"):
+        watch.poll()
+    assert "failed to notify" in caplog.text
+
+
+def test_put_is_not_compared_with_every_watched_prefix():
+    comparisons = []
+
+    class Key(bytes):
+        def __lt__(self, other):
+            comparisons.append(other)
+            return bytes(self) < other
+
+    store = Store()
+    watches = [store.state.watches.open(b"%04d/" % n, b"%04d0" % n, 0) for n in range(2_000)]
+    store(Put(Key(b"1000/x")))
+    assert [n for n, watch in enumerate(watches) if watch.poll()] == [1_000]
+    assert 0 < len(comparisons) < 100
+    for watch in watches:
+        watch.close()
+    assert store.state.watches._ranges._root is None

@@ -1,0 +1,109 @@
+"""Seeded changes with boundary values in every field, and a digest of their outcomes.
+
+This module also runs with release 911e203: ``python tests/store/random_changes.py SEEDS`` prints
+the digest that ``test_legacy`` expects.
+"""
+
+import enum
+import hashlib
+import sys
+import typing
+from random import Random
+from types import SimpleNamespace
+
+import msgspec
+
+from clusterconsensus.store import StoreState
+from clusterconsensus.store import operations as ops
+
+MIB = 2**20
+KEYS = [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"a0", b"b", b"c", b"d", b"e", b"\xff"]
+EDGE_KEYS = [b"", b"\xff" * 65_536, b"k" * 65_537]
+EDGE_VALUES = [bytes(size) for size in (MIB // 2, MIB, MIB + 1, 3 * MIB // 2, 3 * MIB // 2 + 1)]
+EDGE_INTEGERS = [-(2**63), -3, -2, -1, 0, 9 * 10**9, 9 * 10**9 + 1, 2**63 - 2, 2**63 - 1, 2**64 - 1]
+EDGE_FLOATS = [-1.0, 0.0, 5e-324, 1e308, float("inf"), float("nan")]
+RELEASED_KINDS = [
+    *[ops.Put, ops.Transaction] * 5,
+    *(ops.Delete, ops.Compact, ops.GrantLease, ops.RenewLease, ops.RevokeLease, ops.Announce),
+]
+NESTED_KINDS = [ops.Put, ops.Put, ops.Range, ops.Range, ops.Delete, ops.Transaction]
+_FIELDS = {}
+
+
+class Generator:
+    """Fills any operation by the types of its fields, so that new operations are covered too."""
+
+    def __init__(self, seed, omitted=()):
+        self.rng = Random(seed)
+        self.revision = 1
+        self._omitted = omitted
+
+    def make(self, kind, depth=0):
+        if kind not in _FIELDS:
+            _FIELDS[kind] = msgspec.structs.fields(kind)
+        values = {}
+        for field in _FIELDS[kind]:
+            is_rare = field.name.startswith(("min_", "max_", "ignore_", "count_", "revision"))
+            if field.name not in self._omitted and (
+                field.required or self.rng.random() < (0.12 if is_rare else 0.6)
+            ):
+                values[field.name] = self._value(field.name, field.type, depth)
+        return kind(**values)
+
+    def _value(self, name, kind, depth):
+        rng, arguments = self.rng, typing.get_args(kind)
+        if name in ("success", "failure"):
+            kinds = rng.choices(NESTED_KINDS, k=rng.randrange(5 - depth))
+            return tuple(self.make(each, depth + 1) for each in kinds)
+        if typing.get_origin(kind) is tuple:
+            kinds = arguments[:1] * rng.randrange(3) if arguments[-1] is ... else arguments
+            return tuple(self._value(name, each, depth) for each in kinds)
+        if arguments:
+            return self._value(name, rng.choice(arguments), depth)
+        if issubclass(kind, msgspec.Struct):
+            return self.make(kind, depth)
+        usual, edges = self._choices(name, kind)
+        is_edge = rng.random() < (0.25 if name == "limit" else 0.02 if depth else 0.08)
+        return rng.choice(edges if is_edge and edges else usual)
+
+    def _choices(self, name, kind):
+        if issubclass(kind, enum.Enum):
+            return list(kind), []
+        if name.endswith("revision"):
+            return range(self.revision - 8, self.revision + 2), EDGE_INTEGERS
+        if name == "size_bytes":
+            return [2_000, 10**6, 10**9], EDGE_INTEGERS
+        return {
+            bytes: ([b"", b"1", b"22"], EDGE_VALUES) if name == "value" else (KEYS, EDGE_KEYS),
+            int: ([0, 1, 2], EDGE_INTEGERS),
+            float: ([0.0, 1.5], EDGE_FLOATS),
+            str: (["a", "b"], ["", "x" * 300, "x" * 301]),
+            bool: ([False, True], []),
+            type(None): ([None], []),
+        }[kind]
+
+
+def legacy_digest(seeds, reload=lambda state: state):
+    """Return a digest of what members compare, and of the data, under the rules of level 3."""
+    digest = hashlib.sha256()
+    context = SimpleNamespace(sequence=1, time=0.0, level=3, position=0)
+    for seed in range(seeds):
+        state, generator = StoreState(), Generator(seed, omitted=["granted"])
+        for _ in range(150):
+            generator.revision = state.space.revision
+            change = generator.make(generator.rng.choice(RELEASED_KINDS))
+            try:
+                outcome = msgspec.msgpack.encode(state.apply(change, context))
+            except Exception as error:
+                outcome = type(error).__name__.encode()
+            digest.update(b"ResultTooLargeError" if len(outcome) > MIB else outcome)
+            if outcome == b"ValueError":
+                state = reload(state)
+        leases = sorted((id, each.renewals, sorted(each.keys)) for id, each in state.leases.items())
+        data = list(state.space.keys.values()), list(state.space.history), leases
+        digest.update(msgspec.msgpack.encode(data))
+    return digest.hexdigest()
+
+
+if __name__ == "__main__":
+    print(legacy_digest(int(sys.argv[1])))

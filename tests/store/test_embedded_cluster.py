@@ -1,0 +1,130 @@
+"""Quota, large results and watches on real members."""
+
+import asyncio
+import contextlib
+
+import pytest
+from prometheus_client import CollectorRegistry, generate_latest
+
+from clusterconsensus import ParticipantClosedError, RemovedError, SettingsError
+from clusterconsensus.monitoring.prometheus import ParticipantCollector
+from clusterconsensus.store import Put, Store, errors, limits
+from clusterconsensus.store.operations import SetQuota
+from tests.monitoring.alerts import Alerts
+from tests.participant.helpers import Ports, run, until
+
+
+@pytest.fixture
+def stores(tmp_path):
+    """Start members, and return them with the master first."""
+
+    @contextlib.asynccontextmanager
+    async def start(names, **options):
+        members = {name: addresses[name] for name in names}
+        async with contextlib.AsyncExitStack() as stack:
+            made = [Store(n, members=members, directory=tmp_path / n, **options) for n in names]
+            for store in made:
+                await stack.enter_async_context(store)
+            await until(lambda: all(store.participant.has_master for store in made))
+            await made[0].get("ready")
+            yield sorted(made, key=lambda store: not store.participant.is_master)
+
+    with contextlib.closing(Ports()) as ports:
+        addresses = {name: ports.take() for name in "ab"}
+        yield start
+
+
+def test_quota_is_replicated_survives_a_restart_and_raises_the_alert(stores):
+    async def main():
+        async with stores("ab", quota_bytes=10_000) as (_, follower):
+            with pytest.raises(errors.QuotaExceededError):
+                await follower.put("k", bytes(10_000))
+            await follower.put("k", bytes(9_000))
+        async with stores("ab") as (master, _):
+            with pytest.raises(errors.QuotaExceededError, match="quota of 10000"):
+                await master.put("other", bytes(1_000))
+            registry, alerts = CollectorRegistry(), Alerts()
+            registry.register(ParticipantCollector(master.participant))
+            alerts.take(0.0, [generate_latest(registry).decode()])
+            assert ("StoreNearQuota", master.participant.member.id) in alerts.pending
+            assert master.participant.status().store["size_bytes"] == 9_301
+
+    run(main())
+
+
+def test_concurrent_large_results_are_all_returned(stores, monkeypatch):
+    monkeypatch.setattr(limits, "MAX_ENTRY_RESULT_BYTES", 2 * limits.MIB)
+
+    async def main():
+        value = bytes(limits.MAX_VALUE_BYTES)
+        async with stores("ab") as (_, follower):
+            await follower.put("k", value)
+            touch = Put(b"k", want_previous=True, ignore_value=True)
+            results = await asyncio.gather(*(follower.change(touch) for _ in range(4)))
+            assert sorted(result.previous.version for result in results) == [1, 2, 3, 4]
+            assert all(result.previous.value == value for result in results)
+
+    run(main())
+
+
+def test_watches_end_when_their_member_is_removed_or_stops(stores):
+    async def main():
+        async with stores("ab") as (master, follower):
+            stopped, removed = master.watch("k"), follower.watch("k")
+            await master.participant.remove_participant(follower.participant.member.id)
+            with pytest.raises(RemovedError):
+                await anext(removed)
+            with pytest.raises(RemovedError):
+                await anext(follower.watch("k"))
+            await master.participant.aclose()
+            with pytest.raises(ParticipantClosedError):
+                await anext(stopped)
+
+    run(main())
+
+
+def test_watch_reports_a_stale_member_and_continues_afterwards(stores, monkeypatch):
+    async def main():
+        async with stores("ab") as (master, follower):
+            watch = follower.watch("k", max_staleness_seconds=0.6)
+            with monkeypatch.context() as partition:
+                partition.setattr(master.participant._transport, "send", lambda *_: None)
+                with pytest.raises(errors.StaleWatchError):
+                    await anext(watch)
+            revision, found = await master.put("k", "v"), None
+            while found is None:
+                with contextlib.suppress(errors.StaleWatchError):
+                    found = await anext(watch)
+            assert found[0] == revision
+
+    run(main())
+
+
+def test_new_operation_stays_out_of_the_log_while_a_member_is_older(stores, monkeypatch):
+    monkeypatch.setattr("clusterconsensus.consensus.acceptor.FEATURE_LEVEL", 3)
+
+    async def main():
+        async with stores("ab", quota_bytes=10) as members:
+            for store in members:
+                await store.put("k", "v")
+                with pytest.raises(errors.UnsupportedOperationError):
+                    await store.change(SetQuota(1))
+                await store.get("k")
+                assert store.state.quota_bytes == 0
+
+    run(main())
+
+
+def test_client_addresses_assigned_after_the_start_are_announced(stores):
+    async def main():
+        async with stores("a") as [store]:
+            store.client_addresses = ("http://127.0.0.1:1",)
+            await until(lambda: store.state.addresses == {"a": store.client_addresses})
+
+    run(main())
+
+
+@pytest.mark.parametrize("quota", [0, -1, 2**63, 1.5, "2GiB", True])
+def test_invalid_quota_is_rejected(tmp_path, quota):
+    with pytest.raises(SettingsError, match="quota_bytes"):
+        Store("a", members={"a": "127.0.0.1:1"}, directory=tmp_path, quota_bytes=quota)

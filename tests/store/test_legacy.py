@@ -1,0 +1,92 @@
+"""Log entries below feature level 4 keep the results that release 911e203 gave them."""
+
+import io
+import tracemalloc
+
+import pytest
+
+from clusterconsensus.runtime.applier import ResultTooLargeError
+from clusterconsensus.state import Context, whole
+from clusterconsensus.store import Delete, Put, Range, StoreState, Transaction
+from clusterconsensus.store.errors import InvalidOperationError, UnsupportedOperationError
+from clusterconsensus.store.operations import CheckpointLeases, GrantLease, SetQuota
+from tests.store.random_changes import legacy_digest
+
+OLD, NEW = Context(1, 0, 0.0, 1, level=3), Context(2, 0, 0.0, 1)
+HALF_APPLIED = Transaction((), (Put(b"a"), Range(b"a", limit=2**63 - 1), Put(b"b")))
+
+
+def reloaded(state):
+    copy = StoreState()
+    copy.install(io.BytesIO(whole(state.snapshot())))
+    return copy
+
+
+def snapshot_format(state):
+    return whole(state.snapshot())[5]
+
+
+def test_random_changes_have_the_results_of_the_release_even_across_snapshots():
+    printed_by_911e203 = "aae01f4b08b9e5a4e4bc5399777f369e4e767d2afed6535f29ca4849cbd4e894"
+    assert legacy_digest(40, reloaded) == printed_by_911e203
+
+
+def test_entry_with_a_gigabyte_result_replays_without_building_it():
+    state = StoreState()
+    for number in range(2_000):
+        state.apply(Put(b"k%d" % number, bytes(5_000)), OLD)
+    tracemalloc.start()
+    try:
+        with pytest.raises(ResultTooLargeError):
+            state.apply(Transaction((), (*[Range(b"k", b"l")] * 127, Put(b"x"))), OLD)
+        assert tracemalloc.get_traced_memory()[1] < 1_000_000
+    finally:
+        tracemalloc.stop()
+    assert state.query(Range(b"x")).kvs[0].mod_revision == state.space.revision
+
+
+def test_half_applied_transaction_is_not_undone_by_a_later_refusal():
+    state = StoreState()
+    with pytest.raises(ValueError, match="range limit"):
+        state.apply(HALF_APPLIED, OLD)
+    for each in (reloaded(state), state):
+        with pytest.raises(InvalidOperationError):
+            each.apply(Put(b""), NEW)
+        assert (each.query(Range(b"a", b"z")).count, each.space.revision) == (1, 2)
+        assert each.size_bytes == 301
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        (HALF_APPLIED, InvalidOperationError),
+        (SetQuota(1), UnsupportedOperationError),
+        (CheckpointLeases(()), UnsupportedOperationError),
+    ],
+)
+def test_change_that_harms_older_members_is_not_admitted(change, error):
+    StoreState()._admit_at_level(change, 4)
+    with pytest.raises(error, match="feature level 4"):
+        StoreState()._admit_at_level(change, 3)
+
+
+def test_store_above_the_default_quota_can_double_after_the_upgrade(monkeypatch):
+    monkeypatch.setattr("clusterconsensus.store.state.DEFAULT_QUOTA_BYTES", 1_000)
+    state = StoreState()
+    state.apply(Put(b"a", bytes(9_699)), OLD)
+    for each in (reloaded(state), state):
+        each.apply(Put(b"b", bytes(9_000)), NEW)
+        assert reloaded(each).quota_bytes == 20_000
+
+
+def test_snapshot_keeps_the_old_format_while_older_members_may_read_it():
+    state = StoreState()
+    assert snapshot_format(state) == 1
+    state.apply(GrantLease(1, 5), NEW)
+    assert snapshot_format(state) == 2
+    state.apply(Put(b"a", b"value"), OLD)
+    state.apply(Delete(b"none"), OLD)
+    assert snapshot_format(state) == 1
+    copy = reloaded(state)
+    assert (copy.leases, copy.quota_bytes) == (state.leases, state.quota_bytes)
+    assert copy.space.history[-1][1][0].kv is copy.space.keys.get(b"a")
