@@ -71,6 +71,10 @@ class Generator:
             return list(kind), []
         if name.endswith("revision"):
             return range(self.revision - 8, self.revision + 2), EDGE_INTEGERS
+        if name == "prefix":
+            return [b"a/"], EDGE_KEYS
+        if name == "amount":
+            return ["1", "-5", str(2**64)], ["", "x", "9" * 5_000]
         if name == "size_bytes":
             return [2_000, 10**6, 10**9], EDGE_INTEGERS
         return {

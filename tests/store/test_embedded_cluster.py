@@ -12,6 +12,7 @@ from clusterconsensus.store import Put, Store, errors, limits
 from clusterconsensus.store.operations import SetQuota
 from tests.monitoring.alerts import Alerts
 from tests.participant.helpers import Ports, run, until
+from tests.transport.certificates import names_of, write
 
 
 @pytest.fixture
@@ -111,6 +112,20 @@ def test_new_operation_stays_out_of_the_log_while_a_member_is_older(stores, monk
                     await store.change(SetQuota(1))
                 await store.get("k")
                 assert store.state.quota_bytes == 0
+
+    run(main())
+
+
+def test_members_with_tls_replicate_over_encrypted_connections(stores, tmp_path):
+    async def main():
+        tls = write(tmp_path / "certificates", names_of("a", "b"))
+        async with stores("ab", tls=tls) as (master, follower):
+            await master.put("k", "v")
+            assert await follower.get("k") == b"v"
+            assert master.participant.status().transport[""] > 0
+            with pytest.raises(SettingsError, match="must not be given together"):
+                async with stores("a", tls=tls, transport=master.participant._transport):
+                    pass
 
     run(main())
 

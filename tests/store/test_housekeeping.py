@@ -53,7 +53,7 @@ def run():
     return run
 
 
-def test_a_lease_lives_for_its_time_after_each_renewal(run):
+def test_lease_expires_one_ttl_after_its_last_renewal(run):
     async def main(master):
         await asyncio.sleep(1)
         master.store(GrantLease(5, 10))

@@ -61,7 +61,7 @@ def test_a_call_from_another_loop_does_nothing(tmp_path, addresses):
     run(main())
 
 
-def test_a_watch_of_a_follower_begins_behind_its_own_changes(tmp_path, addresses):
+def test_watch_on_a_follower_starts_after_its_own_changes(tmp_path, addresses):
     """The master answers a change before the follower has applied it."""
 
     async def main():
@@ -80,7 +80,7 @@ def test_a_watch_of_a_follower_begins_behind_its_own_changes(tmp_path, addresses
     run(main())
 
 
-def test_an_unknown_outcome_is_learnt_inside_and_outside(tmp_path, addresses):
+def test_retry_resolves_an_unknown_outcome_embedded_and_remote(tmp_path, addresses):
     """A change that a master could not commit is made once its majority is back."""
 
     def member(name):

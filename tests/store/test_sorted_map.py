@@ -12,7 +12,7 @@ def in_range(held, first, end):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_it_is_like_a_sorted_dict(seed):
+def test_sorted_map_behaves_like_a_sorted_dict(seed):
     chance = random.Random(seed)
     held, found = {}, SortedMap()
     copies = []
@@ -38,7 +38,7 @@ def test_it_is_like_a_sorted_dict(seed):
         assert SortedMap(sorted(then.items())).count() == len(copy)
 
 
-def test_what_is_not_there_cannot_be_removed():
+def test_removing_a_missing_key_raises_key_error():
     found = SortedMap([(b"b", 1)])
     for key in (b"a", b"c"):
         with pytest.raises(KeyError):

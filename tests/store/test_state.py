@@ -96,7 +96,7 @@ def test_ranges_are_sorted_limited_and_counted(store):
 EQUAL = CompareResult.EQUAL
 
 
-def test_a_transaction_chooses_by_what_was_before_it(store):
+def test_nested_comparisons_see_the_state_before_the_transaction(store):
     store(Put(b"a", b"1"))
     is_one = Compare(b"a", CompareTarget.VALUE, EQUAL, value=b"1")
     inner = Transaction((is_one,), (Put(b"b", b"yes"),), (Put(b"b", b"no"),))
@@ -107,7 +107,7 @@ def test_a_transaction_chooses_by_what_was_before_it(store):
     assert found.revision == 3  # all of it is one revision
 
 
-def test_nothing_of_a_refused_transaction_is_done(store):
+def test_refused_transaction_has_no_effect(store):
     store(Put(b"a", b"1"))
     before = whole(store.state.snapshot())
     for operations, error in (
@@ -138,12 +138,12 @@ def test_nothing_of_a_refused_transaction_is_done(store):
         (GrantLease(1, 0), "seconds, got 0"),
     ],
 )
-def test_what_no_store_takes_is_refused_with_its_limit(store, change, told):
+def test_invalid_change_is_refused_with_its_limit(store, change, told):
     with pytest.raises(InvalidOperationError, match=told):
         store(change)
 
 
-def test_transactions_cannot_be_nested_for_ever(store):
+def test_deeply_nested_transaction_is_refused(store):
     nested = Transaction(success=(Range(b"k"),))
     for _ in range(8):
         nested = Transaction(success=(nested,))
@@ -151,7 +151,7 @@ def test_transactions_cannot_be_nested_for_ever(store):
         store(nested)
 
 
-def test_the_keys_of_a_lease_go_with_it_in_one_revision(store):
+def test_revoking_a_lease_deletes_its_keys_in_one_revision(store):
     store(GrantLease(5, 10))
     with pytest.raises(LeaseExistsError):
         store(GrantLease(5, 10))
@@ -176,7 +176,7 @@ def test_a_lease_that_was_renewed_does_not_end(store):
     assert store.values() == {}
 
 
-def test_a_snapshot_is_the_whole_store(store):
+def test_snapshot_restores_keys_leases_and_history(store):
     store(GrantLease(5, 10))
     store(RenewLease(5))
     for number in range(1000):
@@ -196,7 +196,7 @@ def test_a_snapshot_is_the_whole_store(store):
             StoreState().install(io.BytesIO(cut))
 
 
-def test_questions_come_as_plain_data_too(store):
+def test_queries_are_accepted_as_plain_data(store):
     store(Put(b"a", b"1"))
     assert store.state.query(["range", b"a"]).kvs[0].value == b"1"
     assert [found.count for found in store.state.query([["range", b"a"], ["range", b"b"]])] == [

@@ -22,7 +22,7 @@ from tests.store.random_changes import KEYS
 from tests.store.test_state import Store
 
 
-def test_it_begins_in_the_past_and_goes_on_in_the_future():
+def test_watch_from_a_past_revision_continues_with_new_events():
     async def main():
         store = Store()
         for number in range(3):
@@ -60,7 +60,7 @@ def test_a_slow_reader_misses_nothing_as_long_as_history_reaches_back():
     asyncio.run(main())
 
 
-def test_a_watch_that_nobody_reads_any_more_costs_nothing():
+def test_unreferenced_watch_is_removed():
     async def main():
         store = Store()
         for _ in range(100):
@@ -72,7 +72,7 @@ def test_a_watch_that_nobody_reads_any_more_costs_nothing():
     asyncio.run(main())
 
 
-def test_following_from_outside_tells_where_to_go_on():
+def test_follow_returns_the_revision_to_resume_from():
     async def main():
         store = Store()
         store(Put(b"k"))
@@ -90,7 +90,7 @@ def test_following_from_outside_tells_where_to_go_on():
     asyncio.run(main())
 
 
-def test_single_keys_that_nobody_watches_any_more_are_forgotten():
+def test_ended_single_key_watches_leave_no_index_entries():
     async def main():
         state = StoreState()
         for number in range(1_000):

@@ -1,8 +1,8 @@
-"""A store's changes and results as plain data: what clients from outside send and get as JSON.
+"""The encoding of a store's changes and results, for the log and as JSON for external clients.
 
-Changes travel as the arrays that members write into the log, ``["put", key, value]``, with bytes in
-base64. Results come with named fields, for people and for other languages; which kind of result it
-is follows from the change.
+Changes travel as the arrays that members write to the log, ``["put", key, value]``, with bytes in
+base64. Results have named fields, for people and for other languages. The type of a result follows
+from its change.
 """
 
 from __future__ import annotations
@@ -47,36 +47,36 @@ def to_change(change: Any) -> Change:
 
 
 class StoreCodec(MsgpackCodec):
-    """Takes a change as what it is, or as plain data."""
+    """The codec of a store. It accepts changes as structs or as plain data."""
 
     def __init__(self) -> None:
         super().__init__(Change, Result)
 
     def encode_change(self, change: Any) -> bytes:
-        """A change as bytes."""
+        """Encode a change."""
         if not isinstance(change, msgspec.Struct):
             change = msgspec.convert(change, Change)
         return _encode(change)
 
     def encode_canonical_result(self, result: Any) -> bytes:
-        """A result as bytes: there is nothing in it that differs between processes."""
+        """Encode a result. Results contain nothing whose encoding differs between processes."""
         return _encode(result)
 
 
 def key_value(fields: Mapping[str, Any] | None) -> KeyValue | None:
-    """A key from its named fields."""
+    """Build a ``KeyValue`` from its named fields."""
     return None if fields is None else msgspec.convert(list(fields.values()), KeyValue)
 
 
 def event(fields: Mapping[str, Any]) -> Event:
-    """An event from its named fields."""
+    """Build an ``Event`` from its named fields."""
     kv = key_value(fields["kv"])
     assert kv is not None
     return Event(kv, key_value(fields["previous"]), fields["deleted"])
 
 
 def follow_result(fields: Mapping[str, Any]) -> FollowResult:
-    """What has changed, from its named fields."""
+    """Build a ``FollowResult`` from its named fields."""
     return FollowResult(
         fields["next"],
         tuple((revision, tuple(map(event, events))) for revision, events in fields["revisions"]),
@@ -88,7 +88,7 @@ def _key_values(many: list[Mapping[str, Any]]) -> tuple[KeyValue, ...]:
 
 
 def result_of(change: Change | Operation, fields: Mapping[str, Any]) -> Any:
-    """What a change has given, from its named fields."""
+    """Build the result of a request from its named fields."""
     revision = fields["revision"]
     if kind := RESULT_TYPES.get(type(change)):
         values = [

@@ -123,7 +123,8 @@ class Draft:
         self.cost.charge(OPERATION_STEPS)
         attached = self.lease(lease).keys if lease else None
         self._has_put = True
-        previous = self.space.put(key, value, lease)
+        previous = self.space.keys.get(key)
+        self.space.put(key, value, lease, previous)
         if previous is not None and previous.lease and previous.lease != lease:
             self.leases[previous.lease].keys.discard(key)
         if attached is not None and key not in attached:

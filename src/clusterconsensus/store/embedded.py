@@ -36,7 +36,7 @@ from clusterconsensus.store.errors import (
 from clusterconsensus.store.housekeeping import HistoryRetention, Housekeeping
 from clusterconsensus.store.keys import Text, end_of
 from clusterconsensus.store.limits import LIMITS_LEVEL, MAX_INTEGER
-from clusterconsensus.store.operations import Announce, Change, Range, RangeResult, Result
+from clusterconsensus.store.operations import Announce, Change, Range, RangeResult, Result, SetQuota
 from clusterconsensus.store.remote.service import StoreService
 from clusterconsensus.store.staleness import BoundedStalenessWatch
 from clusterconsensus.store.state import StoreState
@@ -94,6 +94,8 @@ class StoreOnParticipant(BaseStore):
         self._running: list[asyncio.Task[None]] = []
         self._affinity: LoopAffinity | None = None
         self._has_formed = True
+        self._quota_bytes = quota_bytes
+        self._setting_quota = asyncio.Lock()
         self._acknowledged_revision = 0
         self._client_addresses: tuple[str, ...] = ()
         self._addresses_changed = asyncio.Event()
@@ -190,6 +192,14 @@ class StoreOnParticipant(BaseStore):
         log names the missing members.
         """
         await self.participant.wait_for_master()
+        if self._quota_bytes:
+            # Housekeeping sets it too, but the first write must not overtake that.
+            async with self._setting_quota:
+                if not self._has_formed:
+                    with contextlib.suppress(ConsensusError):
+                        await self.participant.ping_master()
+                        if self.state.space.revision == 1:
+                            await self.participant.submit(SetQuota(self._quota_bytes))
         self._has_formed = True
 
     async def change(self, change: Change, *, timeout: float | None = None) -> Result:
@@ -203,6 +213,8 @@ class StoreOnParticipant(BaseStore):
             if not isinstance(refused := refusal(error), BatchLimitError):
                 raise refused from None
         except (UnsupportedOperationError, InvalidOperationError):
+            if self.participant.feature_level == LIMITS_LEVEL - 1:
+                raise
             # A member that has just started learns the feature level by catching up.
             try:
                 await self.participant.ping_master(timeout)

@@ -1,4 +1,4 @@
-"""What a store refuses. Nothing of a refused change is done."""
+"""The errors of a store. A refused change has no effect."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from clusterconsensus.errors import ApplyError, ConsensusError
 
 
 class StoreError(ConsensusError):
-    """The store refuses an operation, the same on every member."""
+    """The base class of the store's errors."""
 
     code = "store"
 
 
 class InvalidOperationError(StoreError):
-    """An operation contradicts itself or exceeds a limit; the text names which."""
+    """An operation is malformed or exceeds a limit; the message says which."""
 
     code = "store_invalid"
 
@@ -61,37 +61,37 @@ class UnsupportedOperationError(StoreError):
 
 
 class KeyNotFoundError(StoreError):
-    """``ignore_value`` or ``ignore_lease`` of a key that does not exist."""
+    """A put with ``ignore_value`` or ``ignore_lease`` names a key that does not exist."""
 
     code = "store_key_not_found"
 
 
 class LeaseNotFoundError(StoreError):
-    """The lease was never granted, or has ended: its keys are gone."""
+    """The lease was never granted, or it has expired or been revoked and its keys are deleted."""
 
     code = "store_lease_not_found"
 
 
 class LeaseExistsError(StoreError):
-    """A lease with this id lives already."""
+    """A lease with this id already exists."""
 
     code = "store_lease_exists"
 
 
 class CompactedError(StoreError):
-    """The revision is older than what the store's history still holds."""
+    """The revision is no longer in the store's history."""
 
     code = "store_compacted"
 
 
 class FutureRevisionError(StoreError):
-    """The revision is yet to come."""
+    """The revision does not exist yet."""
 
     code = "store_future_revision"
 
 
 class LeaseLostError(StoreError):
-    """A lease was not renewed in time, so what hung on it may belong to somebody else by now."""
+    """A lease, lock or queue entry was lost; another process may hold it now."""
 
     code = "store_lease_lost"
 
@@ -114,6 +114,6 @@ _BY_NAME = {kind.__name__: kind for kind in vars().copy().values() if isinstance
 
 
 def refusal(error: ApplyError) -> ConsensusError:
-    """What a store raised when it was given a change."""
+    """Convert an ``ApplyError`` back to the store error that caused it, if one did."""
     kind = _BY_NAME.get(error.kind)
     return kind(error.detail) if kind is not None and issubclass(kind, StoreError) else error

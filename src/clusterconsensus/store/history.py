@@ -24,7 +24,6 @@ SEGMENT_EVENTS = 1024
 SCANNED_EVENTS = 32
 """Up to this many events are scanned instead of indexed."""
 
-_key = attrgetter("kv.key")
 _revision = attrgetter("kv.mod_revision")
 _number = itemgetter(0)
 
@@ -54,12 +53,13 @@ class _Segment:
     def __init__(self, events: Sequence[Event]) -> None:
         self.events = tuple(events)
         self.last: int = _revision(events[-1])
-        keys = list(map(_key, events))
-        self._keys: list[bytes] = sorted(keys)
+        keys = [event.kv.key for event in events]
+        order = sorted(range(len(keys)), key=keys.__getitem__)
+        self._keys: list[bytes] = [keys[index] for index in order]
         self._positions = None
         """The index in ``events`` of each of ``_keys``; None if the events are in key order."""
         if keys != self._keys:
-            self._positions = array("I", sorted(range(len(keys)), key=keys.__getitem__))
+            self._positions = array("I", order)
 
     def select(self, first: bytes, end: bytes | None, since: int) -> Sequence[Event]:
         keys, events = self._keys, self.events

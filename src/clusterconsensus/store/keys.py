@@ -1,4 +1,4 @@
-"""Keys and ranges as programs name them."""
+"""Conversion of the keys and prefixes that callers pass into bytes and ranges."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ import msgspec
 from clusterconsensus.store.operations import Compare, Delete, Question, Range, Transaction
 
 Text = str | bytes
-"""Keys and values: a string stands for its UTF-8."""
+"""A key or a value. Strings are encoded as UTF-8."""
 
 PartT = TypeVar("PartT", bound=msgspec.Struct)
 _TEXTS = ("key", "range_end", "value")
 
 
 def encoded(text: Text) -> bytes:
-    """The bytes of a key or a value."""
+    """Return a key or a value as bytes."""
     if isinstance(text, str):
         return text.encode()
     if isinstance(text, bytes | bytearray | memoryview):
         return bytes(text)
-    raise TypeError(f"keys, values and names are str or bytes, not {text!r:.80}")
+    raise TypeError(f"keys, values and names must be str or bytes, got {text!r:.80}")
 
 
 def in_bytes(part: PartT) -> PartT:
-    """A comparison or an operation in which a program may have written texts."""
+    """Return a comparison or an operation with its strings encoded as bytes."""
     fields = {name: getattr(part, name, b"") for name in _TEXTS}
     changed: dict[str, Any] = {
         name: value.encode() for name, value in fields.items() if isinstance(value, str)
@@ -46,12 +46,12 @@ def end_of(request: Question | Delete | Compare) -> tuple[bytes, bytes | None]:
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The end of the range of all keys that begin with ``prefix``."""
+    """Return the end of the range of all keys that start with ``prefix``."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
 
 
 def prefix_range(prefix: Text) -> Range:
-    """All keys that begin with ``prefix``; all keys if it is empty."""
+    """Return the range of all keys that start with ``prefix``, which may be empty."""
     first = encoded(prefix)
     return Range(first or b"\0", prefix_end(first))

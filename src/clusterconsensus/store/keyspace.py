@@ -15,6 +15,9 @@ from clusterconsensus.store.operations import Event, KeyValue, Range, RangeResul
 from clusterconsensus.store.queries import RangeView, payload_bytes, select
 from clusterconsensus.store.sorted_map import SortedMap
 
+BULK_DELETE_KEYS = 1024
+"""A deletion of this many keys is undone from a copy of the map, instead of key by key."""
+
 
 class Keyspace:
     """All keys of a store. Leases are only numbers here."""
@@ -32,6 +35,8 @@ class Keyspace:
         """The uncommitted writes. Each is recorded before it takes effect."""
         self.growth_bytes = 0
         """What the uncommitted writes add to ``size_bytes``."""
+        self._savepoint: tuple[int, SortedMap[KeyValue]] | None = None
+        """The number of pending events, and the keys, before the first bulk deletion."""
 
     @property
     def history_bytes(self) -> int:
@@ -45,9 +50,8 @@ class Keyspace:
 
     # -- writing
 
-    def put(self, key: bytes, value: bytes, lease: int) -> KeyValue | None:
-        """Set a key and return its previous entry."""
-        previous = self.keys.get(key)
+    def put(self, key: bytes, value: bytes, lease: int, previous: KeyValue | None) -> None:
+        """Set a key whose current entry is ``previous``."""
         revision = self.revision + 1
         if previous is None:
             kv = KeyValue(key, value, revision, revision, 1, lease)
@@ -59,7 +63,6 @@ class Keyspace:
             self.growth_bytes += len(value) - len(previous.value)
         self.pending.append(Event(kv, previous))
         self.keys.set(kv.key, kv)
-        return previous
 
     def delete(self, key: bytes) -> KeyValue | None:
         """Remove a key and return its entry, if it exists."""
@@ -73,6 +76,8 @@ class Keyspace:
     def delete_range(self, first: bytes, end: bytes | None) -> list[KeyValue]:
         """Remove a range of keys and return their entries."""
         entries = list(self.keys.values(first, end))
+        if self._savepoint is None and len(self.pending) + len(entries) >= BULK_DELETE_KEYS:
+            self._savepoint = len(self.pending), self.keys.copy()
         if entries:
             revision = self.revision + 1
             self.pending += [Event(KeyValue(kv.key, b"", 0, revision), kv, True) for kv in entries]
@@ -85,17 +90,25 @@ class Keyspace:
         if not self.pending:
             return None
         committed = (self.revision + 1, tuple(self.pending))
-        self.history.append(committed)
+        try:
+            self.indexes.on_revision(committed[1])
+            self.history.append(committed)
+        except BaseException:
+            self.indexes = Indexes()  # only caches, which must not keep rolled-back events
+            raise
         self.revision += 1
         self.size_bytes += self.growth_bytes
-        self.pending, self.growth_bytes = [], 0
-        self.indexes.on_revision(committed[1])
+        self.pending, self.growth_bytes, self._savepoint = [], 0, None
         return committed
 
     def roll_back(self) -> None:
         """Undo the uncommitted writes, including one that was recorded but did not take effect."""
+        if self._savepoint is not None:
+            count, keys = self._savepoint
+            self.keys.restore(keys)
+            del self.pending[count:]
         self.keys.update({event.kv.key: event.previous for event in reversed(self.pending)})
-        self.pending, self.growth_bytes = [], 0
+        self.pending, self.growth_bytes, self._savepoint = [], 0, None
 
     def compact(self, revision: int) -> None:
         """Discard the history before a revision.

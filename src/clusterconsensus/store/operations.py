@@ -1,8 +1,8 @@
-"""What a store can be asked to do, and what it answers: plain data, the same on every way in.
+"""The requests and results of a store: plain data, the same on every port.
 
-The model is that of etcd v3. Keys and values are bytes. The whole store has one *revision*; each
-transaction that changes something makes the next one. A key remembers in which revision it was
-created and last changed, how often since its creation, and which lease it hangs on.
+The model is that of etcd v3. Keys and values are bytes. The whole store has one *revision*, which
+each change of keys increments. A key records the revisions of its creation and its last change, the
+number of puts since its creation, and the lease that it is attached to.
 
 A range is ``[key, range_end)``. An empty ``range_end`` means the one key, ``b"\\0"`` everything
 from ``key`` on.
@@ -18,14 +18,14 @@ from clusterconsensus.store.atomic.operations import AtomicChange, AtomicResult
 
 
 class KeyValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One key as it stood in some revision."""
+    """A key with its value and metadata at some revision."""
 
     key: bytes
     value: bytes = b""
     create_revision: int = 0
     mod_revision: int = 0
     version: int = 0
-    """How many times it was put since it was created."""
+    """The number of puts since the key was created."""
     lease: int = 0
 
 
@@ -38,6 +38,8 @@ class Event(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SortTarget(IntEnum):
+    """The field by which a range is sorted."""
+
     KEY = 0
     VERSION = 1
     CREATE = 2
@@ -46,12 +48,16 @@ class SortTarget(IntEnum):
 
 
 class SortOrder(IntEnum):
+    """The direction in which a range is sorted."""
+
     NONE = 0
     ASCEND = 1
     DESCEND = 2
 
 
 class CompareTarget(IntEnum):
+    """The field that a comparison tests."""
+
     VERSION = 0
     CREATE = 1
     MOD = 2
@@ -60,6 +66,8 @@ class CompareTarget(IntEnum):
 
 
 class CompareResult(IntEnum):
+    """The operator of a comparison."""
+
     EQUAL = 0
     GREATER = 1
     LESS = 2
@@ -67,8 +75,11 @@ class CompareResult(IntEnum):
 
 
 class Range(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="range"):
-    """The keys of a range. ``revision`` asks for an earlier state, as far back as history reaches;
-    0 is the present one. ``limit`` 0 means all."""
+    """Read a range of keys.
+
+    ``revision`` selects an earlier state that is still in the history; 0 is the current one. A
+    ``limit`` of 0 or less means no limit.
+    """
 
     key: bytes
     range_end: bytes = b""
@@ -85,8 +96,10 @@ class Range(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="range")
 
 
 class Follow(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="follow"):
-    """What changes in a range from a revision on (0: the next one). Answered as soon as there is
-    something, or after ``seconds``."""
+    """A long poll for the events of a range, from a revision on (0: the next one).
+
+    The member responds as soon as there are events, or after ``seconds``.
+    """
 
     key: bytes
     range_end: bytes = b""
@@ -95,12 +108,15 @@ class Follow(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="follow
 
 
 Question = Range | Follow
-"""What is answered without the log."""
+"""A query, which a member serves without the log."""
 
 
 class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="put"):
-    """Give a key a value. ``lease`` 0 is none; ``ignore_value`` and ``ignore_lease`` keep what the
-    key has, which must exist then."""
+    """Set the value of a key.
+
+    A ``lease`` of 0 means none. ``ignore_value`` and ``ignore_lease`` keep the current value or
+    lease; the key must then exist.
+    """
 
     key: bytes
     value: bytes = b""
@@ -119,8 +135,11 @@ class Delete(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="delete
 
 
 class Compare(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A condition on a key, or on every key of a range. A key that does not exist has the number 0
-    everywhere, and no value: each comparison with its value fails."""
+    """A condition on a key, or on every key of a range.
+
+    For a missing key, the version, revisions and lease are 0, and every comparison of the value is
+    false.
+    """
 
     key: bytes
     target: CompareTarget
@@ -131,9 +150,11 @@ class Compare(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Transaction(msgspec.Struct, frozen=True, array_like=True, tag="transaction"):
-    """If all comparisons hold do ``success``, otherwise ``failure``: all of it in one revision, or
-    nothing. Operations may be transactions themselves; the comparisons of all of them look at the
-    store as it was before. No key may be changed twice."""
+    """Run ``success`` if all comparisons are true, otherwise ``failure``, atomically.
+
+    All writes get one revision. Transactions can be nested; all their comparisons see the store as
+    it was before the outermost one. A key must not be changed twice.
+    """
 
     compare: tuple[Compare, ...] = ()
     success: tuple[Operation, ...] = ()
@@ -144,27 +165,30 @@ Operation = Range | Put | Delete | Transaction
 
 
 class Compact(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="compact"):
-    """Forget what was before a revision."""
+    """Discard the history before a revision."""
 
     revision: int
 
 
 class GrantLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="grant"):
-    """Begin a lease: it lives ``ttl`` seconds after each renewal, and takes its keys with it."""
+    """Create a lease. It expires ``ttl`` seconds after its last renewal, which deletes its keys."""
 
     id: int
     ttl: int
 
 
 class RenewLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="renew"):
-    """Let a lease live for another ``ttl`` seconds."""
+    """Restart the TTL of a lease."""
 
     id: int
 
 
 class RevokeLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="revoke"):
-    """End a lease and delete its keys, in one revision. With ``renewals`` only if it was renewed
-    exactly so many times: so the end of a lease never overtakes its renewal."""
+    """End a lease and delete its keys, in one revision.
+
+    With ``renewals``, do so only if the lease was renewed exactly that many times, so that an
+    expiry never overtakes a renewal.
+    """
 
     id: int
     renewals: int | None = None
@@ -173,7 +197,7 @@ class RevokeLease(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="r
 
 
 class Announce(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="announce"):
-    """Tell where a member answers clients."""
+    """Publish the addresses at which a member serves clients."""
 
     member: str
     addresses: tuple[str, ...] = ()
@@ -205,12 +229,16 @@ Change = (
     | SetQuota
     | AtomicChange
 )
-"""What goes through the log."""
+"""A request that goes through the log."""
 
 
 class RangeResult(msgspec.Struct, frozen=True, array_like=True, tag="range"):
-    """``count`` is the number of keys in the whole range, whatever the limit; ``more`` tells that
-    the limit left some out. ``revision`` is that of the store."""
+    """The result of a ``Range``.
+
+    ``kvs`` holds the entries. ``count`` is the number of keys in the whole range, regardless of the
+    limit, and ``more`` is true if the limit omitted some. ``revision`` is the store's current
+    revision.
+    """
 
     revision: int
     kvs: tuple[KeyValue, ...] = ()
@@ -226,17 +254,23 @@ class FollowResult(msgspec.Struct, frozen=True, array_like=True, tag="follow"):
 
 
 class PutResult(msgspec.Struct, frozen=True, array_like=True, tag="put"):
+    """The result of a ``Put``. ``previous`` is the replaced entry, with ``want_previous``."""
+
     revision: int
     previous: KeyValue | None = None
 
 
 class DeleteResult(msgspec.Struct, frozen=True, array_like=True, tag="delete"):
+    """The result of a ``Delete``: the number of keys and, with ``want_previous``, their entries."""
+
     revision: int
     deleted: int = 0
     previous: tuple[KeyValue, ...] = ()
 
 
 class TransactionResult(msgspec.Struct, frozen=True, array_like=True, tag="transaction"):
+    """The result of a ``Transaction``: which branch ran, and the result of each operation in it."""
+
     revision: int
     succeeded: bool
     responses: tuple[OperationResult, ...] = ()
@@ -246,7 +280,7 @@ OperationResult = RangeResult | PutResult | DeleteResult | TransactionResult
 
 
 class LeaseResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="lease"):
-    """``ttl`` is 0 where the lease does not live."""
+    """The result of a lease operation. ``ttl`` is 0 if the lease no longer exists."""
 
     revision: int
     id: int
@@ -254,6 +288,8 @@ class LeaseResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="l
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="done"):
+    """The result of a change that returns only the current revision."""
+
     revision: int
 
 

@@ -86,7 +86,10 @@ class RangeView:
         first, end, earlier = self._first, self._end, self._earlier
         skipped = history.bytes_since(revision + 1) // EVENT_BYTES
         cost.charge(len(pending) + skipped // SKIPPED_PER_STEP)
-        later = chain(*history.select(first, end, revision + 1), events_in(pending, first, end))
+        later = chain(
+            chain.from_iterable(history.select(first, end, revision + 1)),
+            events_in(pending, first, end),
+        )
         # Charged per event: the chunks of the history differ between members.
         for event in cost.metered(later):
             earlier.setdefault(event.kv.key, event.previous)

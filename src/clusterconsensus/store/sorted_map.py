@@ -1,8 +1,8 @@
-"""A map with its keys in order, of which a copy costs next to nothing.
+"""A sorted map with cheap copies.
 
-The entries stand in blocks of some hundred. ``copy`` shares the blocks: whoever changes one
-afterwards, the original or the copy, first makes a copy of that block for itself. So a snapshot of
-a million keys neither stops the event loop nor doubles the memory.
+Entries are stored in blocks of several hundred. ``copy`` shares the blocks, and either map copies a
+block before it modifies it. So a snapshot of a million keys neither blocks the event loop nor
+doubles the memory.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ class _Block(Generic[V]):
 
 
 class SortedMap(Generic[V]):
-    """Byte strings in their order, each with a value.
+    """A map with byte strings as keys, in sorted order.
 
-    A range is given by its first key and its end, which is not in it; None is behind all keys.
+    A range is given by its first key and its exclusive end; None means no end.
     """
 
     __slots__ = ("_blocks", "_firsts", "_length")
 
     def __init__(self, items: Iterable[tuple[bytes, V]] = ()) -> None:
-        """``items`` must be in order, without repetition."""
+        """Create a map from ``items``, which must be sorted and have distinct keys."""
         self._blocks: list[_Block[V]] = []
         self._firsts: list[bytes] = []
         self._length = 0
@@ -65,7 +65,7 @@ class SortedMap(Generic[V]):
         return self._length
 
     def copy(self) -> SortedMap[V]:
-        """The same entries, for another owner; quick, and safe to read from another thread."""
+        """Return a cheap copy, which another thread may read."""
         for block in self._blocks:
             block.shared = True
         duplicate: SortedMap[V] = SortedMap()
@@ -115,7 +115,7 @@ class SortedMap(Generic[V]):
         """Remove an entry.
 
         Raises:
-            KeyError: there is none.
+            KeyError: the key does not exist.
         """
         position = bisect_right(self._firsts, key) - 1
         if position >= 0:
@@ -154,7 +154,7 @@ class SortedMap(Generic[V]):
                 self.remove(key)
 
     def _shrink(self, position: int) -> None:
-        """Drop a block that has become empty, and join one that has become small with the next."""
+        """Drop an empty block, or merge a small one with the next."""
         block = self._blocks[position]
         if not block.keys:
             del self._blocks[position], self._firsts[position]
@@ -166,7 +166,7 @@ class SortedMap(Generic[V]):
                 del self._blocks[position + 1], self._firsts[position + 1]
 
     def _own(self, position: int) -> _Block[V]:
-        """The block at a position, as one that nobody else reads."""
+        """Return the block at a position for writing, copying it first if it is shared."""
         block = self._blocks[position]
         if block.shared:
             block = self._blocks[position] = _Block(block.keys.copy(), block.values.copy())
@@ -191,7 +191,7 @@ class SortedMap(Generic[V]):
         return range(low, len(self._blocks) if end is None else bisect_left(self._firsts, end))
 
     def count(self, first: bytes = b"", end: bytes | None = None) -> int:
-        """How many entries a range has."""
+        """Return the number of entries in a range."""
         if not self._blocks or (end is not None and end <= first):
             return 0
         low = max(0, bisect_right(self._firsts, first) - 1)

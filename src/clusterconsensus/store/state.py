@@ -27,12 +27,13 @@ from clusterconsensus.store.keys import end_of
 from clusterconsensus.store.keyspace import Keyspace
 from clusterconsensus.store.limits import (
     BYTES_PER_STEP,
-    COMPACT_STEPS,
     DEFAULT_QUOTA_BYTES,
     ENTRY_BYTES,
     LIMITS_LEVEL,
+    MAINTENANCE_STEPS,
     MAX_OPERATIONS,
     MIN_HISTORY_QUOTA_BYTES,
+    OPERATION_STEPS,
     READ_SURPLUS_BYTES,
     Cost,
     SharedBudget,
@@ -44,6 +45,7 @@ from clusterconsensus.store.operations import (
     Done,
     Follow,
     Put,
+    PutResult,
     Question,
     Range,
     RangeResult,
@@ -78,12 +80,6 @@ class StoreState:
         self.on_lease: Callable[[int], None] = lambda id: None
         """Called on this member after a lease was granted, renewed, checkpointed or revoked."""
         self._budget = SharedBudget()
-        self._executors: dict[type, Callable[[Draft, Any], Result]] = {
-            **EXECUTORS,
-            Compact: self._compact,
-            Announce: self._announce,
-            SetQuota: self._set_quota,
-        }
 
     @property
     def size_bytes(self) -> int:
@@ -98,6 +94,17 @@ class StoreState:
             self.size_bytes + ENTRY_BYTES >= quota
             or self.space.history.compactable_bytes > max(quota, MIN_HISTORY_QUOTA_BYTES)
         )
+
+    def _store_usage(self) -> dict[str, int]:
+        """Return the figures of ``Status.store``."""
+        usage = {"size_bytes": self.size_bytes, "history_bytes": self.space.history_bytes}
+        if quota := self.quota_bytes:
+            usage["quota_bytes"] = quota
+            usage["quota_used_percent"] = max(
+                100 * self.size_bytes // quota,
+                100 * self.space.history.compactable_bytes // max(quota, MIN_HISTORY_QUOTA_BYTES),
+            )
+        return usage
 
     # -- changes
 
@@ -119,24 +126,55 @@ class StoreState:
             return self._apply_legacy(change, context)
         if not self.quota_bytes:
             self._upgrade()
-        budget, cost = self._budget, Cost()
-        budget.begin(context)
+        self._budget.begin(context)
+        if type(change) is Put and (result := self._put_directly(change)) is not None:
+            return result
+        if isinstance(change, (Compact, Announce, SetQuota)):
+            check(change)
+            self._budget.steps += MAINTENANCE_STEPS
+            return self._maintain(change)
+        return self._apply_drafted(change, context)
+
+    def _put_directly(self, put: Put) -> PutResult | None:
+        """Apply the most common change without the overhead of a draft.
+
+        Returns None, without any effect, if a lease, an option or the quota is involved.
+        """
+        if put.lease or put.want_previous or put.ignore_value or put.ignore_lease:
+            return None
+        check(put)
+        space, key, value = self.space, put.key, put.value
+        previous = space.keys.get(key)
+        size = space.size_bytes + ENTRY_BYTES * (len(self.leases) + 1) + len(key) + len(value)
+        if size + space.history.size_bytes > self.quota_bytes or (previous and previous.lease):
+            return None
+        try:
+            space.put(key, value, 0, previous)
+            committed = space.commit()
+        except BaseException:
+            space.roll_back()
+            raise
+        self._budget.steps += OPERATION_STEPS
+        self._notify(committed)
+        return PutResult(space.revision)
+
+    def _apply_drafted(self, change: Change, context: Context) -> Result:
+        cost = Cost()
         draft = Draft(self.space, self.leases, context, cost)
         try:
             check(change, cost)
-            result = self._executors[type(change)](draft, change)
-            if type(change) is not Put or change.want_previous:
-                size = len(_encode(result))
-                cost.steps += size // BYTES_PER_STEP
-                cost.check_result(size)
-                budget.charge_result(size, context)
+            result = EXECUTORS[type(change)](draft, change)
+            size = len(_encode(result))
+            cost.steps += size // BYTES_PER_STEP
+            cost.check_result(size)
+            self._budget.charge_result(size, context)
             draft.check_quota(self.quota_bytes)
             committed = self.space.commit()
         except BaseException:
             draft.roll_back()
             raise
         finally:
-            budget.steps += cost.steps
+            self._budget.steps += cost.steps
         self._notify(committed, draft)
         return result
 
@@ -151,19 +189,14 @@ class StoreState:
             logger.exception("failed to notify the observers of revision %d", self.space.revision)
             self.watches.fail_all(BrokenInvariantError(f"failed to deliver an event: {error!r}"))
 
-    # These three bypass the draft. Each has one effect, after which nothing refuses the change.
-
-    def _compact(self, draft: Draft, change: Compact) -> Done:
-        draft.cost.charge(COMPACT_STEPS)
-        self.space.compact(change.revision)
-        return Done(self.space.revision)
-
-    def _announce(self, draft: Draft, change: Announce) -> Done:
-        self.addresses[change.member] = change.addresses
-        return Done(self.space.revision)
-
-    def _set_quota(self, draft: Draft, change: SetQuota) -> Done:
-        self.quota_bytes = change.size_bytes
+    def _maintain(self, change: Compact | Announce | SetQuota) -> Done:
+        """Apply a change that has a single effect, and so needs no draft."""
+        if isinstance(change, Compact):
+            self.space.compact(change.revision)
+        elif isinstance(change, Announce):
+            self.addresses[change.member] = change.addresses
+        else:
+            self.quota_bytes = change.size_bytes
         return Done(self.space.revision)
 
     # -- feature levels and restores
@@ -175,8 +208,10 @@ class StoreState:
             for id, lease in self.leases.items():
                 self.leases[id] = replace(lease, granted=0, age_ms=0)
         legacy.check(change)
+        if isinstance(change, (Compact, Announce)):
+            return self._maintain(change)
         draft = legacy.LegacyDraft(self.space, self.leases, context)
-        result = self._executors[type(change)](draft, change)
+        result = EXECUTORS[type(change)](draft, change)
         self._notify(self.space.commit() if draft.commits(change) else None, draft)
         draft.check_result()
         return result
