@@ -7,6 +7,7 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
 from clusterconsensus import ParticipantClosedError, RemovedError, SettingsError
+from clusterconsensus.monitoring.metrics import METRICS
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.store import Put, Store, errors, limits
 from clusterconsensus.store.operations import SetQuota
@@ -122,7 +123,8 @@ def test_members_with_tls_replicate_over_encrypted_connections(stores, tmp_path)
         async with stores("ab", tls=tls) as (master, follower):
             await master.put("k", "v")
             assert await follower.get("k") == b"v"
-            assert master.participant.status().transport[""] > 0
+            [validity] = [each for each in METRICS if each.name == "network_certificate_seconds"]
+            assert validity.read(master.participant.status()) > 0
             with pytest.raises(SettingsError, match="must not be given together"):
                 async with stores("a", tls=tls, transport=master.participant._transport):
                     pass
