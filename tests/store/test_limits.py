@@ -108,7 +108,7 @@ def test_changes_of_one_batch_or_entry_share_a_result_budget():
 
 def test_changes_of_one_batch_share_a_work_budget():
     state = filled(1_000).state
-    change = txn(*[txn(*[txn(compare=(ALL_DELETED,))] * 8)] * 100)
+    change = txn(*[txn(*[txn(compare=(ALL_DELETED,))] * 4)] * 100)
     for position in (0, 1, 0, 1):
         state.apply(change, Context(1, 0, 0.0, 1, position=position))
     with pytest.raises(errors.BatchLimitError):

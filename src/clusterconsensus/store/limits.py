@@ -47,6 +47,7 @@ MAX_STEPS = 1_000_000
 
 DELETE_STEPS = 2
 OPERATION_STEPS = 20
+PLAIN_PUT_STEPS = 10
 VALIDATION_STEPS = 5
 MAINTENANCE_STEPS = 2_000
 BYTES_PER_STEP = 2_048
@@ -58,7 +59,9 @@ MAX_RESULT_BYTES = 4 * MIB
 READ_SURPLUS_BYTES = 16 * MIB
 """By how much a read of several overlapping ranges may exceed the size of the whole store."""
 
-MAX_BATCH_STEPS = 1_500_000
+MAX_BATCH_STEPS = 700_000
+"""A batch that has taken this many steps starts no further change."""
+
 MAX_BATCH_RESULT_BYTES = 8 * MIB
 MAX_ENTRY_RESULT_BYTES = 64 * MIB
 SMALL_RESULT_BYTES = 256

@@ -33,7 +33,7 @@ from clusterconsensus.store.limits import (
     MAINTENANCE_STEPS,
     MAX_OPERATIONS,
     MIN_HISTORY_QUOTA_BYTES,
-    OPERATION_STEPS,
+    PLAIN_PUT_STEPS,
     READ_SURPLUS_BYTES,
     Cost,
     SharedBudget,
@@ -154,7 +154,7 @@ class StoreState:
         except BaseException:
             space.roll_back()
             raise
-        self._budget.steps += OPERATION_STEPS
+        self._budget.steps += PLAIN_PUT_STEPS
         self._notify(committed)
         return PutResult(space.revision)
 
