@@ -168,10 +168,13 @@ def test_a_member_of_another_cluster_on_a_known_address_is_not_listened_to(tmp_p
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
             await held["a"].submit(["x", 1])
+            held.cuts.isolate("c", "a", "b")
             await held.stop("c")
             stranger = held.make("c", directory=held.directory("elsewhere"))
-            async with stranger:
+            async with stranger, held.make("d") as peer:
                 await stranger.init_master()
+                await stranger.add_participant(peer.member)  # a lone one would stop (I7)
+                held.cuts.heal()
                 assert await stranger.submit(["x", 100]) == 100
                 for number in range(2, 12):
                     assert await held["b"].submit(["x", 1]) == number

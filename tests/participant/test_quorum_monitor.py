@@ -218,6 +218,7 @@ def test_two_clusters_of_one_name_are_an_error(tmp_path, log):
             new.settle_at("a", old.member("a").address)
             a = await new.start("a")
             await a.init_master()
+            await a.add_participant((await new.start("d")).member)  # a lone one would stop (I7)
             assert a.status().rival == ""
             await old.start("b")
             await old.start("c")

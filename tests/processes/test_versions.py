@@ -316,7 +316,7 @@ def test_what_the_released_version_wrote_is_read(tmp_path: Path, released: Path)
     }
     copy = shutil.copytree(directory, tmp_path / "copy")  # what a cluster was made of is given up
     made = recover(files, str(copy), str(tmp_path / "n"), **new)
-    assert made.last_seq == report.last_seq + 1
+    assert made.last_seq == report.last_seq + 2
     assert inspect(made.directory, files).verdict == WHOLE
     run(tmp_path, "a", released, go_on)
 
