@@ -1,8 +1,9 @@
 """Followers learn of a commit promptly, at no cost to a burst of writes (R7)."""
 
 from clusterconsensus.consensus import effects, events
-from clusterconsensus.consensus.commit_notices import BURST_BATCHES, HOLD_SECONDS
-from clusterconsensus.consensus.messages import Accept, Accepted
+from clusterconsensus.consensus.commit_notices import BURST_BATCHES, HOLD_SECONDS, MAX_WEIGHT
+from clusterconsensus.consensus.messages import Accept, Accepted, Group
+from clusterconsensus.consensus.sessions import encode_requests
 from clusterconsensus.consensus.types import Ballot, Position
 from clusterconsensus.settings import Settings
 from tests.core.one import B, C, One, noop, of_kind, sent
@@ -56,7 +57,29 @@ def test_burst_sends_one_notice_at_its_end():
     assert one.replica.deadline == one.now + HOLD_SECONDS
     (notice,) = sent(one.tick(HOLD_SECONDS), Accept)
     assert notice.commit == one.local.log.last_seq
+    assert not write(one), "one short stall does not end a long burst"
+    assert not any(write(one) for _ in range(100))
+    one.tick(0.1)
     assert write(one), "the pause ended the burst"
+
+
+def test_writers_that_wait_for_each_notice_are_rarely_delayed():
+    one, delayed = master(), 0
+    for _ in range(10 * BURST_BATCHES):
+        if not write(one):
+            delayed += 1
+            assert sent(one.tick(HOLD_SECONDS), Accept)
+    assert delayed <= 10
+
+
+def test_burst_of_large_batches_tolerates_longer_pauses():
+    one, notified = master(), []
+    for _ in range(20):
+        one.now += 2 * HOLD_SECONDS
+        one.turn(events.SubmitLocal(1, Group(1, 1, 1, 64, encode_requests([b"x"] * 64))))
+        notified.append(bool(sent(ack(one, one.local.log.last_seq), Accept)))
+    assert notified == [True] * 4 + [False] * 16
+    assert one.replica.deadline == one.now + MAX_WEIGHT * HOLD_SECONDS
 
 
 def test_follower_applies_on_a_notice_and_does_not_respond():

@@ -13,7 +13,14 @@ from __future__ import annotations
 import math
 
 HOLD_SECONDS = 0.003
-"""The longest pause within a burst, and so the longest delay of a notice."""
+"""The longest pause after a small batch within a burst, and so the delay of its notice."""
+
+STALL_SECONDS = 0.02
+"""A long burst survives a single further delay of this length, such as a garbage collection."""
+
+REQUESTS_PER_WEIGHT = 8
+MAX_WEIGHT = 4
+"""A large batch counts as several small ones, because its callers take longer to come back."""
 
 BURST_BATCHES = 16
 """How many batches in quick succession begin a burst. Writers that wait for each other's commits,
@@ -31,20 +38,28 @@ class CommitNotices:
         self.due_at = math.inf
         self._burst_ends = -math.inf
         self._batches = 0
+        self._weight = 1
 
     def on_commit(self, now: float) -> None:
         """Schedule a notice for a new commit."""
-        self._burst_ends = now + HOLD_SECONDS
+        self._burst_ends = now + self._weight * HOLD_SECONDS
         self.due_at = min(self.due_at, self._burst_ends if self._batches >= BURST_BATCHES else now)
 
-    def on_batch(self, now: float, *, overlaps: bool) -> None:
+    def on_batch(self, now: float, requests: int, *, overlaps: bool) -> None:
         """Cancel the notice, because a new batch carries the commit.
 
         Arguments:
+            requests: The number of requests in the batch.
             overlaps: Whether an earlier batch is still uncommitted.
         """
         self.due_at = math.inf
-        self._batches = self._batches + 1 if overlaps or now < self._burst_ends else 0
+        self._weight = min(1 + requests // REQUESTS_PER_WEIGHT, MAX_WEIGHT)
+        if overlaps or now < self._burst_ends:
+            self._batches = min(self._batches + self._weight, 2 * BURST_BATCHES)
+        elif now < self._burst_ends + STALL_SECONDS:
+            self._batches = max(self._batches - BURST_BATCHES, 0)
+        else:
+            self._batches = 0
 
     def on_sent(self) -> None:
         """Record that the notice was sent."""
