@@ -75,6 +75,7 @@ nav:
       - Threads, Flask, Django: threads.md
       - Simulation: simulation.md
   - Connect:
+      - The store client: store-client.md
       - HTTP: http.md
       - gRPC: grpc.md
       - Clients of etcd: etcd.md

@@ -89,7 +89,7 @@ def test_a_failed_handshake_is_called_so(tmp_path: Path, command: Command) -> No
                 Admin(held["a"], address="127.0.0.1:0", tls=ours)
             )
             for admin, options, reason in (
-                (plain, files, "the TLS handshake fails: the other side speaks plain text"),
+                (plain, files, "the TLS handshake failed: the other side speaks plain text"),
                 (secured, [], "it wants TLS, or another certificate"),
                 (secured, others, "it wants TLS, or another certificate"),
             ):

@@ -259,7 +259,7 @@ def test_bytes_that_are_no_request_are_told() -> None:
             read: Any = channel.unary_unary("/clusterconsensus.clients.v1.Clients/Read")
             error = await error_of(read(b"\xff\xff"))
             assert error.code() is grpc.StatusCode.INVALID_ARGUMENT
-            assert error.details() == "2 bytes are no ReadRequest"
+            assert error.details() == "2 bytes are not a valid ReadRequest"
 
     run(main())
 

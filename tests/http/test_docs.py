@@ -95,7 +95,7 @@ def test_the_page_is_true(tmp_path: Path) -> None:
         ask_all(tmp_path, address, commands(secured=False))
 
     for name, names in (
-        ("a", names_of("a")),
+        ("member-a", names_of("a")),
         ("reader", ["read.client.clusterconsensus.internal"]),
     ):
         tls = write(tmp_path / "certificates", names)

@@ -8,7 +8,7 @@ from clusterconsensus import calls
 from clusterconsensus.admin import listener as admin
 from clusterconsensus.transport import frames
 from clusterconsensus.transport.asgi import admission, client_api, connection, listener
-from clusterconsensus.transport.grpc import batches, server, unary
+from clusterconsensus.transport.grpc import batches, server, unary, unread
 from clusterconsensus.transport.grpc import client_service as grpc_clients
 from clusterconsensus.transport.grpc import incoming as grpc_incoming
 from clusterconsensus.transport.http import bodies
@@ -61,10 +61,17 @@ def test_every_limit_is_what_the_page_says() -> None:
         ),
         "time for it to arrive": ("", arrival, f"{unary.ARRIVAL_SECONDS:g} s"),
         "lists and objects in a call": ("", *(f"{calls.MAX_NESTED:,}",) * 2),
+        "fields of objects in a call": ("", *(f"{calls.MAX_FIELDS:,}",) * 2),
         "changes in a call": (
             "",
             "`max_pending_changes`",
             f"`max_pending_changes`, and {grpc_clients.MAX_CHANGES:,}",
+        ),
+        "unread responses of all clients": (
+            "",
+            f"{admission.MAX_UNREAD_BYTES // MIB} MiB",
+            f"{unread.MAX_BYTES // MIB} MiB, "
+            f"of one connection {unread.MAX_CONNECTION_BYTES // MIB} MiB",
         ),
         "clients": ("", asking, ""),
         "waiting clients": ("", "", f"{grpc_clients.MAX_CALLS:,}"),
