@@ -73,6 +73,9 @@ nav:
       - A plain class: machine.md
       - Guide: embedding.md
       - Threads, Flask, Django: threads.md
+      - Worker processes: workers.md
+      - Locks in a shell: lock-command.md
+      - Testing your application: unit-tests.md
       - Simulation: simulation.md
   - Connect:
       - The store client: store-client.md

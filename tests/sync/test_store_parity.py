@@ -7,11 +7,12 @@ import textwrap
 import pytest
 
 from clusterconsensus import store, sync
+from clusterconsensus.client import Client
 from clusterconsensus.sync import recipes
 from clusterconsensus.sync.bridge import ASYNC_NAMES
 from tests.sync.test_participant_parity import parameters, public
 
-PAIRS = [(sync.BaseStore, store.BaseStore), (sync.Lock, store.BaseLock)] + [
+PAIRS = [(sync.Client, Client), (sync.BaseStore, store.BaseStore), (sync.Lock, store.BaseLock)] + [
     (getattr(recipes, name), getattr(store, name))
     for name in ("Barrier", "Counter", "Election", "Group", "Map", "Queue")
 ]
@@ -34,3 +35,7 @@ def test_wrapper_has_every_call_and_passes_on_every_argument(blocking, original)
             tree = ast.parse(textwrap.dedent(inspect.getsource(found)))
             used = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
             assert {each.name for each in parameters(found)} <= used, name
+
+
+def test_client_takes_the_arguments_of_the_async_client():
+    assert parameters(sync.Client)[:-1] == parameters(Client)

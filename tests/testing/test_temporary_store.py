@@ -2,12 +2,16 @@
 
 import asyncio
 import socket
+import subprocess
+import sys
 import tempfile
 
 import pytest
 
 from clusterconsensus.store import LeaseLostError
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
+from tests.patience import PATIENCE
+from tests.test_docs import DOCS, FENCE, read
 
 
 def test_stores_are_separate_open_no_port_and_leave_no_files(tmp_path, monkeypatch):
@@ -60,3 +64,9 @@ def test_expire_leases_ends_claims_and_keys_with_a_ttl():
         assert (store.get("session"), store.counter("rate").value()) == (None, 0)
         with store.queue("mails").take() as entry:
             assert entry.tries == 2
+
+
+def test_documented_fixture_runs_under_pytest(tmp_path, monkeypatch):
+    (tmp_path / "test_manual.py").write_text(FENCE.findall(read(DOCS / "unit-tests.md"))[0][1])
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, check=True, timeout=PATIENCE)

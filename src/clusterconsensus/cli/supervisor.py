@@ -154,7 +154,7 @@ class Supervisor:
         os.setsid()
         self._supervise(command)
         code = command.wait()
-        return LOST if self._is_lost else code if code >= 0 else 128 - code
+        return code if code >= 0 else 128 - code
 
     def _listen(self) -> None:
         wakeups, writer = os.pipe()

@@ -79,6 +79,7 @@ from clusterconsensus.store.state import StoreState
 
 if TYPE_CHECKING:
     from clusterconsensus.store.client import StoreClient
+    from clusterconsensus.store.shared import SharedStore
 
 # Released names.
 Verbs = BaseStore
@@ -128,6 +129,7 @@ __all__ = [
     "ReadLock",
     "RequestTooLargeError",
     "Semaphore",
+    "SharedStore",
     "SortOrder",
     "SortTarget",
     "StaleWatchError",
@@ -151,9 +153,13 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """Import ``StoreClient`` on first use, because it needs an extra."""
+    """Import ``StoreClient`` and ``SharedStore`` on first use, because they need an extra."""
     if name == "StoreClient":
         from clusterconsensus.store.client import StoreClient
 
         return StoreClient
+    if name == "SharedStore":
+        from clusterconsensus.store.shared import SharedStore
+
+        return SharedStore
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -105,7 +105,7 @@ class Bridge(Generic[ServiceT]):
         calls = self._connect()
         if calls is not None:
             with contextlib.suppress(NotStartedError):
-                return calls.call(self._run, function, None)
+                return calls.call(lambda: self._run(function, None))
         return self._call_unopened(function)
 
     def _call_unopened(self, function: Callable[[], Awaitable[ResultT]]) -> ResultT:

@@ -9,6 +9,7 @@ from typing import Any, Literal, Self
 
 from clusterconsensus import client as asynchronous
 from clusterconsensus.calls import Call
+from clusterconsensus.client.channel import TIMEOUT_SECONDS
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.store import client as store
@@ -43,11 +44,20 @@ class Client(BlockingWrapper[asynchronous.Client]):
         cluster: str,
         *,
         tls: Tls | None = None,
-        timeout: float = asynchronous.TIMEOUT_SECONDS,
+        timeout: float = TIMEOUT_SECONDS,
         name: str | None = None,
+        cluster_id: str | None = None,
         loop_thread: LoopThread | None = None,
     ) -> None:
-        make = partial(asynchronous.Client, addresses, cluster, tls=tls, timeout=timeout, name=name)
+        make = partial(
+            asynchronous.Client,
+            addresses,
+            cluster,
+            tls=tls,
+            timeout=timeout,
+            name=name,
+            cluster_id=cluster_id,
+        )
         bridge = LazyBridge(make, "the client", loop_thread)
         super().__init__(bridge, lambda: bridge.current().service)
 
@@ -180,7 +190,7 @@ class StoreClient(BaseStore[store.StoreClient]):
 
     def __init__(
         self,
-        addresses: Sequence[str],
+        addresses: str | Sequence[str],
         cluster: str = "store",
         *,
         loop_thread: LoopThread | None = None,

@@ -111,7 +111,9 @@ class LazyBridge(Generic[ServiceT]):
     def __init__(
         self, make: Callable[[], ServiceT], name: str, loop_thread: LoopThread | None
     ) -> None:
-        self._make = lambda: OnDemandBridge(make(), name, loop_thread)
+        self._make: Callable[[], OnDemandBridge[ServiceT]] = lambda: OnDemandBridge(
+            make(), name, loop_thread
+        )
         self._bridge = self._make()
         self._locks: dict[int, threading.Lock] = {}
         """By process, because a child can inherit a lock that is held."""

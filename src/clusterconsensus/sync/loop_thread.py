@@ -23,10 +23,13 @@ import weakref
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
-from typing import Any
+from typing import Any, TypeVar, TypeVarTuple
 
 from clusterconsensus.sync.call_queue import CallQueue, NotStartedError
 from clusterconsensus.sync.threads import GreenletExecutor, Latch, start_thread, uses_gevent
+
+ArgumentsT = TypeVarTuple("ArgumentsT")
+ResultT = TypeVar("ResultT")
 
 PAUSE_SECONDS = 0.25
 """The longest that a fork waits for a loop to pause, and that the loop stays paused."""
@@ -47,8 +50,8 @@ class _Loop(asyncio.SelectorEventLoop):
         return await super().sock_accept(sock)
 
     def run_in_executor(
-        self, executor: Any, func: Callable[..., Any], *args: Any
-    ) -> asyncio.Future[Any]:
+        self, executor: Any, func: Callable[[*ArgumentsT], ResultT], *args: *ArgumentsT
+    ) -> asyncio.Future[ResultT]:
         if executor is None and uses_gevent():
             executor = GreenletExecutor()
         return super().run_in_executor(executor, func, *args)

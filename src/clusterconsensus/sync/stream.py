@@ -46,9 +46,7 @@ class _Reader(Generic[ValueT]):
                     self.items.append(await anext(source))
                 except StopAsyncIteration:
                     return
-                except ConsensusError as error:
-                    if not error.retryable:
-                        raise
+                except ConsensusError as error:  # the source decides whether it can continue
                     self.items.append(error)
                 self._wake()
         finally:
@@ -82,7 +80,8 @@ class Stream(Generic[ValueT]):
     """A blocking iterator, as returned by ``watch`` and ``observe``.
 
     It ends on ``close``, at the end of its ``with`` block, when it is garbage collected, and when
-    a read fails or is interrupted. After a timeout or a retryable error it stays open.
+    a signal handler interrupts a read. After a ``ConsensusError`` it continues if the async
+    iterator does.
     """
 
     def __init__(self, bridge: AnyBridge[Any], make: Callable[[], AsyncIterator[ValueT]]) -> None:

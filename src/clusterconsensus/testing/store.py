@@ -140,7 +140,7 @@ class BlockingTemporaryStore(sync.Store):
         self, *, window: HistoryRetention | None = None, settings: Settings | None = None
     ) -> None:
         self._store = TemporaryStore(window=window, settings=settings)
-        sync.BaseStore.__init__(self, Bridge(self._store, "the temporary store", None))
+        sync.BaseStore.__init__(self, Bridge[Store](self._store, "the temporary store", None))
 
     def lose_lock(self, name: Text, *, kind: LockKind = "lock") -> None:
         self._call(lambda: self._store.lose_lock(name, kind=kind))

@@ -119,7 +119,7 @@ class SharedStore(StoreClient):
         if max_staleness_seconds is not None:
             raise SettingsError(
                 "max_staleness_seconds must not be given with shared=True; the watch raises "
-                "ReadFailedError by itself when the member is stale"
+                "an error by itself when the member is stale"
             )
         return super().watch(key, prefix=prefix, revision=revision)
 
