@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from clusterconsensus.cli.commands.inspect import run
+from clusterconsensus.cli import main
 from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.consensus.log import encode_configuration
 from clusterconsensus.consensus.types import (
@@ -787,10 +787,10 @@ def test_the_command_shows_snapshots(tmp_path: Path, capsys: pytest.CaptureFixtu
     files = made(snapshots=(3, 5))
     for path in files.paths():
         (tmp_path / path.rpartition("/")[2]).write_bytes(files.content(path).cached)
-    assert run(str(tmp_path), False, False) == 0
+    assert main(["inspect", str(tmp_path)]) == 0
     shown = " ".join(capsys.readouterr().out.split())
     assert "snapshot up to 5, ballot 1 of a, " in shown
     file = tmp_path / "snapshot-00000000000000000005.snap"
     file.write_bytes(file.read_bytes()[:-1])
-    assert run(str(tmp_path), False, False) == 1
+    assert main(["inspect", str(tmp_path)]) == 1
     assert "damaged" in capsys.readouterr().out
