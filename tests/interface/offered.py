@@ -179,7 +179,7 @@ def routes() -> Iterator[str]:
 def etcd() -> Iterator[str]:
     """List the gRPC methods and JSON paths of the etcd front, and the fields of their messages."""
     messages = []
-    for method in methods(MagicMock()):
+    for method in methods(*(MagicMock() for _ in inspect.signature(methods).parameters)):
         request, response = method.request.DESCRIPTOR, method.response.DESCRIPTOR
         messages += [request, response]
         takes, gives = "stream " * method.takes_stream, "stream " * method.gives_stream

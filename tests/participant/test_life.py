@@ -93,9 +93,9 @@ def test_a_class_in_the_place_of_an_instance_is_refused(argument: str, given: An
     ("changed", "told"),
     [
         ({"transport": "tcp"}, "the transport 'tcp' is invalid: it has no method 'send'"),
-        ({"settings": {}}, "the settings {} is none"),
-        ({"codec": "json"}, "the codec 'json' is none"),
-        ({"directory": None}, "the path of the member's directory is no path: None"),
+        ({"settings": {}}, "the settings {} is invalid"),
+        ({"codec": "json"}, "the codec 'json' is invalid"),
+        ({"directory": None}, "the path of the member's directory must be a string or a Path"),
     ],
 )
 def test_what_is_something_else_is_named(changed: dict[str, Any], told: str) -> None:
