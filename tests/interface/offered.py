@@ -53,8 +53,8 @@ MODULES = (
 """The modules that the documentation imports from."""
 
 INTERNAL = re.compile(
-    r"\.recipes\..*\.(Holding|Taking|Presence|\w+T|all_of_it|alone|end|holder|holding|is_held_by"
-    r"|line|place_of|token_of)\b"
+    r"\.recipes\..*\.(Holding|Taking|Presence|\w+T|all_of_it|alone|end|holder|is_held_by"
+    r"|line|place_of|token_of)\b|\.Verbs\.held$"
 )
 """Implementation details of the recipes that have public-looking names."""
 
@@ -180,7 +180,9 @@ def etcd() -> Iterator[str]:
     """List the gRPC methods and JSON paths of the etcd front, and the fields of their messages."""
     messages = []
     for method in methods(*(MagicMock() for _ in inspect.signature(methods).parameters)):
-        request, response = method.request.DESCRIPTOR, method.response.DESCRIPTOR
+        request = method.request.DESCRIPTOR
+        name = request.full_name.removesuffix("Request") + "Response"
+        response = request.file.pool.FindMessageTypeByName(name)
         messages += [request, response]
         takes, gives = "stream " * method.takes_stream, "stream " * method.gives_stream
         yield f"{method.grpc}: {takes}{request.name} -> {gives}{response.name}"
