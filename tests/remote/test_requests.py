@@ -298,3 +298,42 @@ def test_the_operations_of_a_whole_submit_are_limited():
         assert await store.get("k") is None
 
     simulate(main)
+
+
+def test_a_session_that_an_old_member_may_have_shared_is_not_used():
+    async def main(rig):
+        await rig.cluster("a", legacy=True)
+        client, bodies = await rig.client(name="web"), []
+        client.fault = lambda exchange: bodies.append(exchange.body)
+        await client.put("k", "")
+        assert b'"web"' in bodies[0]
+        assert b'"web-' in bodies[1]
+
+    simulate(main)
+
+
+def test_a_delayed_open_does_not_end_the_session_in_use():
+    async def main(rig):
+        [store] = await rig.cluster("a")
+        client, faults = await rig.client(name="web"), iter(["silent"])
+        client.fault = lambda _: next(faults, None)
+        await client.put("k", "")
+        await asyncio.sleep(1)
+        await store.participant.open_session("web")  # the first request arrives at last
+        await client.put("k", "")
+        assert client.sent == {"session": 2, "submit": 2}
+
+    simulate(main)
+
+
+def test_concurrent_first_calls_agree_on_one_cluster():
+    async def main(rig):
+        for name in "ax":
+            [store] = await rig.cluster(name)
+            await store.put("k", name)
+        client, routes = await rig.client(), itertools.cycle("ax")
+        client.route = lambda _: next(routes)
+        results = await asyncio.gather(client.range(), client.range(), return_exceptions=True)
+        assert len({each.kvs for each in results if not isinstance(each, WrongClusterError)}) == 1
+
+    simulate(main)

@@ -222,3 +222,17 @@ def test_watches_match_the_history_behind_a_faulty_load_balancer(monkeypatch, se
             assert remote == local
 
     simulate(main, seed)
+
+
+def test_heartbeats_do_not_advance_a_watch_that_the_member_has_not_received():
+    async def main(rig):
+        [store] = await rig.cluster("a")
+        client = await rig.client()
+        first = asyncio.ensure_future(anext(client.watch("other")))
+        await asyncio.sleep(0.1)
+        client.fault = lambda exchange: b'"open":false' in exchange.body and "silent"
+        revision = await store.put("k", "")
+        assert (await asyncio.wait_for(anext(client.watch("k", revision=1)), 5))[0] == revision
+        first.cancel()
+
+    simulate(main)
