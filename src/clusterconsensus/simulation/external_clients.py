@@ -1,7 +1,8 @@
 """External clients of a simulated cluster: the real client and server logic on a simulated network.
 
 ``Line`` replaces only the HTTP connections. It delays and loses requests and responses, and a
-connection ends with the process at its other end.
+connection ends with the process at its other end. Like TCP, it silently holds data back during a
+partition and delivers it afterwards, possibly when the client has long stopped waiting.
 """
 
 from __future__ import annotations
@@ -29,33 +30,58 @@ operation_asked: ContextVar[int] = ContextVar("operation_asked", default=0)
 """The number in the history of the operation that the current task submits."""
 
 
+RETRANSMIT_SECONDS = 0.05
+"""How often data that a partition holds back is sent again."""
+
+
 class Line:
     """A ``Connector`` whose addresses are the ids of simulated machines.
 
     Arguments:
         simulated: The machines.
         rng: Decides delays and losses.
+        host: The client's address in ``Network.cuts``. Without one, partitions do not affect it.
     """
 
-    def __init__(self, simulated: Cluster, rng: Random) -> None:
+    def __init__(self, simulated: Cluster, rng: Random, host: str = "") -> None:
         self.simulated = simulated
+        self.host = host
+        self.losses = 0
+        """The number of requests and chunks lost at random."""
         self.responses: dict[_Response, None] = {}
         """The open responses."""
         self._rng = rng
 
     def is_lost(self) -> bool:
         """Decide whether the network loses a request or a chunk of a response."""
-        return self._rng.random() < self.simulated.network.loss
+        is_lost = self._rng.random() < self.simulated.network.loss
+        self.losses += is_lost
+        return is_lost
+
+    def is_cut(self, source: str, target: str) -> bool:
+        """Return whether a partition or a power failure silently drops packets on a link."""
+        network = self.simulated.network
+        is_off = not network.machines_off.isdisjoint((source, target))
+        return bool(self.host) and (is_off or (source, target) in network.cuts)
+
+    def is_connected(self, address: str) -> bool:
+        """Return whether the link to a member works, with no lost request still pending on it."""
+        if any(each.is_lost and each.address == address for each in self.responses):
+            return False
+        return not (self.is_cut(self.host, address) or self.is_cut(address, self.host))
 
     async def request(
         self, address: str, verb: str, headers: Mapping[str, str], body: bytes
     ) -> Response:
         network, machine = self.simulated.network, self.simulated.machines[address]
         await asyncio.sleep(network.delay_seconds + self._rng.random() * network.jitter_seconds)
-        if machine.participant is None:
+        if self.is_cut(self.host, address) and self._rng.random() < 0.5:  # no pooled connection
+            while self.is_cut(self.host, address):  # noqa: ASYNC110
+                await asyncio.sleep(RETRANSMIT_SECONDS)
+        if machine.participant is None and not self.is_cut(self.host, address):
             raise ConnectError(f"{address} is down")
-        response = _Response(self)
-        if not self.is_lost():
+        response = _Response(self, address)
+        if not response.is_lost:
             lowered = {name.lower(): value for name, value in headers.items()}
             response.start(machine, verb, lowered, body)
         return response
@@ -63,12 +89,17 @@ class Line:
     async def aclose(self) -> None:
         for response in self.responses:
             response.chunks.put_nowait(ResponseLostError("the client was closed"))
+        self.responses.clear()
 
 
 class _Response:
     """A response that a machine produces in its own event loop."""
 
-    def __init__(self, line: Line) -> None:
+    def __init__(self, line: Line, address: str) -> None:
+        self.address = address
+        self.is_lost = line.is_lost()
+        """Whether the request never arrives."""
+        self._loop = asyncio.get_running_loop()
         self.status = 0
         self.headers: dict[str, str] = {}
         self.chunks: asyncio.Queue[bytes | BaseException] = asyncio.Queue()
@@ -76,7 +107,11 @@ class _Response:
         line.responses[self] = None
 
     def start(self, machine: Machine, verb: str, headers: dict[str, str], body: bytes) -> None:
-        loop, cluster = asyncio.get_running_loop(), self._line.simulated
+        loop, cluster = self._loop, self._line.simulated
+        if (self._line.host, self.address) in cluster.network.cuts:
+            retry_at = cluster.world.now + RETRANSMIT_SECONDS
+            cluster.world.call_at(retry_at, self.start, machine, verb, headers, body)
+            return
         operation, witness = operation_asked.get(), machine.witness
 
         async def serve(participant: Participant[Any]) -> None:
@@ -109,7 +144,9 @@ class _Response:
         machine.ask(serve).add_done_callback(finish)
 
     async def read(self) -> bytes:
-        chunk = await self.chunks.get()
+        chunk, line = await self.chunks.get(), self._line
+        while self in line.responses and line.is_cut(self.address, line.host):  # noqa: ASYNC110
+            await asyncio.sleep(RETRANSMIT_SECONDS)
         if isinstance(chunk, BaseException):
             raise chunk
         if chunk and self._line.is_lost():

@@ -82,6 +82,8 @@ class Machine:
         self.listener = Listener(cluster.ghost, machine_id)
         """The event handler of the current or most recent process."""
         self.loop: SimulatedLoop | None = None
+        self.on_up: Callable[[], None] | None = None
+        """Called whenever a participant has started, before it gets any call."""
         self.starts = 0
         self.is_lost = False
         """Whether the disk is permanently unusable. The machine starts again only after
@@ -174,6 +176,8 @@ class Machine:
             return
         self.participant = participant
         self.cluster.on_up(self)
+        if self.on_up is not None:
+            self.on_up()
         try:
             await participant.wait_closed()
         except ConsensusError as error:

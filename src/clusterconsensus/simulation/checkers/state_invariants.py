@@ -14,8 +14,9 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
-from itertools import chain
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextvars import ContextVar
+from itertools import chain, count
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from clusterconsensus.checksum import crc32
@@ -55,6 +56,10 @@ HEAD_BYTES = 6
 
 APPLIED_BYTES = 8
 """The size of a snapshot's prefix: the number of changes that it contains."""
+
+
+_operation: ContextVar[tuple[int, Iterator[int]]] = ContextVar("operation")
+"""The operation that the current task submits, and the indexes for its changes."""
 
 
 def digest(content: bytes) -> tuple[int, int]:
@@ -357,25 +362,21 @@ class InstrumentedState:
         self._spend = spend
         self.apply_seconds = 0.0
         """The virtual time that each ``apply`` takes."""
-        self.operation = 0
-        """The operation that the next encoded change belongs to; 0 for none."""
         self.applied = 0
         """The number of changes that the state contains."""
-        self._encoded = 0
         self._data = b""
         self._place = -1
 
     def call(self, operation: int) -> None:
-        """Attribute the changes that are encoded next to this operation."""
-        self.operation = operation
-        self._encoded = 0
+        """Attribute the changes that the current task submits to this operation; 0 for none."""
+        _operation.set((operation, count()))
 
     # -- Codec
 
     def encode_change(self, change: Any) -> bytes:
         data = self.codec.encode_change(change)
-        head = self.operation.to_bytes(4, "big") + self._encoded.to_bytes(2, "big")
-        self._encoded += 1
+        operation, indexes = _operation.get((0, count()))
+        head = operation.to_bytes(4, "big") + next(indexes).to_bytes(2, "big")
         return head + data
 
     def decode_change(self, data: bytes) -> Any:

@@ -13,6 +13,7 @@ from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.faults.plan import Plan
 from clusterconsensus.simulation.machine import GoneError, Machine
 from clusterconsensus.simulation.operators import Operators
+from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.report.recording import SpanKind
 
 
@@ -22,11 +23,13 @@ class FaultContext:
     Arguments:
         cluster: The cluster to inject faults into.
         plan: The schedule of faults.
+        actors: The programs of a store workload, if the run has one.
     """
 
-    def __init__(self, cluster: Cluster, plan: Plan) -> None:
+    def __init__(self, cluster: Cluster, plan: Plan, actors: RecipeActors | None) -> None:
         self.cluster = cluster
         self.plan = plan
+        self.actors = actors
         self.healed = False
         """Whether fault injection has ended. Actions that are still scheduled are then skipped."""
         self.operators = Operators(cluster, plan.patience_seconds * 2)

@@ -20,11 +20,13 @@ from clusterconsensus.simulation.faults import (
     network,
     processes,
     rolling_restart,
+    store,
     targeted,
 )
 from clusterconsensus.simulation.faults.base import FaultContext
 from clusterconsensus.simulation.faults.plan import Action, Plan
 from clusterconsensus.simulation.machine import Machine
+from clusterconsensus.simulation.recipes.actors import RecipeActors
 
 INJECT: dict[str, Callable[[FaultContext, Random], str]] = {
     "kill": processes.kill,
@@ -88,6 +90,11 @@ INJECT: dict[str, Callable[[FaultContext, Random], str]] = {
     "remove-member": membership.remove_member,
     "replace-wiped": membership.replace_wiped,
     "transfer": membership.transfer,
+    "client-cut": store.client_cut,
+    "client-pause": store.client_pause,
+    "client-restart": store.client_restart,
+    "revoke": store.revoke,
+    "compact": store.compact,
     "old-image": disks.old_image,
     "lying-disk": disks.lying_disk,
     "lost-majority": disks.lost_majority,
@@ -101,12 +108,13 @@ class Injector:
     Arguments:
         cluster: The cluster to inject faults into.
         plan: The schedule of faults.
+        actors: The programs of a store workload, if the run has one.
     """
 
-    def __init__(self, cluster: Cluster, plan: Plan) -> None:
+    def __init__(self, cluster: Cluster, plan: Plan, actors: RecipeActors | None) -> None:
         self.cluster = cluster
         self.plan = plan
-        self._context = FaultContext(cluster, plan)
+        self._context = FaultContext(cluster, plan, actors)
         self._seed = plan.seed
         self._rng = Random(f"{plan.seed}/injector")
         cluster.on_configuration = self._on_configuration
@@ -152,6 +160,10 @@ class Injector:
             self._context.resume(machine)
             if not machine.is_lost:
                 machine.start()
+        if (actors := self._context.actors) is not None:
+            for client in actors.clients.values():
+                client.loop.resume()
+            actors.start_clients()
         cluster.did("all faults are healed")
 
     def _repair(self, machine: Machine) -> None:

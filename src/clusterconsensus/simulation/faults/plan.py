@@ -16,6 +16,7 @@ import msgspec
 
 from clusterconsensus.settings import KIB, Settings
 from clusterconsensus.simulation.codec_workload import NAME as SHAPES
+from clusterconsensus.simulation.recipes.workload import ANY_RECIPE, RECIPES
 from clusterconsensus.simulation.workloads import PLAIN
 
 
@@ -36,6 +37,15 @@ class Fault(msgspec.Struct, frozen=True):
     every_seconds: float
     likely: float
 
+
+STORE_FAULTS = (
+    Fault("client-cut", "a store client is partitioned from some or all members", 6, 0.7),
+    Fault("client-pause", "a store client is suspended for a while", 15, 0.4),
+    Fault("client-restart", "a store client is killed or closed, and restarted", 15, 0.5),
+    Fault("revoke", "an operator ends the lease or deletes the key of a holder", 10, 0.4),
+    Fault("compact", "a store's history is compacted", 8, 0.4),
+)
+"""Faults that affect only store workloads."""
 
 FAULTS: tuple[Fault, ...] = (
     # processes
@@ -129,6 +139,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("remove-member", "a member is removed, possibly the master or an isolated one", 25, 0.25),
     Fault("replace-wiped", "a member loses its disk and is readmitted", 25, 0.25),
     Fault("transfer", "the mastership is handed over", 10, 0.3),
+    *STORE_FAULTS,
     # outside the fault model
     Fault("old-image", "a disk is rolled back to an old image", 30, 0.0),
     Fault("lying-disk", "a disk ignores syncs, then loses power", 30, 0.0),
@@ -215,12 +226,19 @@ def draw(
     drawn_seconds = rng.choice((10.0, 10.0, 15.0, 20.0, 30.0))
     strength = rng.choice((0.5, 1.0, 1.0, 2.0, 4.0))
     share = rng.choice((0.3, 0.7, 1.0, 1.5))
+    if workload == ANY_RECIPE:
+        workload = list(RECIPES)[seed % len(RECIPES)]
+    store_share = 0.0
+    if workload in RECIPES:
+        # The liveness checks need periods in which the cluster works, so some seeds are milder.
+        share, store_share = share * Random(f"{seed}/store").choice((0.2, 0.5, 1.0)), 1.0
     drawn = tuple(
         fault.name
         for fault in FAULTS
         # Each fault has its own generator, so adding a fault does not change which others a seed
         # has.
-        if Random(f"{seed}/draw {fault.name}").random() < min(0.9, fault.likely * share)
+        if Random(f"{seed}/draw {fault.name}").random()
+        < min(0.9, fault.likely * (store_share if fault in STORE_FAULTS else share))
     )
     for name in faults or ():
         if name not in BY_NAME:

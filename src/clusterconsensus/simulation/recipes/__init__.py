@@ -1,5 +1,10 @@
-"""Programs that use a store's recipes on simulated machines, and what they must never see.
+"""Workloads that use a store's recipes under faults, and check their safety and liveness.
 
-``actors`` runs the programs, ``locks`` judges what is held by one after the other, ``others``
-judges what is counted, queued and watched. Each recipe is a workload of ``simulate``.
+``processes`` runs the real embedded store on every member, and the real ``StoreClient`` on separate
+client hosts. ``actors`` runs programs in those processes and checks their leases. ``locks``,
+``counter``, ``queue`` and ``watch`` supply the programs and checks of each recipe.
+
+The checks rely on two sources that are independent of the code under test: ``reference`` is the
+store as the committed log defines it, and ``availability`` records when each process could have
+been served.
 """

@@ -1,4 +1,4 @@
-"""Each recipe of a store as a workload."""
+"""The store workloads, one for each recipe."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from clusterconsensus.simulation.checkers.models import Model
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.recipes import locks, others
+from clusterconsensus.simulation.recipes import counter, locks, queue, watch
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.state import Codec
 from clusterconsensus.store.codec import StoreCodec
@@ -20,21 +20,23 @@ RECIPES: dict[str, Callable[[Cluster, bool], RecipeActors]] = {
     "semaphore": locks.semaphore,
     "read-write-lock": locks.read_write_lock,
     "election": locks.election,
-    "store-counter": others.Counting,
-    "store-queue": others.Queueing,
-    "watch": others.Watching,
+    "store-counter": counter.CounterActors,
+    "store-queue": queue.QueueActors,
+    "watch": watch.WatchActors,
 }
+
+ANY_RECIPE = "store"
+"""The workload name that lets each seed pick one of the recipes."""
 
 
 class StoreWorkload:
-    """Clients that put and read keys, and beside them the programs of one recipe."""
+    """The background load of plain reads and writes that accompanies a recipe's programs."""
 
     model: Model | None = None
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.codec: Codec | None = StoreCodec()
-        self.company = RECIPES[name]
         self._count = 0
 
     def make_state(self) -> StoreState:

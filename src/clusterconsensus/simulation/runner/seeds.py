@@ -129,6 +129,9 @@ def run(
             violation = Violation("liveness", "I-22", str(error), world.now)
         except Exception as error:
             violation = Violation("crash", type(error).__name__, _describe(error), world.now)
+        finally:
+            if trial.actors is not None:
+                trial.actors.kill_clients()
     seconds = time.perf_counter() - began
     if recorder is not None and violation is not None:
         recorder.violated(violation.at, violation.rule, violation.kind, violation.text)
@@ -170,7 +173,6 @@ class Trial:
         self.cluster = cluster
         self.plan = plan
         self.workload = workload
-        self.injector = Injector(cluster, plan)
         profile = ClientProfile(
             pause_seconds=plan.pause_seconds,
             patience_seconds=plan.patience_seconds,
@@ -179,9 +181,11 @@ class Trial:
         self.clients = Clients(cluster, workload, profile, world.chance("clients"))
         self.clients.clocks_may_stop = "freeze" in plan.faults
         self.clients.outlive = "restore" in plan.faults
-        company = getattr(workload, "company", None)
         clocks_agree = not {"drift", "lease-clock", "freeze"} & set(plan.faults)
-        self.company: RecipeActors | None = company and company(cluster, clocks_agree)
+        self.actors: RecipeActors | None = None
+        if isinstance(workload, StoreWorkload):
+            self.actors = RECIPES[workload.name](cluster, clocks_agree)
+        self.injector = Injector(cluster, plan, self.actors)
         self.healed_seconds: float | None = None
         self.ballots: int | None = None
 
@@ -193,8 +197,8 @@ class Trial:
         # External clients need a workload whose calls are valid JSON.
         outside = plan.outside if self.workload.name in PLAIN else 0
         self.clients.start(plan.clients, outside)
-        if self.company is not None:
-            self.company.start()
+        if self.actors is not None:
+            self.actors.start()
         cluster.did("fault injection begins")
         self.injector.start()
         await asyncio.sleep(plan.seconds)
@@ -317,15 +321,11 @@ class Trial:
         cluster = self.cluster
         self.clients.stop()
         await self.clients.ended()
-        if self.company is not None:
-            await self.company.ended()
         if not cluster.has_majority():
             cluster.sometimes["majority lost"] += 1
-            if self.company is not None:
-                await self.company.stop()
             return
-        if self.company is not None:
-            await self.company.close()
+        if self.actors is not None:
+            await self.actors.finish()
         seconds = REST_SECONDS + self._served_seconds()
         if not await cluster.until(lambda: not self._not_converged(), seconds):
             raise LivenessError(
