@@ -104,9 +104,9 @@ class Hosts:
 
     # -- using them
 
-    def address(self, name: str) -> str:
+    def address(self, name: str, port: int = PORT) -> str:
         """Where a member on this host listens."""
-        return f"{NETWORK}.{self._numbers[name]}:{PORT}"
+        return f"{NETWORK}.{self._numbers[name]}:{port}"
 
     def inside(self, name: str) -> list[str]:
         """What to write before a command, so that it runs on a host. It stays the same process."""

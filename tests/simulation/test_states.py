@@ -336,7 +336,7 @@ def test_pieces_of_what_apply_changes(name: str) -> None:
     assert (finding.rule, finding.severity) == ("snapshot", "error")
     assert "read while apply continues" in finding.seen or "changed size" in finding.seen
     assert "no chunk is produced then, the rest 30 changes later" in finding.change
-    assert "through the copy" in finding.advice
+    assert "over the copy" in finding.advice
     assert FILE in finding.where
 
 
@@ -470,7 +470,7 @@ def test_the_current_directory_is_looked_in(
     monkeypatch.setattr("sys.path", [entry for entry in __import__("sys").path if entry])
     with pytest.raises(LoadError, match="failed: No module named 'no_such_thing_at_all'"):
         load_state("broken_here:X")
-    with pytest.raises(LoadError, match="raises ValueError: at import"):
+    with pytest.raises(LoadError, match="raised ValueError: at import"):
         load_state("raises_here:X")
 
 

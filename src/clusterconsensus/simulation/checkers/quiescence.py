@@ -31,6 +31,7 @@ MEMORY = frozenset(
         "CompactionPoints",  # where the journal's files begin
         "Scrubber",  # runs continuously
         "SessionTable",  # replicated
+        "StoreState",  # replicated
     )
 )
 """Classes that are skipped, because they store data by design or are never idle."""

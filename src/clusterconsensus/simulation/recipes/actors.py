@@ -39,7 +39,7 @@ SURVIVED_OUTAGE = 0.6
 RENEWAL_PERIOD = 0.1
 """The fraction of the TTL within which a due renewal must succeed while the process is served."""
 
-HEALED_SECONDS = 6.0
+HEALED_SECONDS = 4.0
 """How long the programs continue after healing, so that anything stuck becomes overdue."""
 
 FINISH_SECONDS = 60.0

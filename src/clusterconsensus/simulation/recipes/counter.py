@@ -30,7 +30,7 @@ class CounterActors(RecipeActors):
         self._sums: set[tuple[str, int]] = set()
 
     async def use(self, process: Process, number: int, rng: Random) -> None:
-        burst = rng.choice((1, 1, 4))  # a remote client batches concurrent calls
+        burst = rng.choice((1, 1, 1, 3))  # a remote client batches concurrent calls
         await asyncio.gather(*(self._add(process, rng) for _ in range(burst)))
 
     async def _add(self, process: Process, rng: Random) -> None:

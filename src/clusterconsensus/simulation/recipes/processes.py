@@ -112,7 +112,8 @@ class MemberProcess(Process):
                 await participant.read(lambda _: None, timeout=TIMEOUT_SECONDS)
                 if world.now - began <= PROBE_LATENCY_SECONDS:
                     self._serving_until = world.now + PROBE_INTERVAL_SECONDS + PROBE_LATENCY_SECONDS
-            await asyncio.sleep(PROBE_INTERVAL_SECONDS)
+            # All members probe at the same time, so that the master batches their requests.
+            await asyncio.sleep(PROBE_INTERVAL_SECONDS - world.now % PROBE_INTERVAL_SECONDS + 0.001)
 
     def _reachable(self, members: frozenset[str]) -> frozenset[str]:
         return members & {self.name}
