@@ -15,7 +15,7 @@ from clusterconsensus.errors import NotAppliedError
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.simulation.checkers.history import History
 from clusterconsensus.simulation.checkers.models import MapModel, MapState
-from clusterconsensus.simulation.faults.plan import BY_NAME, FAULTS, Plan, draw
+from clusterconsensus.simulation.faults.plan import BY_NAME, FAULTS, STORE_FAULTS, Plan, draw
 from clusterconsensus.simulation.report.recording import Recorder
 from clusterconsensus.simulation.runner.final_checks import against_model, out_of_order
 from clusterconsensus.simulation.runner.seeds import Result, run
@@ -83,7 +83,8 @@ def test_every_fault_alone_is_survived_and_happens(name: str) -> None:
     happened = 0
     for seed in range(3):
         seconds = 12.0 if IS_FULL or seed else 2.0
-        plan = draw(seed, members=3, seconds=seconds, faults=(name,))
+        workload = "lock" if BY_NAME[name] in STORE_FAULTS else None
+        plan = draw(seed, members=3, seconds=seconds, faults=(name,), workload=workload)
         result = sound(plan)
         happened += result.sometimes.get(f"fault {name}", 0)
         if happened and not IS_FULL:

@@ -13,7 +13,7 @@ import os
 import msgspec
 import pytest
 
-from clusterconsensus.simulation.faults.plan import FAULTS, draw
+from clusterconsensus.simulation.faults.plan import FAULTS, STORE_FAULTS, draw
 from clusterconsensus.simulation.runner.options import Options
 from clusterconsensus.simulation.runner.runner import run_seeds
 from clusterconsensus.simulation.workloads import BUILT_IN
@@ -74,7 +74,7 @@ def test_seeds_hold_and_reach_every_rare_path() -> None:
 def test_a_few_seeds_have_every_kind_of_trouble() -> None:
     plans = [draw(seed) for seed in FEW]
     assert {fault for plan in plans for fault in plan.faults} >= {
-        f.name for f in FAULTS if f.likely
+        f.name for f in FAULTS if f.likely and f not in STORE_FAULTS
     }
     assert {plan.workload for plan in plans} >= set(BUILT_IN)
 

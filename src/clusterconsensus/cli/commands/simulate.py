@@ -24,7 +24,7 @@ from clusterconsensus.cli.failure_report import CRASH, SAFETY, STATUS, NotRepeat
 from clusterconsensus.cli.progress import progress
 from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.simulation.faults.plan import BY_NAME, FAULTS
-from clusterconsensus.simulation.recipes.workload import RECIPES
+from clusterconsensus.simulation.recipes.workload import ANY_RECIPE, RECIPES
 from clusterconsensus.simulation.runner.options import Options, run_seed
 from clusterconsensus.simulation.runner.patching import Hunk
 from clusterconsensus.simulation.runner.runner import BEYOND, Summary, default_jobs, run_seeds
@@ -136,10 +136,11 @@ class _Run:
         for name in faults or ():
             if name not in BY_NAME:
                 refuse(f"--faults: no fault {name!r}; there are {', '.join(sorted(BY_NAME))}")
-        if options.state is None and options.workload not in (None, *BUILT_IN, *RECIPES):
+        workloads = (*BUILT_IN, *RECIPES, ANY_RECIPE)
+        if options.state is None and options.workload not in (None, *workloads):
             refuse(
                 f"--workload: no workload {options.workload!r}; there are "
-                f"{', '.join((*BUILT_IN, *RECIPES))}, and with --state your own"
+                f"{', '.join(workloads)}, and with --state your own"
             )
         settings = Options(
             members=options.members,

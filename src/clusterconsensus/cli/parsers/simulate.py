@@ -74,7 +74,7 @@ def add_to(commands: Commands) -> None:
     what.add_argument(
         "--workload",
         metavar="NAME",
-        help="workload, such as map, counter, bank, queue, shapes or lock; with --state, "
+        help="workload, such as map, bank, lock, or store for all recipes; with --state, "
         "the function that generates changes, as package.module:function",
     )
     what.add_argument(

@@ -69,6 +69,7 @@ KEPT = frozenset(
         "SnapshotStore.damaged",
         "SubmitQueue._samples",
         # kept for retries
+        "ClientSessions._fingerprints",
         "UnknownOutcomes._held",
         # in flight to members that are down; ``lagging_follower`` checks the others
         "Progress._inflight",
