@@ -3,12 +3,14 @@
 import asyncio
 import itertools
 import logging
+import random
+from collections import Counter
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
 import pytest
 
-from clusterconsensus.etcd import budget, dispatch, grpc, leader
+from clusterconsensus.etcd import budget, dispatch, grpc, leader, leases
 from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.concurrency import Locks
 from clusterconsensus.etcd.errors import LEADER_FAILED, NO_LEADER, EtcdError
@@ -20,6 +22,7 @@ from clusterconsensus.settings import Settings
 from tests.etcd.differences import text
 from tests.etcd.helpers import caller, channel_to, ours
 from tests.participant.helpers import run, until
+from tests.searches import how_many
 
 
 def grpc_call(stream, path, message, *headers):
@@ -137,7 +140,9 @@ def test_unread_responses_are_dropped_at_a_limit(tmp_path, monkeypatch, module, 
     run(main())
 
 
-def test_pacer_runs_one_long_slice_per_loop_iteration(monkeypatch):
+@pytest.mark.parametrize("steps_per_slice", [1, 30])
+def test_pacer_fills_one_slice_per_loop_iteration(monkeypatch, steps_per_slice):
+    monkeypatch.setattr(budget, "SLICE_SECONDS", steps_per_slice)
     slices = []
     monkeypatch.setattr(budget, "time", SimpleNamespace(monotonic=lambda: len(slices)))
 
@@ -155,10 +160,12 @@ def test_pacer_runs_one_long_slice_per_loop_iteration(monkeypatch):
             await asyncio.sleep(0)
 
     run(main())
-    assert len(set(slices)) == 300
+    assert set(Counter(slices).values()) == {steps_per_slice}
 
 
-def test_renewals_on_one_stream_share_log_entries_and_keep_their_order(tmp_path):
+def test_renewals_on_one_stream_share_log_entries_and_keep_their_order(tmp_path, monkeypatch):
+    monkeypatch.setattr(leases, "RENEWALS_BYTES", leases.MAX_RENEWALS * leases.RENEWAL_BYTES)
+
     async def requests():
         for id in range(1, 1001):
             yield messages.LeaseKeepAliveRequest(ID=id)
@@ -219,3 +226,49 @@ def test_watch_that_requires_a_leader_survives_an_election(tmp_path):
             assert (await stream.read()).events
 
     run(main())
+
+
+def boundary_fields(descriptor, rng, member, depth=0):
+    """Return random arguments for a message, with boundary values."""
+    fields = {}
+    for field in descriptor.fields:
+        if rng.random() < 0.4 or depth > 4:
+            continue
+        if field.message_type:
+            value = boundary_fields(field.message_type, rng, member, depth + 1)
+        else:
+            choices = {
+                field.TYPE_BYTES: (b"\0", b"a", b"\xff", bytes(65537)),
+                field.TYPE_STRING: ("", "\x1b", "http://:x"),
+                field.TYPE_BOOL: (True,),
+                field.TYPE_ENUM: (-1, 1, 2, 99),
+                field.TYPE_INT64: (-(2**63), -1, 1, 2**63 - 1),
+                field.TYPE_UINT64: (member, 2**64 - 1),
+            }
+            value = rng.choice(choices[field.type])
+        fields[field.name] = [value] if field.is_repeated else value
+    return fields
+
+
+@pytest.mark.search
+def test_boundary_values_in_any_field_cause_no_internal_error(tmp_path, caplog):
+    async def main():
+        rng = random.Random(0)
+        async with ours(tmp_path) as here, channel_to(here.address) as channel:
+            dispatcher = here.front._dispatcher
+            member = dispatcher.backend.header().member_id
+            for _ in range(how_many(3, 60)):
+                calls = []
+                for method in dispatcher.methods.values():
+                    request = method.request(
+                        **boundary_fields(method.request.DESCRIPTOR, rng, member)
+                    )
+                    call = channel.unary_stream(method.grpc)(
+                        request.SerializeToString(), timeout=0.15
+                    )
+                    calls.append(call.read())
+                await asyncio.gather(*calls, return_exceptions=True)
+            assert (await here("/kv/put", key="YQ=="))[0] == 200
+
+    run(main())
+    assert not [record for record in caplog.records if record.exc_info]

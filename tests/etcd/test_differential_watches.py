@@ -70,7 +70,7 @@ async def told(side):
     return found
 
 
-def test_watches_tell_the_same(tmp_path):
+def test_watches_deliver_the_same_events_as_etcd(tmp_path):
     async def main():
         async with ours(tmp_path) as here, theirs(tmp_path) as there:
             await here("/kv/put", key="AA==")

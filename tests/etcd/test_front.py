@@ -13,7 +13,7 @@ from tests.participant.helpers import FAST, Ports, until
 from tests.patience import BUSY
 
 
-def test_a_dead_lease_is_renewed_without_a_ttl(tmp_path):
+def test_renewal_of_a_revoked_lease_has_no_ttl(tmp_path):
     async def main():
         async with ours(tmp_path) as here:
             _, lease = await here("/lease/grant", TTL=30)
@@ -26,7 +26,7 @@ def test_a_dead_lease_is_renewed_without_a_ttl(tmp_path):
     asyncio.run(main())
 
 
-def test_a_follower_shows_its_clients_what_they_did(tmp_path):
+def test_follower_serves_reads_that_include_the_writes_it_acknowledged(tmp_path):
     async def main():
         ports = Ports()
         members = {name: ports.take() for name in "ab"}
@@ -52,7 +52,7 @@ def test_a_follower_shows_its_clients_what_they_did(tmp_path):
     asyncio.run(main())
 
 
-def test_without_a_majority_local_questions_are_answered_and_others_refused_soon(tmp_path):
+def test_without_a_majority_local_reads_succeed_and_other_requests_fail(tmp_path):
     async def main():
         ports = Ports()
         members = {name: ports.take() for name in "abc"}
@@ -95,7 +95,7 @@ def test_without_a_majority_local_questions_are_answered_and_others_refused_soon
     asyncio.run(main())
 
 
-def test_nonsense_is_refused(tmp_path):
+def test_malformed_requests_are_refused_and_the_port_keeps_serving(tmp_path):
     async def main():
         async with ours(tmp_path) as here:
             url = f"http://{here.address}/v3/kv/put"
@@ -113,7 +113,7 @@ def test_nonsense_is_refused(tmp_path):
     asyncio.run(main())
 
 
-def test_other_etcd_packages_may_be_imported_too():
+def test_messages_are_not_registered_in_the_default_descriptor_pool():
     """The messages are registered nowhere."""
     from google.protobuf import descriptor_pool
 

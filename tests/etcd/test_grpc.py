@@ -64,7 +64,7 @@ def test_calls_fail_as_with_etcd(tmp_path):
     run(main())
 
 
-def test_large_messages_and_many_at_once_on_one_connection(tmp_path):
+def test_concurrent_large_messages_succeed_and_oversized_ones_are_refused(tmp_path):
     async def main():
         async with ours(tmp_path) as here, channel_to(here.address) as channel:
             put, get = caller(channel, PUT), caller(channel, RANGE)
@@ -88,7 +88,7 @@ def test_large_messages_and_many_at_once_on_one_connection(tmp_path):
     run(main())
 
 
-def test_a_stream_ends_when_its_client_or_the_member_does(tmp_path):
+def test_stream_ends_when_the_client_cancels_or_the_port_closes(tmp_path):
     async def main():
         ports = Ports()
         address = ports.take()
@@ -121,7 +121,7 @@ def test_a_stream_ends_when_its_client_or_the_member_does(tmp_path):
     run(main())
 
 
-def test_without_a_majority_a_stream_that_needs_a_leader_ends_and_others_go_on(tmp_path):
+def test_without_a_majority_only_streams_that_require_a_leader_end(tmp_path):
     async def main():
         ports = Ports()
         members, address = {name: ports.take() for name in "ab"}, ports.take()
@@ -171,7 +171,7 @@ async def secured(directory, names):
     ports.close()
 
 
-def test_a_certificate_tells_what_a_client_may_do(tmp_path):
+def test_read_certificate_allows_range_but_not_put(tmp_path):
     async def main():
         names = [CLIENT_NAME.format(permission="read")]
         async with secured(tmp_path, names) as (made, client, channel):
@@ -197,7 +197,7 @@ def test_a_certificate_tells_what_a_client_may_do(tmp_path):
     run(main())
 
 
-def test_a_connection_with_tls_is_made_anew_and_calls_go_on(tmp_path, monkeypatch):
+def test_calls_continue_while_old_tls_connections_are_replaced(tmp_path, monkeypatch):
     monkeypatch.setattr(listener, "CONNECTION_SECONDS", 0.5)
 
     async def main():

@@ -123,7 +123,7 @@ async def talking(seed):
 
 @pytest.mark.search
 @pytest.mark.parametrize("seed", combined(range(12), range(4)))
-def test_everything_arrives_whatever_its_form(seed):
+def test_bodies_arrive_intact_with_any_framing_and_window_size(seed):
     async def main():
         async with talking(seed) as (client, _):
             chance, h2 = client.chance, client.h2
@@ -160,7 +160,7 @@ def test_everything_arrives_whatever_its_form(seed):
     run(main())
 
 
-def test_a_client_cancels_and_asks_whether_anybody_is_there():
+def test_reset_and_disconnect_cancel_a_request_and_ping_is_acknowledged():
     async def main():
         async with talking(0) as (client, requests):
             client.h2.initiate_connection()
@@ -200,7 +200,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize("what", WRONG)
-def test_who_breaks_the_rules_is_told_and_left(what):
+def test_protocol_violation_closes_the_connection_with_a_reason(what):
     async def main():
         async with talking(0) as (client, _):
             client.writer.write(WRONG[what])

@@ -4,11 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import OrderedDict
+from itertools import islice
 
 from clusterconsensus.etcd.errors import Code, EtcdError
 
 SLICE_SECONDS = 0.005
 """How much paced work may start in one iteration of the event loop."""
+
+WAKEUPS = 128
+"""How many waiting calls may try to use each slice."""
+
+PACED_BYTES = 2048
+"""A larger request may take long to process, and waits for the pacer."""
 
 
 class Budget:
@@ -76,16 +84,41 @@ class Pacer:
 
     def __init__(self) -> None:
         self._slice_ends: float | None = None
-        self._queue = asyncio.Lock()
+        self._waiters: OrderedDict[object, asyncio.Future[None]] = OrderedDict()
+        self._is_scheduled = False
 
     async def pace(self) -> None:
         """Wait until the caller may do a few milliseconds of work."""
-        if self._slice_ends is not None and time.monotonic() > self._slice_ends:
-            async with self._queue:
-                await asyncio.sleep(0)
-        if self._slice_ends is None:
-            self._slice_ends = time.monotonic() + SLICE_SECONDS
-            asyncio.get_running_loop().call_soon(self._end_slice)
+        if self._has_time():
+            return
+        ticket = object()  # keeps the caller's position if it has to wait again
+        try:
+            while not self._has_time():
+                self._waiters[ticket] = asyncio.get_running_loop().create_future()
+                await self._waiters[ticket]
+        finally:
+            self._waiters.pop(ticket, None)
+
+    def _has_time(self) -> bool:
+        if self._slice_ends is not None:
+            return time.monotonic() < self._slice_ends
+        self._slice_ends = time.monotonic() + SLICE_SECONDS
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._next_iteration)
+        return True
+
+    def _next_iteration(self) -> None:
+        if not self._waiters:
+            self._slice_ends, self._is_scheduled = None, False
+            return
+        # The new slice starts directly before the waiters run, so no other call can use it up.
+        loop = asyncio.get_running_loop()
+        loop.call_soon(self._end_slice)
+        for waiter in islice(self._waiters.values(), WAKEUPS):
+            if not waiter.done():
+                waiter.set_result(None)
+        loop.call_soon(self._next_iteration)
 
     def _end_slice(self) -> None:
         self._slice_ends = None

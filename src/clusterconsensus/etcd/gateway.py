@@ -16,6 +16,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from clusterconsensus.errors import DeniedError
 from clusterconsensus.etcd import json_codec
+from clusterconsensus.etcd.budget import PACED_BYTES
 from clusterconsensus.etcd.dispatch import Call, Peer
 from clusterconsensus.etcd.errors import HTTP_STATUS, Code, EtcdError, translated
 from clusterconsensus.etcd.methods import Method
@@ -130,12 +131,17 @@ class _JsonCall(Call):
 
     async def _receive(self) -> Message | None:
         if self._decoded is None:
-            await self._backend.pacer.pace()
+            if len(self._body) > PACED_BYTES:
+                await self._backend.pacer.pace()
+            if self._has_ended:  # the body is gone, and must not be read as an empty request
+                return None
             body, method = bytes(self._body), self.method
             self._drop_body()
             self._decoded = iter(
                 json_codec.decode(method.request, body, is_stream=method.takes_stream)
             )
+            if len(body) > PACED_BYTES:
+                await self._backend.pacer.pace()
         return next(self._decoded, None)
 
     async def _send_message(self, message: Message) -> None:

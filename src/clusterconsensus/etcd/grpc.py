@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 from google.protobuf.message import DecodeError, Message
 
+from clusterconsensus.etcd.budget import PACED_BYTES
 from clusterconsensus.etcd.dispatch import Call, Peer
 from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.http2 import Connection, Stream, block
@@ -19,9 +20,6 @@ from clusterconsensus.transport.asgi.connection import UNREAD_SECONDS
 
 OVERHEAD_BYTES = 512 * 1024
 """By how much a request message may exceed ``max_change_bytes``."""
-
-PACED_BYTES = 2048
-"""A larger request may take long to process, and waits for the pacer."""
 
 MAX_ERROR_CHARACTERS = 1000
 """Clients limit the size of trailers."""

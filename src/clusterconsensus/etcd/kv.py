@@ -6,6 +6,7 @@ from typing import cast
 
 from clusterconsensus.etcd import translate
 from clusterconsensus.etcd.backend import Backend
+from clusterconsensus.etcd.budget import PACED_BYTES
 from clusterconsensus.etcd.responses import Response
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.operations import Compact, OperationResult, Result
@@ -34,6 +35,8 @@ class KV:
 
     async def txn(self, request: messages.TxnRequest) -> Response:
         transaction = translate.transaction_of(request)
+        if request.ByteSize() > PACED_BYTES:
+            await self._backend.pacer.pace()
         if changes_something(transaction):
             return self._response(await self._backend.change(transaction))
         check(transaction)

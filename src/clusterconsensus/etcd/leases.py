@@ -11,6 +11,7 @@ import secrets
 from collections.abc import AsyncIterator
 
 from clusterconsensus.etcd.backend import Backend
+from clusterconsensus.etcd.budget import Budget
 from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.responses import ITEM_BYTES, Response, with_list
 from clusterconsensus.etcd.schema import messages
@@ -23,12 +24,17 @@ MIN_TTL_SECONDS = 2
 MAX_RENEWALS = 512
 """Renewals in flight on one stream. Concurrent renewals share a log write."""
 
+RENEWALS_BYTES = 256 * 1024 * 1024
+"""Memory for the renewals of all streams, until their responses are sent."""
+RENEWAL_BYTES = 4096
+
 
 class Leases:
     """The handlers of LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive and LeaseLeases."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self._budget = Budget(RENEWALS_BYTES, "the pending lease renewals")
 
     async def grant(self, request: messages.LeaseGrantRequest) -> Response:
         if request.TTL > MAX_TTL_SECONDS:
@@ -50,11 +56,13 @@ class Leases:
         """Renew leases concurrently, and respond in the order of the requests."""
         renewals: asyncio.Queue[asyncio.Task[Response] | None] = asyncio.Queue()
         slots = asyncio.Semaphore(MAX_RENEWALS)
+        budget = self._budget.share(RENEWALS_BYTES)
 
         async def start_renewals() -> None:
             try:
                 async for request in requests:
                     await slots.acquire()
+                    budget.take(RENEWAL_BYTES)
                     renewals.put_nowait(asyncio.create_task(self._renew(request.ID)))
             finally:
                 renewals.put_nowait(None)
@@ -64,8 +72,10 @@ class Leases:
             while (renewal := await renewals.get()) is not None:
                 yield await renewal
                 slots.release()
+                budget.release(RENEWAL_BYTES)
             await reader
         finally:
+            budget.release(budget.used)
             queued = [renewals.get_nowait() for _ in range(renewals.qsize())]
             tasks: list[asyncio.Task[object]] = [reader, *(t for t in queued if t is not None)]
             for task in tasks:
