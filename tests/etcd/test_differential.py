@@ -50,7 +50,7 @@ OMITTED = [
         *("/lease/revoke", "/lease/timetolive", "/lease/keepalive", "/lease/leases"),
         *("/lock/unlock", "/election/proclaim", "/election/resign", "/election/leader"),
         *("/cluster/member/remove", "/cluster/member/update", "/cluster/member/promote"),
-        *("/maintenance/alarm", "/maintenance/transfer-leadership", "/auth/authenticate"),
+        *("/maintenance/transfer-leadership", "/auth/authenticate"),
     )
 ] + [
     ("/kv/txn", {"compare": [{}]}),
