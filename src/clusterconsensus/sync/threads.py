@@ -7,6 +7,8 @@ which Django refuses database queries. Callers wait cooperatively, so other gree
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import math
 import sys
 import threading
@@ -84,6 +86,7 @@ class GreenletExecutor(Executor):
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()
+        loop = asyncio.get_running_loop()
 
         def run() -> None:
             if future.set_running_or_notify_cancel():
@@ -91,6 +94,9 @@ class GreenletExecutor(Executor):
                     future.set_result(fn(*args, **kwargs))
                 except Exception as error:
                     future.set_exception(error)
+            # Python 3.14 assumes that a loop is awake if a future completes in its thread.
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                loop.call_soon_threadsafe(lambda: None)
 
         sys.modules["gevent"].spawn(run)
         return future

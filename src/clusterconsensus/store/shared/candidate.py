@@ -112,6 +112,8 @@ class Candidate:
                     self._endpoint.prepare()
                     first.set_result(None)
             await asyncio.sleep(POLL_SECONDS)
+            while self._endpoint.is_directory_locked():  # noqa: ASYNC110 - flock has no event
+                await asyncio.sleep(POLL_SECONDS)
 
     async def _serve(self, store: Store, first: asyncio.Future[None]) -> None:
         """Serve the host's processes until the member stops."""

@@ -8,6 +8,8 @@ import stat
 import weakref
 
 from clusterconsensus.errors import SettingsError, StorageError
+from clusterconsensus.storage.files import RealFiles
+from clusterconsensus.storage.identity import LOCK
 
 FOLDER = "workers"
 MAX_PATH_BYTES = 103
@@ -24,6 +26,7 @@ class Endpoint:
     """
 
     def __init__(self, directory: str) -> None:
+        self._lock = os.path.join(directory, LOCK)
         self._folder = os.path.join(directory, FOLDER)
         self._path = os.path.join(self._folder, "socket")
         self._descriptor: int | None = None
@@ -60,6 +63,10 @@ class Endpoint:
                 f"failed to open {self._folder}: {error.strerror}; all processes that share a "
                 "member must run as the user who owns its directory"
             ) from error
+
+    def is_directory_locked(self) -> bool:
+        """Return whether a member runs. This costs less than an attempt to start one."""
+        return bool(RealFiles().lock_holder(self._lock))
 
     def remove_stale_socket(self) -> None:
         """Remove the previous member's socket. The caller must hold the directory's lock."""
