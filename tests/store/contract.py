@@ -18,6 +18,7 @@ ALL = (*ASYNCHRONOUS, "blocking")
 
 _FACTORIES = {"lock", "semaphore", "read_lock", "write_lock", "election", "lead", "queue", "take"}
 _FACTORIES |= {"counter", "map", "group", "join", "barrier", "double_barrier", "lease"}
+_FACTORIES |= {"schedule", "claim", "mirror"}
 
 
 class Threaded:
@@ -38,6 +39,11 @@ class Threaded:
         if name in _FACTORIES:
             return lambda *args, **options: Threaded(found(*args, **options), self._stack)
         return functools.partial(self._call, found) if callable(found) else found
+
+    async def __aiter__(self):
+        items = iter(self._target)
+        while (item := await self._call(next, items, None)) is not None:
+            yield item
 
     async def __aenter__(self):
         return await self._call(self._target.__enter__)
@@ -62,7 +68,7 @@ class Setup:
         files = {task: task.get_coro().cr_code.co_filename for task in asyncio.all_tasks()}
         ours = ("/store/recipes/", "/store/lease.py", "/store/keeper.py", "/store/connection.py")
         found = {
-            "keys": self.keys(),
+            "keys": [kv for kv in self.keys() if not kv.key.startswith(b".schedules/")],
             "leases": list(self.state.leases),
             "watches": len(self.state.watches),
             "tasks": [task for task, file in files.items() if any(each in file for each in ours)],

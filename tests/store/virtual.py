@@ -26,12 +26,13 @@ class Cluster:
         self.changes = []
         self.reads = 0
         self.watches = 0
+        self.epoch = EPOCH
         self._sequence = 0
 
     async def apply(self, change):
         self.state._admit_at_level(change, self.level)
         self._sequence += 1
-        time = EPOCH + asyncio.get_running_loop().time()
+        time = self.epoch + asyncio.get_running_loop().time()
         return self.state.apply(change, Context(self._sequence, 0, time, 1, level=self.level))
 
     def process(self):
@@ -60,6 +61,9 @@ class Process(BaseStore):
 
     def now(self):
         return asyncio.get_running_loop().time()
+
+    def _wall_clock(self):
+        return EPOCH + self.now()
 
     async def change(self, change, *, timeout=None):
         check(change)

@@ -34,6 +34,7 @@ EXTRAS = {
     "uvicorn": "http",
     "httptools": "http",
     "cryptography": "certs",
+    "cronsim": "cron",
     "hpack": "etcd",
     "google": "etcd",
 }

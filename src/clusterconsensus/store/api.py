@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import TypeVar
+from zoneinfo import ZoneInfo
 
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.connection import Consistency, WatchStream
@@ -14,6 +16,7 @@ from clusterconsensus.store.recipes.group import Group
 from clusterconsensus.store.recipes.lock import Lock, ReadLock, Semaphore, WriteLock
 from clusterconsensus.store.recipes.map import Map
 from clusterconsensus.store.recipes.queue import Queue
+from clusterconsensus.store.recipes.schedule import Schedule
 
 __all__ = ["BaseStore", "Consistency", "WatchStream"]
 
@@ -71,6 +74,27 @@ class BaseStore(KeyStore):
     ) -> Queue:
         """Return a work queue that loses no entry when a consumer dies; see ``Queue``."""
         return Queue(self, name, ttl, max_tries, backoff=backoff, max_backoff=max_backoff)
+
+    def schedule(
+        self,
+        name: Text,
+        *,
+        every: float | timedelta | None = None,
+        cron: str | None = None,
+        timezone: str | ZoneInfo | None = None,
+        ttl: float = 10.0,
+        max_lateness: float | None = None,
+    ) -> Schedule:
+        """Return a periodic job whose ticks go to one process each; see ``Schedule``."""
+        return Schedule(
+            self,
+            name,
+            every=every,
+            cron=cron,
+            timezone=timezone,
+            ttl=ttl,
+            max_lateness=max_lateness,
+        )
 
     def counter(self, name: Text, *, ttl: float | None = None) -> Counter:
         """Return a shared integer. With a ``ttl`` it resets that long after its first addition."""

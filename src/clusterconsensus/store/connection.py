@@ -6,6 +6,7 @@ import asyncio
 import os
 import random
 import socket
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Sequence
 from typing import Any, Literal, Protocol, TypeVar
@@ -122,6 +123,10 @@ class Connection(ABC):
         self._spawned[task] = None
         task.add_done_callback(self._spawned.pop)
         return task
+
+    def _wall_clock(self) -> float:
+        """Return Unix time, for clusters that are too old to report the replicated clock."""
+        return time.time()
 
     def _owner_name(self) -> str:
         return f"{socket.gethostname()}:{os.getpid()}" if self._owner is None else self._owner

@@ -62,6 +62,8 @@ class Bridge(Generic[ServiceT]):
         self._running: dict[asyncio.Task[Any], Call[Any] | None] = {}
         """The tasks of all running calls, each with its call if ``close`` must cancel it."""
         self._is_finished = False
+        self.is_closing = False
+        """Whether the async object is being closed, or is closed."""
 
     def current(self) -> Bridge[ServiceT]:
         """Return the bridge for this process; see ``LazyBridge``."""
@@ -199,6 +201,7 @@ class Bridge(Generic[ServiceT]):
             self.loop_thread._release(finish)
 
     async def _finish(self, end: Callable[[], Awaitable[None]]) -> None:
+        self.is_closing = True
         try:
             await end()
         finally:

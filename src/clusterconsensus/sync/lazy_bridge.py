@@ -71,7 +71,7 @@ class OnDemandBridge(Bridge[ServiceT]):
     def close(self, end: Callable[[], Awaitable[None]] | None = None) -> None:
         self.check_caller()
         with self._lock:
-            self.is_closed = True
+            self.is_closed = self.is_closing = True
         if self in _connected:
             super().close(self._end)
             _connected.discard(self)
@@ -93,7 +93,7 @@ class OnDemandBridge(Bridge[ServiceT]):
             _connected.discard(self)
             self.loop_thread._release(self, wait=False)
 
-        self.is_closed = True
+        self.is_closed = self.is_closing = True
         call = Call(lambda: self._finish(self._end), forget)
         calls.post(call)
         return call

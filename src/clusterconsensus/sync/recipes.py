@@ -15,6 +15,7 @@ from clusterconsensus.store.recipes import barrier, counter, election, group, ma
 from clusterconsensus.sync.block import Block
 from clusterconsensus.sync.bridge import described_by
 from clusterconsensus.sync.lock import Lock
+from clusterconsensus.sync.mirror import Mirror
 from clusterconsensus.sync.stream import Stream
 from clusterconsensus.sync.wrapper import AnyBridge, BlockingWrapper
 
@@ -75,6 +76,11 @@ class Map(BlockingWrapper["map.Map[ValueT]"], Generic[ValueT]):
 
     def items(self) -> dict[str, ValueT]:
         return self._call(self._async.items)
+
+    def mirror(self, *, max_staleness_seconds: float | None = None) -> Mirror[ValueT]:
+        return Mirror(
+            self._bridge, lambda: self._async.mirror(max_staleness_seconds=max_staleness_seconds)
+        )
 
     def watch(self) -> Stream[map.MapChange[ValueT]]:
         return Stream(self._bridge, lambda: self._async.watch())

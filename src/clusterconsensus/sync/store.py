@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
+from datetime import timedelta
 from functools import partial
 from os import PathLike
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
+from zoneinfo import ZoneInfo
 
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.participant import Participant
@@ -31,6 +33,7 @@ from clusterconsensus.sync.bridge import Bridge, described_by
 from clusterconsensus.sync.lock import Lock
 from clusterconsensus.sync.loop_thread import LoopThread
 from clusterconsensus.sync.recipes import Barrier, Counter, Election, Group, Map, Queue
+from clusterconsensus.sync.schedule import Schedule
 from clusterconsensus.sync.shared_bridge import SharedBridge
 from clusterconsensus.sync.stream import Stream
 from clusterconsensus.sync.wrapper import AnyBridge, BlockingWrapper
@@ -162,6 +165,23 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
             self._bridge,
             lambda: self._async.queue(
                 name, ttl=ttl, max_tries=max_tries, backoff=backoff, max_backoff=max_backoff
+            ),
+        )
+
+    def schedule(
+        self,
+        name: Text,
+        *,
+        every: float | timedelta | None = None,
+        cron: str | None = None,
+        timezone: str | ZoneInfo | None = None,
+        ttl: float = 10.0,
+        max_lateness: float | None = None,
+    ) -> Schedule:
+        return Schedule(
+            self._bridge,
+            lambda: self._async.schedule(
+                name, every=every, cron=cron, timezone=timezone, ttl=ttl, max_lateness=max_lateness
             ),
         )
 

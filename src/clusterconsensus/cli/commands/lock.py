@@ -24,8 +24,7 @@ RESPONSE_SECONDS = 3.0
 
 def run(options: argparse.Namespace) -> int:
     """Run the command and return its exit status."""
-    if options.grace is not None and options.grace > options.ttl / 2:
-        _report(f"--grace must be at most half of --ttl ({options.ttl:g}s), got {options.grace:g}s")
+    if not check_grace(options):
         return INVALID_OPTIONS
     return run_with_store(options, lambda store: _hold(store, options))
 
@@ -52,7 +51,7 @@ async def _hold(store: StoreClient, options: argparse.Namespace) -> int:
         # This read fails without a majority: the lock may then be free, and no host does the work.
         others = await lock.contenders(timeout=RESPONSE_SECONDS)
         holder = f", held by {printable(others[0].decode(errors='replace'))}" if others else ""
-        _report(f"timed out waiting for lock {name!r}{holder}")
+        report(f"timed out waiting for lock {name!r}{holder}")
         return TIMED_OUT
     try:
         async with lock.holding():
@@ -60,9 +59,18 @@ async def _hold(store: StoreClient, options: argparse.Namespace) -> int:
             lease = lock.lease
             return await run_supervised(options.program, environment, lease, options.grace)
     except LeaseLostError:
-        _report(f"lock {name!r} was lost; the command was stopped")
+        report(f"lock {name!r} was lost; the command was stopped")
         return LOST
 
 
-def _report(text: str) -> None:
+def check_grace(options: argparse.Namespace) -> bool:
+    """Return whether ``--grace`` fits ``--ttl``, and report it if not."""
+    if options.grace is not None and options.grace > options.ttl / 2:
+        report(f"--grace must be at most half of --ttl ({options.ttl:g}s), got {options.grace:g}s")
+        return False
+    return True
+
+
+def report(text: str) -> None:
+    """Print a message to standard error."""
     sys.stderr.write(f"clusterconsensus: {text}\n")

@@ -1,6 +1,8 @@
-"""Options of ``lock``."""
+"""Options of ``lock`` and ``once``."""
 
 from __future__ import annotations
+
+import argparse
 
 from clusterconsensus.cli.parsers import values
 from clusterconsensus.cli.parsers.common import (
@@ -11,7 +13,7 @@ from clusterconsensus.cli.parsers.connection import add_connection
 
 
 def add_to(commands: Commands) -> None:
-    """Add ``lock``."""
+    """Add ``lock`` and ``once``."""
     lock = add_command(
         commands,
         "lock",
@@ -19,33 +21,72 @@ def add_to(commands: Commands) -> None:
         "Acquire a lock, run a command and release the lock, so that the command runs on one host "
         "at a time. The command receives the fencing token in CLUSTERCONSENSUS_TOKEN. If the lock "
         "is lost or cannot be renewed, the command and its descendants receive SIGTERM and then "
-        "SIGKILL.",
+        "SIGKILL. For a job in the crontabs of several hosts, use 'once'.",
         "Exit status: that of the command; 3 the cluster is unavailable; 75 --wait timed out; "
         "76 the lock was lost.",
     )
     lock.usage = "%(prog)s [OPTIONS] NAME -- COMMAND [ARGUMENT ...]"
     add_connection(lock)
     lock.add_argument("lock", metavar="NAME", help="name of the lock")
-    lock.add_argument("program", nargs="+", metavar="COMMAND", help="command to run, after --")
-    lock.add_argument(
+    _add_supervision(lock, "the lock")
+    _add_once(commands)
+
+
+def _add_once(commands: Commands) -> None:
+    once = add_command(
+        commands,
+        "once",
+        "run a command on one host per period",
+        "Run a command unless another call has claimed the current period. Put the same line into "
+        "the crontab of every host. The command receives the fencing token in "
+        "CLUSTERCONSENSUS_TOKEN and the start of the period in CLUSTERCONSENSUS_TICK. It is "
+        "supervised as by 'lock'. A command that fails is not repeated within its period.",
+        "Exit status: that of the command; --skipped-status if the period is already claimed; "
+        "3 the cluster is unavailable; 75 --wait timed out; 76 the lease was lost.",
+    )
+    once.usage = "%(prog)s [OPTIONS] (--every DURATION | --cron EXPRESSION) NAME -- COMMAND ..."
+    add_connection(once)
+    once.add_argument("schedule", metavar="NAME", help="name of the schedule")
+    rule = once.add_mutually_exclusive_group(required=True)
+    rule.add_argument(
+        "--every",
+        type=values.duration,
+        metavar="DURATION",
+        help="length of a period, counted from the Unix epoch",
+    )
+    rule.add_argument("--cron", metavar="EXPRESSION", help="times at which a period starts")
+    once.add_argument("--timezone", metavar="ZONE", help="time zone of --cron (default: UTC)")
+    once.add_argument(
+        "--skipped-status",
+        type=values.whole_number(0, 255),
+        default=0,
+        metavar="STATUS",
+        help="exit status if the period is already claimed (default %(default)d)",
+    )
+    _add_supervision(once, "the previous period's command")
+
+
+def _add_supervision(parser: argparse.ArgumentParser, awaited: str) -> None:
+    parser.add_argument("program", nargs="+", metavar="COMMAND", help="command to run, after --")
+    parser.add_argument(
         "--ttl",
         type=values.duration,
         default=10.0,
         metavar="DURATION",
-        help="time after which the lock is released if this host fails (default %(default)gs)",
+        help="time for which this host blocks the others if it fails (default %(default)gs)",
     )
-    lock.add_argument(
+    parser.add_argument(
         "--grace",
         type=values.duration,
         metavar="DURATION",
         help="time between SIGTERM and SIGKILL, at most half of --ttl (default: a quarter of "
         "--ttl, at most 5s)",
     )
-    lock.add_argument(
+    parser.add_argument(
         "--wait",
         type=_wait,
         metavar="DURATION",
-        help="maximum time to wait for the lock; 0 fails at once if it is held (default: no limit)",
+        help=f"maximum time to wait for {awaited}; 0 does not wait (default: no limit)",
     )
 
 

@@ -7,7 +7,10 @@ from clusterconsensus.store.recipes.election import Election, Term
 from clusterconsensus.store.recipes.group import Group, Presence
 from clusterconsensus.store.recipes.lock import BaseLock, Lock, ReadLock, Semaphore, WriteLock
 from clusterconsensus.store.recipes.map import Map, MapChange
+from clusterconsensus.store.recipes.mirror import Mirror
 from clusterconsensus.store.recipes.queue import Entry, Queue, QueueClaim
+from clusterconsensus.store.recipes.schedule import Schedule
+from clusterconsensus.store.recipes.tick_claimer import Tick
 
 __all__ = [
     "Barrier",
@@ -21,11 +24,14 @@ __all__ = [
     "Lock",
     "Map",
     "MapChange",
+    "Mirror",
     "Presence",
     "Queue",
     "QueueClaim",
     "ReadLock",
+    "Schedule",
     "Semaphore",
     "Term",
+    "Tick",
     "WriteLock",
 ]

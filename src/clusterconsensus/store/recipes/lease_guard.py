@@ -105,6 +105,16 @@ async def obtain(
             raise
 
 
+def close_notice(store: KeyStore) -> Lease:
+    """Return a lease that is never granted, and is therefore lost only when the store closes.
+
+    The caller must ``_stop`` it.
+    """
+    lease = Lease(store, 1)
+    store._keeper.register(lease)
+    return lease
+
+
 def monitor_key(store: KeyStore, lease: Lease, key: bytes, written: int) -> None:
     """Treat a lease as lost as soon as a key that was put in revision ``written`` is deleted."""
 

@@ -13,6 +13,7 @@ from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import CompactedError
 from clusterconsensus.store.keys import Text, encoded
 from clusterconsensus.store.operations import Compare, CompareResult, CompareTarget, Put
+from clusterconsensus.store.recipes.mirror import Mirror
 
 ValueT = TypeVar("ValueT")
 
@@ -97,6 +98,14 @@ class Map(Generic[ValueT]):
         found = await self._store.range(self._prefix)
         skip = len(self._prefix)
         return {kv.key[skip:].decode(): self._decode(kv.value) for kv in found.kvs}
+
+    def mirror(self, *, max_staleness_seconds: float | None = None) -> Mirror[ValueT]:
+        """Return a copy of the map in local memory that keeps itself current; see ``Mirror``.
+
+        With ``max_staleness_seconds``, reading it raises ``StaleWatchError`` while it may be
+        further behind the cluster than that.
+        """
+        return Mirror(self._store, self._prefix, self._decode, max_staleness_seconds)
 
     async def watch(self) -> AsyncGenerator[MapChange[ValueT], None]:
         """Yield the current values, and then every change."""

@@ -1,0 +1,175 @@
+"""Periodic jobs that run in one process per tick."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import logging
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from datetime import timedelta
+from types import TracebackType
+from zoneinfo import ZoneInfo
+
+from clusterconsensus.errors import ParticipantClosedError
+from clusterconsensus.store.arguments import lease_ttl, seconds, wait_timeout
+from clusterconsensus.store.base import KeyStore
+from clusterconsensus.store.errors import WaitTimeoutError
+from clusterconsensus.store.keeper import CLOSED
+from clusterconsensus.store.keys import Text, encoded
+from clusterconsensus.store.recipes.lease_guard import LeaseGuard, close_notice
+from clusterconsensus.store.recipes.tick_claimer import Tick, TickClaimer
+from clusterconsensus.store.recipes.timetable import timetable
+from clusterconsensus.store.recipes.waiting import Deadline
+
+logger = logging.getLogger("clusterconsensus.store")
+
+
+class Schedule:
+    """A periodic job. Any number of processes run the same loop, and one of them gets each tick.
+
+    ::
+
+        async for tick in store.schedule("report", cron="0 3 * * *", timezone="Europe/Berlin"):
+            await send_report(tick.time, fence=tick.token)
+
+    A tick is claimed at most once, even if its job fails or its process dies. The next job starts
+    after the previous one has ended or lost its lease. Of several overdue ticks only the latest
+    runs. The loop continues after an outage, and ends when the store is closed.
+
+    The loop's body is not cancelled when its lease is lost: check ``tick.held``, or use ``run`` or
+    ``claim``, which do cancel it.
+
+    Arguments:
+        store: The store.
+        name: The schedule's name.
+        every: The period in seconds. Ticks are its multiples, counted from the Unix epoch.
+        cron: A cron expression, instead of ``every``. It needs the extra ``cron``.
+        timezone: The time zone of ``cron``; UTC by default.
+        ttl: Seconds for which a runner that died during a job delays the next job.
+        max_lateness: Seconds after which an overdue tick is skipped; by default never.
+    """
+
+    def __init__(
+        self,
+        store: KeyStore,
+        name: Text,
+        *,
+        every: float | timedelta | None = None,
+        cron: str | None = None,
+        timezone: str | ZoneInfo | None = None,
+        ttl: float = 10.0,
+        max_lateness: float | None = None,
+    ) -> None:
+        lateness = math.inf if max_lateness is None else seconds("max_lateness", max_lateness)
+        if not lateness:
+            raise ValueError("max_lateness must be positive, because every claim takes some time")
+        self._store = store
+        self._claimer = TickClaimer(
+            store, encoded(name), timetable(every, cron, timezone), lease_ttl(ttl), lateness
+        )
+
+    async def __aiter__(self) -> AsyncGenerator[Tick, None]:
+        notice = close_notice(self._store)
+        try:
+            while not notice.was_lost:
+                tick = await self._claimer.claim_next(Deadline(None))
+                lease, task, outcome = tick._lease, asyncio.current_task(), ""
+                assert task is not None
+                ended = task.get_loop().create_future()
+                lease._bodies[ended] = task  # a closing store must not release a running job
+                try:
+                    yield tick
+                    outcome = "done"
+                finally:
+                    del lease._bodies[ended]
+                    ended.set_result(None)
+                    self._report_loss(tick)
+                    await self._claimer.finish(tick, outcome)
+        except ParticipantClosedError:
+            if not notice.was_lost:
+                raise
+        finally:
+            notice._stop()
+
+    async def run(self, job: Callable[[Tick], Awaitable[object]]) -> None:
+        """Await ``job(tick)`` for each tick that this process claims, until the store is closed.
+
+        A job is cancelled if its lease is lost. Its exceptions are logged, and the loop continues.
+        """
+        if not callable(job):
+            raise TypeError(f"job must be an async function, got {job!r:.80}")
+        async with contextlib.aclosing(self.__aiter__()) as ticks:
+            async for tick in ticks:
+                try:
+                    async with self._holding(tick):
+                        if inspect.isawaitable(result := job(tick)):
+                            await result
+                except Exception:
+                    self._report_failure(tick)
+
+    def claim(self, *, timeout: float | None = None) -> AbstractAsyncContextManager[Tick]:
+        """Wait for one tick, and hold it for the duration of the block.
+
+        Entering raises ``WaitTimeoutError`` if this process gets no tick for ``timeout`` seconds.
+        If the lease is lost, the block is cancelled and raises ``LeaseLostError``.
+
+        **Cancellation** while the claim is in flight can use up the tick.
+        """
+        return _TickClaim(self, wait_timeout(timeout))
+
+    @contextlib.asynccontextmanager
+    async def _holding(self, tick: Tick) -> AsyncIterator[Tick]:
+        outcome = ""
+        try:
+            with LeaseGuard(tick._lease, f"the tick of {self._claimer.label}"):
+                yield tick
+            outcome = "done"
+        except Exception:
+            outcome = "failed"
+            raise
+        finally:
+            await self._claimer.finish(tick, outcome)
+
+    def _report_loss(self, tick: Tick) -> None:
+        if tick._lease.was_lost and tick._lease._loss != CLOSED:
+            logger.warning("the job of %s for %s lost its lease", self._claimer.label, tick.time)
+
+    def _report_failure(self, tick: Tick) -> None:
+        if tick._lease._loss != CLOSED:
+            logger.exception("the job of %s for %s failed", self._claimer.label, tick.time)
+
+
+class _TickClaim:
+    """The block of ``Schedule.claim``. It can be entered again after it has ended."""
+
+    def __init__(self, schedule: Schedule, timeout: float | None) -> None:
+        self._schedule = schedule
+        self._timeout = timeout
+        self._is_in_use = False
+
+    async def __aenter__(self) -> Tick:
+        if self._is_in_use:
+            raise RuntimeError("this claim() is already in use; call claim() once for each runner")
+        self._is_in_use, claimer = True, self._schedule._claimer
+        try:
+            self._block = self._schedule._holding(await claimer.claim_next(Deadline(self._timeout)))
+            return await self._block.__aenter__()
+        except BaseException as error:
+            self._is_in_use = False
+            if isinstance(error, TimeoutError):
+                raise WaitTimeoutError(
+                    f"{claimer.label} had no tick available within {self._timeout:g} s"
+                ) from None
+            raise
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self._is_in_use = False
+        await self._block.__aexit__(kind, error, traceback)

@@ -1,0 +1,129 @@
+"""The times at which a schedule ticks, in Unix seconds."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from datetime import UTC, datetime, timedelta, tzinfo
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from clusterconsensus.store.arguments import seconds
+
+MIN_PERIOD_SECONDS = 0.01
+MAX_CRON_LENGTH = 1000
+
+_ALIASES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+
+
+class Timetable(ABC):
+    """An endless sequence of ticks that every process computes alike."""
+
+    rule: str
+    zone: tzinfo = UTC
+
+    @abstractmethod
+    def after(self, time: float) -> float:
+        """Return the first tick that is later than ``time``."""
+
+    def latest(self, start: float, end: float) -> float | None:
+        """Return the last tick in ``(start, end]``, in logarithmic time.
+
+        This searches with ``after`` instead of going backwards, so that the two cannot disagree
+        around a change of daylight saving time.
+        """
+        tick = self.after(start)
+        if tick > end:
+            return None
+        while (following := self.after(tick)) <= end:
+            middle = (following + end) / 2
+            if (tick := self.after(middle)) > end:
+                tick, end = following, middle
+        return tick
+
+
+class Interval(Timetable):
+    """The multiples of a period, counted from the Unix epoch."""
+
+    def __init__(self, every: float | timedelta) -> None:
+        period = seconds("every", every.total_seconds() if isinstance(every, timedelta) else every)
+        if period < MIN_PERIOD_SECONDS:
+            raise ValueError(f"every must be at least {MIN_PERIOD_SECONDS} seconds, got {period}")
+        self._milliseconds = round(period * 1000)
+        self.rule = f"every {self._milliseconds / 1000:.15g}s"
+
+    def after(self, time: float) -> float:
+        count = math.floor(time * 1000 / self._milliseconds)
+        while (tick := count * self._milliseconds / 1000) <= time:
+            count += 1
+        return tick
+
+
+class Cron(Timetable):
+    """The times that match a cron expression in a time zone."""
+
+    def __init__(self, expression: str, timezone: str | ZoneInfo | None) -> None:
+        if not isinstance(expression, str):
+            raise TypeError(f"cron must be a str, got {expression!r:.80}")
+        if len(expression) > MAX_CRON_LENGTH:
+            raise ValueError(f"cron exceeds the limit of {MAX_CRON_LENGTH} characters")
+        try:
+            from cronsim import CronSim, CronSimError
+        except ModuleNotFoundError:
+            raise ModuleNotFoundError(
+                "cron expressions need cronsim: pip install 'clusterconsensus[cron]'",
+                name="cronsim",
+            ) from None
+        self._matches = CronSim
+        fields = " ".join(expression.split())
+        self._expression = _ALIASES.get(fields, fields)
+        self.zone = _zone(timezone)
+        self.rule = f"{self._expression} {self.zone}"
+        try:
+            self.after(0)
+        except CronSimError as error:
+            raise ValueError(
+                f"the cron expression {expression!r:.80} is invalid: {str(error).lower()}"
+            ) from None
+
+    def after(self, time: float) -> float:
+        start = datetime.fromtimestamp(math.floor(time), self.zone)
+        for match in self._matches(self._expression, start):
+            if match.timestamp() > time:  # within a repeated hour, a match can be in the past
+                return match.timestamp()
+        raise ValueError(f"the cron expression {self._expression!r:.80} never matches")
+
+
+def _zone(timezone: object) -> tzinfo:
+    if timezone in (None, "UTC", UTC):
+        return UTC
+    if isinstance(timezone, ZoneInfo):
+        return timezone
+    if not isinstance(timezone, str):
+        raise TypeError(f"timezone must be a name or a ZoneInfo, got {timezone!r:.80}")
+    try:
+        return ZoneInfo(timezone[:100])
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        raise ValueError(
+            f"unknown time zone {timezone!r:.80}; use a name such as 'Europe/Berlin'"
+        ) from None
+
+
+def timetable(
+    every: float | timedelta | None, cron: str | None, timezone: str | ZoneInfo | None
+) -> Timetable:
+    """Return the timetable for the arguments of a schedule."""
+    if cron is not None and every is None:
+        return Cron(cron, timezone)
+    if cron is not None or every is None:
+        raise ValueError("a schedule needs exactly one of 'every' and 'cron'")
+    if timezone is not None:
+        raise ValueError("'timezone' applies only to 'cron'; 'every' counts from the Unix epoch")
+    return Interval(every)

@@ -1,0 +1,144 @@
+"""The mirror of a map in virtual time: compaction, outages, staleness and invalid values."""
+
+import asyncio
+import random
+
+import pytest
+
+from clusterconsensus import ParticipantClosedError, ReadFailedError
+from clusterconsensus.store import CostLimitError, StaleWatchError
+from clusterconsensus.store.recipes import map_replica
+from tests.store.virtual import at_levels
+
+
+def lagging(cluster, seconds):
+    """Return a store whose watches deliver each revision late."""
+    store = cluster.process()
+    open_watch = store.watch_range
+
+    async def watch(question):
+        source = open_watch(question)
+        try:
+            async for revision in source:
+                await asyncio.sleep(seconds)
+                yield revision
+        finally:
+            await source.aclose()
+
+    store.watch_range = watch
+    return store
+
+
+@at_levels(3, 4)
+async def test_mirror_reports_an_outage_and_recovers_from_compaction(cluster):
+    store, writer = lagging(cluster, 1000), cluster.process()
+    values = writer.map("x", int)
+    await values.set("old", 1)
+    lenient = await store.map("x", int).mirror()
+    strict = await store.map("x", int).mirror(max_staleness_seconds=0.5)
+    await asyncio.sleep(10.9)
+    assert strict == lenient == {"old": 1}
+    store.is_partitioned = True
+    await values.delete("old")
+    await values.set("new", 2)
+    await writer.compact(await writer.put("other", ""))
+    await asyncio.sleep(100)
+    assert lenient == {"old": 1}
+    assert 100 <= lenient.staleness_seconds < 102
+    with pytest.raises(StaleWatchError, match="max_staleness_seconds"):
+        strict.get("old")
+    store.is_partitioned = False
+    await asyncio.sleep(1)
+    assert strict == lenient == {"new": 2}
+    assert lenient.staleness_seconds < 1
+
+
+@pytest.mark.parametrize("lag", [0, 0.002, 0.3, 1000])
+@at_levels(4)
+async def test_mirror_shows_a_real_revision_and_never_understates_staleness(cluster, lag):
+    store, chance = lagging(cluster, lag), random.Random(1)
+    values, history = cluster.process().map("x", int), [(1, 0, {})]
+    mirror, revision = await store.map("x", int).mirror(), 0
+    for step in range(300):
+        key = chance.choice("ab")
+        await (values.set(key, step) if chance.random() < 0.5 else values.delete(key))
+        history.append((cluster.state.space.revision, store.now(), await values.items()))
+        await asyncio.sleep(chance.choice((0, 0, 0.1, 0.7)))
+        assert revision <= (revision := mirror.revision)
+        assert mirror == next(items for each, _, items in history if each == revision)
+        confirmed = store.now() - mirror.staleness_seconds
+        assert all(each <= revision for each, time, _ in history if time < confirmed)
+        assert mirror.staleness_seconds < 3.1
+
+
+@at_levels(4)
+async def test_a_short_lived_key_does_not_survive_a_verification(cluster):
+    store, values = lagging(cluster, 0.2), cluster.process().map("x", int)
+    mirror, ask = await store.map("x", int).mirror(), store.ask
+
+    async def slowly(*arguments, **options):
+        await asyncio.sleep(0.3)
+        return await ask(*arguments, **options)
+
+    store.ask = slowly
+    await values.set("a", 1)
+    await values.delete("a")
+    assert await mirror.refresh() == {}
+
+
+@at_levels(4)
+async def test_a_large_map_is_loaded_in_pages_of_one_revision(cluster, monkeypatch):
+    monkeypatch.setattr(map_replica, "PAGE_KEYS", 10)
+    store, values = cluster.process(), cluster.process().map("x", int)
+    ask = store.ask
+    for key in "abc":
+        await values.set(key, 0)
+
+    async def limited(question, **options):
+        if question.limit > 1 or question.min_mod_revision:
+            raise CostLimitError("too large")
+        found = await ask(question, **options)
+        await values.set("c", 1)
+        return found
+
+    store.ask = limited
+    mirror = await store.map("x", int).mirror()
+    assert mirror == {"a": 0, "b": 0, "c": 0}
+    assert (await mirror.refresh())["c"] == 1
+
+
+@at_levels(4)
+async def test_an_invalid_value_affects_only_its_key(cluster, caplog):
+    store = cluster.process()
+    await store.put("map/x/a", "1")
+    mirror = await store.map("x", int).mirror()
+    for key, value in (("a", "text"), ("b", "[]"), ("c", "3")):
+        await store.put(f"map/x/{key}", value)
+    await asyncio.sleep(5)
+    assert (mirror, len(mirror), mirror.invalid_keys) == ({"a": 1, "c": 3}, 2, {"a", "b"})
+    assert caplog.text.count("ignores an invalid value") == 2
+    await store.put("map/x/a", "2")
+    await store.delete("map/x/b")
+    assert (await mirror.refresh(), mirror.invalid_keys) == ({"a": 2, "c": 3}, set())
+
+
+@at_levels(4)
+async def test_mirror_lifecycle(cluster):
+    store = cluster.process()
+    with pytest.raises(ValueError, match=r"at least 0\.1"):
+        store.map("x", int).mirror(max_staleness_seconds=0)
+    mirror = store.map("x", int).mirror()
+    store.is_partitioned = True
+    with pytest.raises(ReadFailedError):
+        await mirror
+    with pytest.raises(RuntimeError, match="not loaded"):
+        mirror.get("a")
+    store.is_partitioned = False
+    await asyncio.gather(*(mirror.refresh() for _ in range(1000)))
+    await store.map("dropped", int).mirror()
+    await asyncio.sleep(3)
+    assert len(cluster.state.watches) == 1
+    await store.aclose()
+    assert not len(cluster.state.watches)
+    with pytest.raises(ParticipantClosedError):
+        mirror.get("a")

@@ -1,0 +1,223 @@
+"""Schedules in virtual time: missed ticks, overlap, dead runners, clocks and outages."""
+
+import asyncio
+
+import pytest
+
+from clusterconsensus import OutcomeUnknownError
+from clusterconsensus.store import InvalidOperationError, Transaction
+from clusterconsensus.store.recipes.schedule_record import parse_record
+from clusterconsensus.store.recipes.waiting import Deadline
+from tests.store.virtual import EPOCH, at_levels, hold, started, stop
+
+
+def due(tick):
+    return tick.time.timestamp() - EPOCH
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+async def at(time):
+    await asyncio.sleep(time - now())
+
+
+class Runners:
+    """Processes that run one schedule until their stores close. ``runs`` has (due, started)."""
+
+    def __init__(self, cluster, count=3, seconds=0, **options):
+        self.runs, self.ticks, self.latest = [], [], None
+        self.stores = [cluster.process() for _ in range(count)]
+        options = {"every": 60} | options
+        self.tasks = [
+            asyncio.create_task(self._run(each, seconds, options)) for each in self.stores
+        ]
+
+    async def _run(self, store, seconds, options):
+        async for tick in store.schedule("x", **options):
+            self.runs.append((due(tick), int(now())))
+            self.ticks.append(tick)
+            self.latest = store
+            await asyncio.sleep(seconds)
+
+
+@at_levels(3, 4)
+async def test_each_tick_runs_once_and_on_time(cluster):
+    runners = Runners(cluster, every=None, cron="*/2 * * * *", timezone="Asia/Tokyo")
+    await at(400)
+    assert runners.runs == [(120, 120), (240, 240), (360, 360)]
+    first, second, third = runners.ticks
+    assert first.token < second.token < third.token
+    assert (first.previous, second.previous, first.time.tzname()) == (None, first.time, "JST")
+    assert not cluster.state.leases
+
+
+@at_levels(4)
+async def test_most_of_a_thousand_runners_write_nothing_for_a_tick(cluster):
+    runners = Runners(cluster, 1000)
+    await at(50)
+    cluster.reset_counts()
+    await at(70)
+    assert runners.runs == [(60, 60)]
+    assert len(cluster.changes) < 100
+
+
+@at_levels(3, 4)
+async def test_a_long_job_delays_the_next_and_ticks_coalesce(cluster):
+    runners = Runners(cluster, seconds=130)
+    await at(330)
+    assert runners.runs == [(60, 60), (180, 190), (300, 320)]
+    await stop(*runners.tasks)
+
+
+@pytest.mark.parametrize(("lateness", "late"), [(None, [(240, 270)]), (31, [(240, 270)]), (29, [])])
+@at_levels(3, 4)
+async def test_only_the_latest_missed_tick_runs(cluster, lateness, late):
+    before = Runners(cluster)
+    await at(10)
+    await stop(*before.tasks)
+    await at(270)
+    after = Runners(cluster, max_lateness=lateness)
+    await at(310)
+    assert after.runs == [*late, (300, 300)]
+
+
+@at_levels(3, 4)
+async def test_the_tick_of_a_dead_runner_is_not_repeated(cluster):
+    runners = Runners(cluster, seconds=100)
+    await at(115)
+    runners.latest.is_partitioned = True
+    while len(runners.runs) < 2:  # noqa: ASYNC110 (virtual time)
+        await asyncio.sleep(0.01)
+    assert [(due(tick), tick.held) for tick in runners.ticks] == [(60, False), (120, True)]
+    assert now() < 126
+    await stop(*runners.tasks)
+
+
+@at_levels(3, 4)
+async def test_the_loop_survives_an_outage_during_its_job(cluster):
+    runners = Runners(cluster, 1, seconds=20)
+    await at(65)
+    runners.latest.is_partitioned = True
+    await at(790)
+    runners.latest.is_partitioned = False
+    await at(870)
+    assert [time for time, _ in runners.runs] == [60, 780, 840]
+
+
+@at_levels(4)
+async def test_ticks_follow_the_cluster_clock_when_it_is_set(cluster):
+    cluster.epoch += 3000  # the runners' own clocks are behind
+    runners = Runners(cluster, every=3600)
+    await at(10)
+    cluster.epoch -= 100
+    await at(750)
+    assert runners.runs == [(3600, 700)]
+    cluster.epoch += 3600
+    await at(1360)
+    assert [time for time, _ in runners.runs] == [3600, 7200]
+
+
+@at_levels(4)
+async def test_a_new_rule_has_no_missed_ticks_and_coexists_with_the_old(cluster):
+    old = Runners(cluster, every=100)
+    await at(130)
+    new = Runners(cluster, every=60)
+    await at(310)
+    assert sorted(time for time, _ in old.runs + new.runs) == [100, 180, 200, 240, 300]
+
+
+@pytest.mark.parametrize("delay", [0, 0.103, 5])
+@at_levels(4)
+async def test_a_claim_with_an_unknown_outcome_runs_once(cluster, delay):
+    runners = Runners(cluster, 1)
+    await at(10)
+    [store] = runners.stores
+    deliver = store.change
+
+    async def late(change):
+        await asyncio.sleep(delay)
+        await deliver(change)
+
+    async def lose_response(change, **options):
+        if not isinstance(change, Transaction):
+            return await deliver(change, **options)
+        store.change = deliver
+        store.spawn(late(change))
+        raise OutcomeUnknownError("timed out")
+
+    store.change = lose_response
+    await at(130)
+    assert runners.runs == [(60, 60), (120, 120)]
+    assert store.change == deliver
+
+
+@at_levels(4)
+async def test_run_continues_after_a_failed_or_cancelled_job(cluster, caplog):
+    store, outcomes = cluster.process(), []
+
+    async def job(tick):
+        if due(tick) == 60:
+            raise KeyError("broken")
+        if due(tick) == 120:
+            await store.delete_range("schedule/")
+            await asyncio.sleep(1000)
+
+    task = await started(store.schedule("x", every=60).run(job))
+    for time in (70, 130, 190):
+        await at(time)
+        outcomes.append(parse_record(await store.entry(".schedules/x")).outcome)
+    await store.aclose()
+    await task
+    assert outcomes == ["failed", "", "done"]
+    assert "broken" in caplog.text
+
+
+@at_levels(4)
+async def test_closing_does_not_release_a_running_job(cluster):
+    runners = Runners(cluster, 1, seconds=5)
+    await at(61)
+    await runners.latest.aclose()
+    assert cluster.state.leases
+    assert not runners.ticks[0].held
+    await runners.tasks[0]
+
+
+@at_levels(3, 4)
+async def test_callers_with_skewed_clocks_share_a_period(cluster):
+    async def call(time, seconds=0, wait=0):
+        await at(time)
+        claimer = cluster.process().schedule("x", every=60)._claimer
+        if tick := await claimer.claim_current(Deadline(wait)):
+            await asyncio.sleep(seconds)
+            await claimer.finish(tick, "done")
+        return tick and due(tick)
+
+    assert await call(30) == 0
+    assert await asyncio.gather(call(57), call(58), call(62)) == [60, None, None]
+    assert await asyncio.gather(call(119), call(123)) == [120, None]
+    long = asyncio.create_task(call(180, seconds=70))
+    assert await call(181, wait=None) is None
+    with pytest.raises(TimeoutError):
+        await call(240)
+    assert await call(245, wait=None) == 240
+    assert now() > 250
+    await long
+
+
+@at_levels(4)
+async def test_misuse_is_reported(cluster):
+    store = cluster.process()
+    with pytest.raises(ValueError, match="max_lateness"):
+        store.schedule("x", every=1, max_lateness=0)
+    with pytest.raises(InvalidOperationError, match="65536"):
+        await hold(store.schedule("x" * 70_000, every=1).claim())
+    claim = store.schedule("x", every=1).claim()
+    async with claim:
+        with pytest.raises(RuntimeError, match="already in use"):
+            await hold(claim)
+    for value in (b"\xff", b'{"tick": 1e300}', b'{"rule": "\xff"}'):
+        await store.put(".schedules/x", value)
+        with pytest.raises(InvalidOperationError, match="not a schedule's record"):
+            await hold(claim)
