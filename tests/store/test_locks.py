@@ -178,3 +178,14 @@ async def test_holders_and_waiters_continue_when_the_level_rises(cluster):
     await asyncio.gather(*tasks)
     assert 30 < store.now() < 31
     assert not (await store.range()).kvs
+
+
+@at_levels(4)
+async def test_burst_of_waiters_joins_in_bounded_waves(cluster, monkeypatch):
+    monkeypatch.setattr("clusterconsensus.store.recipes.lock.MAX_JOINING", 4)
+    store = cluster.process()
+    store.response_seconds = 1
+    tasks = [asyncio.create_task(hold(store.lock("x"), 0)) for _ in range(10)]
+    await asyncio.sleep(0.5)
+    assert len(cluster.changes) == 4
+    await asyncio.gather(*tasks)

@@ -46,7 +46,7 @@ def run():
     return run
 
 
-def test_a_lock_goes_from_one_to_the_next_in_order(run):
+def test_lock_is_granted_in_request_order(run):
     async def main(store):
         order, tokens = [], []
 
@@ -64,7 +64,7 @@ def test_a_lock_goes_from_one_to_the_next_in_order(run):
     run(main)
 
 
-def test_an_uncontended_lock_costs_two_changes(run):
+def test_uncontended_lock_costs_two_changes(run):
     async def main(store):
         async with store.lock("L"):
             pass
@@ -73,7 +73,7 @@ def test_an_uncontended_lock_costs_two_changes(run):
     run(main)
 
 
-def test_asking_twice_raises_instead_of_waiting_for_ever(run):
+def test_reentrant_acquire_raises(run):
     async def main(store):
         async with store.lock("L"):
             with pytest.raises(RuntimeError, match="not reentrant"):
@@ -86,7 +86,7 @@ def test_asking_twice_raises_instead_of_waiting_for_ever(run):
     run(main)
 
 
-def test_a_reader_that_wants_to_write_is_told_though_another_reader_has_left(run):
+def test_upgrading_a_read_lock_raises_after_another_reader_has_left(run):
     async def main(store):
         async def read():
             async with store.read_lock("R"):
@@ -100,7 +100,7 @@ def test_a_reader_that_wants_to_write_is_told_though_another_reader_has_left(run
     run(main)
 
 
-def test_who_gives_up_leaves_no_trace(run):
+def test_abandoned_acquire_leaves_no_key(run):
     async def main(store):
         async with store.lock("L"):
             assert not await _elsewhere(store.lock("L").acquire(timeout=5))
@@ -120,7 +120,7 @@ async def _elsewhere(call):
     return await asyncio.ensure_future(call)
 
 
-def test_a_lost_lease_cancels_the_body(run):
+def test_lost_lease_cancels_the_body(run):
     async def main(store):
         seen = []
 
@@ -141,13 +141,13 @@ def test_a_lost_lease_cancels_the_body(run):
     run(main)
 
 
-def test_a_semaphore_admits_so_many_and_a_writer_nobody(run):
+def test_semaphore_and_read_write_lock_limit_their_holders(run):
     async def main(store):
         inside = most = 0
 
-        async def work(turn):
+        async def work(block):
             nonlocal inside, most
-            async with turn:
+            async with block:
                 inside += 1
                 most = max(most, inside)
                 await asyncio.sleep(1)
@@ -165,7 +165,7 @@ def test_a_semaphore_admits_so_many_and_a_writer_nobody(run):
     run(main)
 
 
-def test_observers_are_told_of_each_leader(run):
+def test_observer_sees_each_leader(run):
     async def main(store):
         seen = []
 
@@ -188,7 +188,7 @@ def test_observers_are_told_of_each_leader(run):
     run(main)
 
 
-def test_a_queue_gives_back_what_was_not_done_and_buries_what_never_works(run):
+def test_queue_retries_a_failing_entry_until_it_is_a_dead_letter(run):
     async def main(store):
         queue = store.queue("Q", max_tries=2)
         for value, priority in (("late", 200), ("bad", 0), ("good", 100)):
@@ -215,7 +215,7 @@ def test_a_queue_gives_back_what_was_not_done_and_buries_what_never_works(run):
     run(main)
 
 
-def test_a_counter_counts_each_addition_once(run):
+def test_counter_counts_each_addition_once(run):
     async def main(store):
         counters = [store.counter("C") for _ in range(3)]
         sums = await asyncio.gather(*(counter.add() for counter in counters for _ in range(10)))
@@ -225,7 +225,7 @@ def test_a_counter_counts_each_addition_once(run):
     run(main)
 
 
-def test_a_map_holds_values_of_a_type(run):
+def test_map_stores_typed_values(run):
     async def main(store):
         flags = store.map("flags", dict[str, int])
         watch = flags.watch()
@@ -244,7 +244,7 @@ def test_a_map_holds_values_of_a_type(run):
     run(main)
 
 
-def test_a_group_knows_who_is_there(run):
+def test_group_lists_its_current_members(run):
     async def main(store):
         group = store.group("G")
         async with group.join("a", "x"), group.join("b"):
@@ -254,7 +254,7 @@ def test_a_group_knows_who_is_there(run):
     run(main)
 
 
-def test_barriers_hold_everybody_up(run):
+def test_barriers_block_their_waiters(run):
     async def main(store):
         barrier = store.barrier("B")
         await barrier.raise_()
@@ -279,7 +279,7 @@ def test_barriers_hold_everybody_up(run):
     run(main)
 
 
-def test_a_transaction_takes_texts_as_all_others_do(run):
+def test_transaction_accepts_strings(run):
     async def main(store):
         unset = Compare("color", CompareTarget.VERSION, CompareResult.EQUAL)
         put = Transaction(success=(Put("color", "blue"), Put("taste", "sweet")))
@@ -291,7 +291,7 @@ def test_a_transaction_takes_texts_as_all_others_do(run):
     run(main)
 
 
-def test_whoever_waits_goes_on_though_the_barrier_is_up_again(run):
+def test_slow_waiter_passes_a_barrier_that_was_raised_again(run):
     async def main(store):
         barrier = store.barrier("B")
         await barrier.raise_()
@@ -304,13 +304,13 @@ def test_whoever_waits_goes_on_though_the_barrier_is_up_again(run):
     run(main)
 
 
-def test_rounds_of_a_barrier_follow_each_other_under_one_name(run):
+def test_double_barrier_keeps_consecutive_rounds_apart(run):
     async def main(store):
         rounds = {"fast": [], "other": [], "far": []}
 
-        async def work(name, verbs):
+        async def work(name, own_store):
             for number in range(20):
-                async with verbs.double_barrier("D", 3, name):
+                async with own_store.double_barrier("D", 3, name):
                     rounds[name].append(number)
                     await asyncio.sleep(0)
                     assert {len(done) for done in rounds.values()} <= {number, number + 1}
@@ -323,7 +323,7 @@ def test_rounds_of_a_barrier_follow_each_other_under_one_name(run):
 
 
 class Slow(MemoryStore):
-    """One whose first change takes longer than a lease lives, as where a cluster is to form."""
+    """A store whose first change takes longer than a lease lives, as while a cluster forms."""
 
     async def change(self, change, *, timeout=None):
         if not self.submits:
@@ -332,7 +332,7 @@ class Slow(MemoryStore):
         return await super().change(change, timeout=timeout)
 
 
-def test_a_lock_that_comes_late_is_held(run):
+def test_lock_is_held_after_a_late_grant(run):
     async def main(_):
         store = Slow()
         async with store.lock("L") as lock:
@@ -344,12 +344,12 @@ def test_a_lock_that_comes_late_is_held(run):
     run(main)
 
 
-def test_one_object_serves_many_tasks(run):
+def test_lock_object_can_be_shared_between_tasks(run):
     async def main(store):
         inside, most = [], []
 
-        async def work(turn):
-            async with turn as held:
+        async def work(block):
+            async with block as held:
                 assert held.held
                 inside.append(held.token)
                 most.append(len(inside))
@@ -367,7 +367,7 @@ def test_one_object_serves_many_tasks(run):
     run(main)
 
 
-def test_with_no_time_to_wait_a_free_lock_is_had(run):
+def test_zero_timeout_acquires_only_a_free_lock(run):
     async def main(store):
         first, second = store.lock("L"), store.lock("L")
         assert await first.acquire(timeout=0)
@@ -381,7 +381,7 @@ def test_with_no_time_to_wait_a_free_lock_is_had(run):
     run(main)
 
 
-def test_a_lock_tells_who_has_it_and_who_waits(run):
+def test_contenders_lists_holder_and_waiters(run):
     async def main(store):
         async with store.lock("L", value="a"), store.lock("L/other"):
             waiting = asyncio.ensure_future(store.lock("L", value="b").acquire())
@@ -392,7 +392,7 @@ def test_a_lock_tells_who_has_it_and_who_waits(run):
     run(main)
 
 
-def test_a_longer_name_is_another_line(run):
+def test_locks_with_nested_names_are_independent(run):
     async def main(store):
         async with store.lock("a/b"), store.election("jobs/eu").lead("x"):
             assert await store.lock("a").acquire(timeout=0)
@@ -401,7 +401,7 @@ def test_a_longer_name_is_another_line(run):
     run(main)
 
 
-def test_who_waits_goes_on_when_a_snapshot_took_the_place_of_the_history(run):
+def test_waiters_continue_after_a_snapshot_replaces_the_history(run):
     async def main(store):
         async def snapshot():
             """What happens to a member that lagged too far."""
@@ -455,7 +455,7 @@ def test_who_waits_goes_on_when_a_snapshot_took_the_place_of_the_history(run):
     run(main)
 
 
-def test_a_double_barrier_begins_anew_when_all_have_died(run):
+def test_double_barrier_starts_a_new_round_after_all_parties_died(run):
     async def main(store):
         async def die():
             await store.double_barrier("D", 2, "x").__aenter__()
@@ -473,7 +473,7 @@ def test_a_double_barrier_begins_anew_when_all_have_died(run):
     run(main)
 
 
-def test_a_counter_takes_whole_numbers(run):
+def test_counter_rejects_an_amount_that_is_not_an_integer(run):
     async def main(store):
         for odd in (0.5, "1"):
             with pytest.raises(TypeError, match="must be an integer"):
@@ -483,7 +483,7 @@ def test_a_counter_takes_whole_numbers(run):
     run(main)
 
 
-def test_nobody_has_what_another_task_holds(run):
+def test_subtask_whose_acquire_failed_does_not_hold_the_lock(run):
     async def main(store):
         lock = store.lock("L")
         async with lock:
@@ -530,7 +530,7 @@ class Frozen(MemoryStore):
         lambda store: store.double_barrier("B", 1, "a"),
     ],
 )
-def test_who_was_frozen_while_joining_joins_again(used, run):
+def test_process_frozen_while_joining_joins_again(used, run):
     async def main(_):
         store = Frozen()
         async with used(store):
@@ -542,14 +542,14 @@ def test_who_was_frozen_while_joining_joins_again(used, run):
 
 
 class Silent(MemoryStore):
-    """One whose cluster has no majority."""
+    """A store whose cluster has no majority."""
 
     async def change(self, change, *, timeout=None):
         await asyncio.sleep(timeout)
         raise NoMasterError("nobody leads")
 
 
-def test_silence_is_not_taken_for_a_lock_that_others_have(run):
+def test_acquire_raises_if_the_cluster_does_not_respond(run):
     async def main(_):
         store = Silent()
         for timeout, most in ((0, 1), (5, 5)):
@@ -562,7 +562,7 @@ def test_silence_is_not_taken_for_a_lock_that_others_have(run):
     run(main)
 
 
-def test_a_part_of_a_queue_is_no_queue(run):
+def test_queue_name_with_a_reserved_part_is_rejected(run):
     async def main(store):
         assert await store.queue("dead/mails").size() == 0
         for name in ("mails/dead", "mails/entries/x"):
@@ -573,7 +573,7 @@ def test_a_part_of_a_queue_is_no_queue(run):
 
 
 class Suspended(MemoryStore):
-    """One whose clock goes on while nothing else does."""
+    """A store whose clock goes on while nothing else does."""
 
     blocked = 0.0
 
@@ -584,7 +584,7 @@ class Suspended(MemoryStore):
 @pytest.mark.parametrize(
     "used", [lambda store: store.lock("L"), lambda store: store.election("E").lead("a")]
 )
-def test_what_was_lost_while_the_body_blocked_is_told(used, run):
+def test_loss_is_reported_after_the_body_blocked_the_loop(used, run):
     async def main(_):
         store = Suspended()
         with pytest.raises(LeaseLostError):
@@ -597,7 +597,7 @@ def test_what_was_lost_while_the_body_blocked_is_told(used, run):
     run(main)
 
 
-def test_who_waits_for_long_is_told_for_whom(run, caplog):
+def test_long_wait_logs_the_holder(run, caplog):
     async def main(store):
         caplog.set_level("INFO")
         async with store.lock("L", value="host-a"):
@@ -609,7 +609,7 @@ def test_who_waits_for_long_is_told_for_whom(run, caplog):
     run(main)
 
 
-def test_a_body_that_another_task_ends_frees_its_lock(run):
+def test_block_exited_in_another_task_releases_its_lock(run):
     """As with generators that are left, and fixtures."""
 
     async def main(store):

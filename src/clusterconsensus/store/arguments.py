@@ -36,9 +36,8 @@ def wait_timeout(timeout: float | None) -> float | None:
     """Return the timeout of a wait: None for no limit, and 0 if the time is already up."""
     if timeout is None or timeout == math.inf:
         return None
-    if isinstance(timeout, int | float) and timeout < 0:
-        return 0.0
-    return seconds("timeout", timeout)
+    is_number = isinstance(timeout, int | float)
+    return seconds("timeout", min(max(timeout, 0), MAX_TTL_SECONDS) if is_number else timeout)
 
 
 def positive_count(what: str, value: int) -> int:

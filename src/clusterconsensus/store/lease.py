@@ -117,7 +117,8 @@ class Lease(LeaseState):
     async def _request(self, send: Callable[[], Coroutine[Any, Any, ValueT]]) -> ValueT:
         """Send a request that may grant the lease or attach keys to it."""
         self._sent_at = self._store.now()
-        task = self._in_flight = self._store.spawn(send())
+        task = self._store.spawn(send())
+        self._in_flight = task
         task.add_done_callback(_retrieve_exception)
         await asyncio.wait([task])
         if task.cancelled():

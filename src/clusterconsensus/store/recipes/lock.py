@@ -33,6 +33,9 @@ logger = logging.getLogger("clusterconsensus.store")
 LOG_WAIT_SECONDS = 10.0
 """A longer wait is logged."""
 
+MAX_JOINING = 512
+"""Callers without a timeout that join at once. In a larger burst, requests would time out."""
+
 AGE_PRECISION_SECONDS = 2.0
 """A holder corrects its owner record only if it has both waited and held for this long."""
 
@@ -126,7 +129,9 @@ class BaseLock:
         )
         key, timeout = waiter.prefix + waiter.name, deadline.request_timeout
         lease._undo = Release(key, id)
-        position = await lease._request(lambda: store._atomic(waiter, Position, timeout))
+        slots = store._recipe_state.setdefault("joining", asyncio.Semaphore(MAX_JOINING))
+        async with slots if timeout is None else contextlib.nullcontext():
+            position = await lease._request(lambda: store._atomic(waiter, Position, timeout))
         await lease._granted(timeout)
         monitor_key(store, lease, key, position.token)
         if position.blockers:
