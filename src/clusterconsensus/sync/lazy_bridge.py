@@ -28,7 +28,7 @@ class OnDemandBridge(Bridge[ServiceT]):
     def __init__(self, service: ServiceT, name: str, loop_thread: LoopThread | None) -> None:
         super().__init__(service, name, loop_thread)
         self._pid = os.getpid()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # on Python 3.14 a signal can leave a ``with`` lock held
         self._starting: asyncio.Task[object] | None = None
         self._is_started = False
         self.is_closed = False
