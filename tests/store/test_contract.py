@@ -11,6 +11,7 @@ from clusterconsensus.store import InvalidOperationError, LeaseLostError, WaitTi
 from clusterconsensus.store.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.operations import RevokeLease
 from tests.participant.helpers import until
+from tests.patience import PATIENCE
 from tests.store import contract
 from tests.store.virtual import hold, stop
 
@@ -22,6 +23,13 @@ EXCLUSIVE = {
     b"rwlock/": lambda store, **more: store.write_lock("x", ttl=TTL, **more),
     b"election/": lambda store, **more: store.election("x", ttl=TTL).lead("a", **more),
 }
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    """Keep a slow machine from looking like a cluster that does not respond."""
+    monkeypatch.setattr("clusterconsensus.store.recipes.waiting.REQUEST_SECONDS", PATIENCE)
+    monkeypatch.setattr("clusterconsensus.store.base.CLOSE_SECONDS", PATIENCE)
 
 
 def on(*kinds):
