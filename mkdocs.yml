@@ -69,6 +69,9 @@ nav:
       - "A store: locks, elections, queues": store.md
       - "Locks, elections and leases": locks.md
       - Work queues: queues.md
+      - Schedules: schedules.md
+      - Maps and mirrors: maps.md
+      - Web applications: web.md
       - "Store limits, history and watches": store-limits.md
       - A plain class: machine.md
       - Guide: embedding.md

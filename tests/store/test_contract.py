@@ -152,6 +152,21 @@ async def test_queue_delivers_the_largest_value_after_a_delay(setup):
 
 
 @on(*contract.ALL)
+async def test_queue_runs_a_job_until_the_store_is_closed(setup):
+    def job(entry):
+        tries.append(entry.tries)
+        if entry.tries == 1:
+            raise ParticipantClosedError("an error of the job must not end the loop")
+
+    tries = []
+    await setup.other.queue("x").put("entry")
+    consumer = asyncio.create_task(setup.store.queue("x", ttl=TTL).run(job))
+    await until(lambda: setup.keys(b".consumers/") and not setup.keys(b"queue/"))
+    await setup.store.__aexit__(None, None, None)
+    assert (await consumer, tries) == (None, [1, 2])
+
+
+@on(*contract.ALL)
 async def test_counter_returns_each_sum_once(setup):
     stores = [setup.store, setup.other] * 5
     sums = await asyncio.gather(*(store.counter("x").add() for store in stores))

@@ -108,3 +108,17 @@ async def test_full_store_can_be_drained(cluster):
         await store.change(SetQuota(1))
         await hold(store.queue("x").take(timeout=0), 40)
     assert cluster.state.size_bytes == 0
+
+
+@at_levels(3, 4)
+async def test_run_outlasts_an_outage_and_reports_it_once(cluster, caplog):
+    store, entries = cluster.process(), asyncio.Queue()
+    consumer = asyncio.create_task(store.queue("x").run(entries.put))
+    store.is_partitioned = True
+    await cluster.process().queue("x").put("entry")
+    await asyncio.sleep(200)
+    store.is_partitioned = False
+    assert (await entries.get()).value == b"entry"
+    assert caplog.text.count("waiting for the store") == 1
+    caplog.clear()
+    await stop(consumer)

@@ -45,6 +45,7 @@ def forks():
     store.put("key", "value")
     assert next(watch)[1][0].kv.value == b"value"
     assert hits.value() == 4
+    return mirrors_and_schedules()
 
 
 def greenlets():
@@ -67,6 +68,7 @@ def greenlets():
     gevent.joinall([gevent.spawn(work) for _ in range(20)], raise_error=True)
     in_children(work)
     assert store.get("count") == b"22"
+    mirrors_and_schedules()
     store.close()
 
 
@@ -78,6 +80,23 @@ def patches_after_import():
     with warnings.catch_warnings(action="ignore"):  # ssl is imported already, as with --preload
         monkey.patch_all()
     greenlets()
+
+
+def mirrors_and_schedules():
+    def work():
+        store.map("pids", int).set(str(os.getpid()), 1)
+        while str(os.getpid()) not in mirror:
+            time.sleep(0.001)
+        for tick in schedule:
+            assert tick.held
+            break
+
+    mirror = store.map("pids", int).mirror()
+    schedule = store.schedule("job", every=0.01, ttl=600)
+    work()
+    in_children(work)
+    assert len(mirror.refresh()) == 3
+    return mirror
 
 
 def exits():

@@ -6,12 +6,15 @@ reported by ``held`` and by an exception at the end of the block.
 
 from __future__ import annotations
 
+import inspect
+import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Generic, TypeVar
 
 from clusterconsensus.store.keys import Text
 from clusterconsensus.store.recipes import barrier, counter, election, group, map, queue
+from clusterconsensus.store.recipes.queue import Entry
 from clusterconsensus.sync.block import Block
 from clusterconsensus.sync.bridge import described_by
 from clusterconsensus.sync.lock import Lock
@@ -87,7 +90,7 @@ class Map(BlockingWrapper["map.Map[ValueT]"], Generic[ValueT]):
 
 
 @described_by(queue.QueueClaim)
-class QueueClaim(Block[queue.Entry]):
+class QueueClaim(Block[Entry]):
     """The block of ``Queue.take``. The entry is done at its end, and requeued if it raises."""
 
     def abandon(self) -> None:
@@ -109,6 +112,20 @@ class Queue(BlockingWrapper[queue.Queue]):
     def take(self, *, timeout: float | None = None) -> QueueClaim:
         self._async.take(timeout=timeout)  # validates the timeout
         return QueueClaim(self._begin, lambda: self._async.take(timeout=timeout))
+
+    def run(self, job: Callable[[Entry], object]) -> None:
+        if inspect.iscoroutinefunction(job) or not callable(job):
+            raise TypeError(f"job must be a function that is not async, got {job!r:.80}")
+        bridge, pause = self._bridge.current(), 0.0
+        while not bridge.is_closing:
+            entry = None
+            try:
+                with self.take() as entry:
+                    pause = 0.0
+                    job(entry)
+            except Exception as error:
+                if not bridge.is_closing:
+                    time.sleep(pause := self._async._on_run_error(error, entry, pause))
 
     def size(self) -> int:
         return self._call(self._async.size)

@@ -19,7 +19,12 @@ from clusterconsensus.store.atomic.layout import end_of_directory
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import CompactedError, CostLimitError
 from clusterconsensus.store.operations import Event, KeyValue, Range
-from clusterconsensus.store.recipes.waiting import RETRY_SECONDS, Deadline, first_of
+from clusterconsensus.store.recipes.waiting import (
+    OUTAGE_RETRY_SECONDS,
+    RETRY_SECONDS,
+    Deadline,
+    first_of,
+)
 
 logger = logging.getLogger("clusterconsensus.store")
 
@@ -30,7 +35,6 @@ VERIFIED_KEYS_PER_SECOND = 10_000
 """A verification examines every key, so a larger map is verified less often."""
 
 PAGE_KEYS = 10_000
-OUTAGE_RETRY_SECONDS = 0.5
 
 
 class Absent(Enum):

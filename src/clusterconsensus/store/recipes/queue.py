@@ -6,6 +6,10 @@ entry becomes available again if the consumer dies. ``atomic.layout.QueueKeys`` 
 
 from __future__ import annotations
 
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable
 from types import TracebackType
 
 from clusterconsensus.errors import ConsensusError
@@ -25,8 +29,10 @@ from clusterconsensus.store.operations import (
     Range,
 )
 from clusterconsensus.store.recipes.consumer import Consumer
-from clusterconsensus.store.recipes.lease_guard import LeaseGuard, monitor_key, obtain
-from clusterconsensus.store.recipes.waiting import Deadline
+from clusterconsensus.store.recipes.lease_guard import LeaseGuard, close_notice, monitor_key, obtain
+from clusterconsensus.store.recipes.waiting import OUTAGE_RETRY_SECONDS, Deadline, may_pass
+
+logger = logging.getLogger("clusterconsensus.store")
 
 REVIVE_PAGE = 16
 """Dead letters that ``revive`` reads at a time."""
@@ -102,6 +108,42 @@ class Queue:
         seconds. A timeout of 0 makes one attempt.
         """
         return QueueClaim(self, wait_timeout(timeout))
+
+    async def run(self, job: Callable[[Entry], object]) -> None:
+        """Call ``job(entry)`` for one entry after another, until the store is closed.
+
+        If the job raises, the exception is logged and the entry is retried. The loop continues
+        after an outage. With an async store, ``job`` should be an async function.
+        """
+        if not callable(job):
+            raise TypeError(f"job must be a function, got {job!r:.80}")
+        notice, pause = close_notice(self._store), 0.0
+        try:
+            while not notice.was_lost:
+                entry = None
+                try:
+                    async with self.take() as entry:
+                        pause = 0.0
+                        if inspect.isawaitable(result := job(entry)):
+                            await result
+                except Exception as error:
+                    if not notice.was_lost:
+                        await asyncio.sleep(pause := self._on_run_error(error, entry, pause))
+        finally:
+            notice._stop()
+
+    def _on_run_error(self, error: Exception, entry: Entry | None, last_pause: float) -> float:
+        """Log an error and return the pause before the next ``take``; raise it if it will last."""
+        if entry is not None:
+            logger.error(
+                "try %d of an entry of %s failed", entry.tries, self._label, exc_info=error
+            )
+            return 0.0
+        if not (isinstance(error, ConsensusError) and may_pass(error)):
+            raise error
+        if not last_pause:
+            logger.warning("%s is waiting for the store: %s", self._label, error)
+        return OUTAGE_RETRY_SECONDS
 
     async def size(self) -> int:
         """Return the number of entries that are not done, including taken and delayed ones."""

@@ -18,11 +18,11 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from clusterconsensus.errors import ConsensusError, Outcome
+from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store.atomic.layout import waiter_name
 from clusterconsensus.store.atomic.operations import Enqueue, Position, Release
 from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import KeyNotFoundError, LeaseLostError, QuotaExceededError
+from clusterconsensus.store.errors import KeyNotFoundError
 from clusterconsensus.store.lease import Lease
 from clusterconsensus.store.operations import Compare, CompareResult, CompareTarget, Put, Range
 from clusterconsensus.store.recipes.lease_guard import monitor_key, obtain
@@ -34,7 +34,15 @@ from clusterconsensus.store.recipes.schedule_record import (
 )
 from clusterconsensus.store.recipes.timetable import Timetable
 from clusterconsensus.store.recipes.wait_queue import wait_until_admitted
-from clusterconsensus.store.recipes.waiting import RETRY_SECONDS, Deadline, first_of, next_change
+from clusterconsensus.store.recipes.waiting import (
+    OUTAGE_RETRY_SECONDS,
+    RETRY_SECONDS,
+    Deadline,
+    first_of,
+    is_transient,
+    may_pass,
+    next_change,
+)
 
 logger = logging.getLogger("clusterconsensus.store")
 
@@ -46,8 +54,6 @@ SPREAD_SECONDS = 0.25
 
 EARLY_SECONDS = 10.0
 """A caller that wants the current period this shortly before a tick means that tick."""
-
-OUTAGE_RETRY_SECONDS = 0.5
 
 
 class Tick:
@@ -74,10 +80,6 @@ class Tick:
 
     def __repr__(self) -> str:
         return f"Tick(time={self.time.isoformat()}, token={self.token})"
-
-
-def _is_transient(error: ConsensusError) -> bool:
-    return error.retryable or error.outcome is Outcome.UNKNOWN
 
 
 class TickClaimer:
@@ -116,8 +118,7 @@ class TickClaimer:
                     return tick
                 pause = 0.0
             except ConsensusError as error:
-                may_pass = isinstance(error, LeaseLostError | QuotaExceededError)
-                if deadline.has_passed or not (may_pass or _is_transient(error)):
+                if deadline.has_passed or not may_pass(error):
                     raise
                 if not pause:
                     logger.warning("%s is waiting for the store: %s", self.label, error)
@@ -245,7 +246,7 @@ class TickClaimer:
                 if await self._write(successor, same, is_first) and successor.token == token:
                     return self._tick(successor, previous, lease)
             except ConsensusError as error:
-                if not _is_transient(error):
+                if not is_transient(error):
                     raise
                 await asyncio.sleep(RETRY_SECONDS)  # until the lease is lost
 

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from clusterconsensus.errors import ConsensusError
+from clusterconsensus.errors import ConsensusError, Outcome
 from clusterconsensus.store.arguments import wait_timeout
 from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import CompactedError
+from clusterconsensus.store.errors import CompactedError, LeaseLostError, QuotaExceededError
 from clusterconsensus.store.operations import Event, Range, RangeResult
 
 ValueT = TypeVar("ValueT")
@@ -18,6 +18,19 @@ REQUEST_SECONDS = 1.0
 """The least time that a request is given, so that a timeout of 0 still makes one attempt."""
 
 RETRY_SECONDS = 0.1
+
+OUTAGE_RETRY_SECONDS = 0.5
+"""The pause after an error in a loop that outlasts outages."""
+
+
+def is_transient(error: ConsensusError) -> bool:
+    """Return whether a request failed because the cluster was unavailable."""
+    return error.retryable or error.outcome is Outcome.UNKNOWN
+
+
+def may_pass(error: ConsensusError) -> bool:
+    """Return whether a background loop should start over after an error."""
+    return is_transient(error) or isinstance(error, LeaseLostError | QuotaExceededError)
 
 
 class Deadline:

@@ -1,0 +1,59 @@
+"""``once``, as the crontabs of several hosts would start it."""
+
+import subprocess
+
+import pytest
+
+from clusterconsensus.cli import main
+from clusterconsensus.store.recipes.schedule_record import parse_record
+from tests.patience import PATIENCE
+from tests.processes.served import PROGRAM
+from tests.sync.helpers import served
+
+PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+
+
+def once(address, script, *options):
+    return ["once", "--address", address, *options, "job", "--", "sh", "-c", script]
+
+
+def test_one_of_three_hosts_runs_a_short_job(tmp_path):
+    script = "echo $CLUSTERCONSENSUS_TICK $CLUSTERCONSENSUS_TOKEN; exit 7"
+    with served(tmp_path) as (store, address):
+        arguments = once(address, script, "--every", "1700000000")
+        hosts = [subprocess.Popen([*PROGRAM, *arguments], **PIPES) for _ in range(3)]
+        results = sorted((each.communicate(timeout=PATIENCE)[0], each.returncode) for each in hosts)
+        record = parse_record(store.entry(".schedules/job"))
+        assert results == [("", 0), ("", 0), (f"2023-11-14T22:13:20+00:00 {record.token}\n", 7)]
+        assert record.outcome == "failed"
+        assert main(once(address, script, "--every", "1700000000", "--skipped-status", "9")) == 9
+        assert not store.range("schedule/").kvs
+
+
+def test_a_running_job_blocks_the_next_period_and_stops_with_its_lease(tmp_path, capsys):
+    with served(tmp_path) as (store, address):
+        arguments = once(address, "echo; exec sleep 100", "--cron", "@yearly")
+        with subprocess.Popen([*PROGRAM, *arguments], **PIPES) as first:
+            try:
+                assert first.stdout.readline() == "\n"
+                assert main(once(address, "true", "--every", "10ms", "--wait", "0")) == 75
+                assert "previous job" in capsys.readouterr().err
+                store.delete_range("schedule/")
+                assert first.wait(PATIENCE) == 76
+            finally:
+                first.kill()
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (["--cron", "* *"], "wrong number of fields"),
+        (["--cron", "@daily", "--timezone", "Mars"], "unknown time zone"),
+        (["--every", "0"], "at least"),
+        (["--every", "1h", "--grace", "1h"], "half of --ttl"),
+    ],
+)
+def test_invalid_options_fail_before_connecting(options, message, capsys, monkeypatch):
+    monkeypatch.delenv("CLUSTERCONSENSUS_ADDRESS", raising=False)
+    assert main(["once", *options, "job", "--", "true"]) == 2
+    assert message in capsys.readouterr().err

@@ -1,0 +1,111 @@
+"""The examples of the pages on web applications, schedules and maps run, and stay short."""
+
+import contextlib
+import queue
+import re
+import textwrap
+import threading
+from pathlib import Path
+
+import pytest
+
+from tests.participant.helpers import Ports
+from tests.patience import PATIENCE
+from tests.store.virtual import at_levels
+from tests.sync.helpers import until
+
+DOCS = Path(__file__).parents[2] / "docs"
+
+
+def example(heading, lines, page="web.md", language="python"):
+    section = (DOCS / page).read_text().partition(f"# {heading}\n")[2]
+    source = re.search(rf"```{language}\n(.*?)```", section, re.DOTALL)[1]
+    assert len(source.splitlines()) <= lines
+    return source
+
+
+def run(source, **names):
+    exec(source, names)
+    return names
+
+
+store = run(example("A unit test", 9))["store"]
+
+
+@contextlib.contextmanager
+def threads_end_with(store):
+    yield
+    store.close()
+    until(lambda: not any(each.name.endswith("(run)") for each in threading.enumerate()))
+
+
+def test_two_workers_share_a_store(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    source = example("One store for all workers", 3)
+    with contextlib.closing(Ports()) as ports:
+        names = {"HOST": "a", "MEMBERS": {"a": ports.take()}}
+        with run(source, **names)["store"] as first, run(source, **names)["store"] as second:
+            first.put("key", "value")
+            first.close()
+            assert second.get("key", timeout=PATIENCE) == b"value"
+
+
+def test_periodic_job(store, caplog):
+    def send_report(tick):
+        ticks.put(tick)
+        raise OSError("the printer is jammed")
+
+    ticks = queue.Queue()
+    store.put(".schedules/report", '{"rule": "0 3 * * * Europe/Berlin"}')  # last night is overdue
+    with threads_end_with(store):
+        run(example("A periodic job", 4), store=store, send_report=send_report)
+        assert f"{ticks.get(timeout=PATIENCE).time:%H:%M %Z}" in ("03:00 CET", "03:00 CEST")
+        until(lambda: b'"failed"' in store.get(".schedules/report"))
+    assert "jammed" in caplog.text
+
+
+def test_settings(store):
+    names = run(example("Settings in memory", 3), store=store)
+    assert names["page_size"] == 50
+    store.map("settings", int).set("page-size", 70)
+    until(lambda: names["settings"]["page-size"] == 70)
+
+
+def test_queue(store):
+    def send_mail(entry):
+        tries.append(entry.tries)
+        raise OSError("the mail server is down")
+
+    tries, source = [], example("A queue with delay and backoff", 6)
+    source = source.replace("backoff=2", "backoff=0.002").replace("delay=60", "delay=0.06")
+    with threads_end_with(store):
+        mails = run(source, store=store, send_mail=send_mail)["mails"]
+        until(lambda: mails.dead() == [b"reminder"])
+    assert tries == [1, 2, 3, 4, 5]
+
+
+def test_expiring_key_and_rate_limit(store):
+    def is_allowed():
+        return run(example("A rate limit", 1), store=store, user="ada")["allowed"]
+
+    run(example("A key that expires", 1), store=store)
+    assert [is_allowed() for _ in range(101)] == [True] * 100 + [False]
+    assert store.get("session/42") == b"ada"
+    store.expire_leases()
+    assert (store.get("session/42"), is_allowed()) == (None, True)
+
+
+@pytest.mark.parametrize(
+    ("page", "heading", "output"),
+    [("schedules.md", "Schedules", "03:00:00+01:00\n"), ("maps.md", "Maps and mirrors", "60\n")],
+)
+@at_levels(4)
+async def test_async_examples(cluster, page, heading, output, capsys):
+    async def send_report(time, fence):
+        print(time)
+        await process.aclose()
+
+    cluster.epoch += 17.9 * 3600  # shortly before the tick
+    process, body = cluster.process(), textwrap.indent(example(heading, 11, page), "    ")
+    await run(f"async def main():\n{body}", store=process, send_report=send_report)["main"]()
+    assert capsys.readouterr().out.endswith(output)
