@@ -106,11 +106,11 @@ class _OrderObserver:
 class _NullListener:
     """An apply listener that ignores all events."""
 
-    def on_group(self, *told: Any) -> None:
+    def on_group(self, *args: Any) -> None:
         pass
 
-    def on_session(self, *told: Any) -> None:
+    def on_session(self, *args: Any) -> None:
         pass
 
-    def on_entry(self, *told: Any) -> None:
+    def on_entry(self, *args: Any) -> None:
         pass

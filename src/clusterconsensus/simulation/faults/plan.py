@@ -40,8 +40,10 @@ class Fault(msgspec.Struct, frozen=True):
 
 STORE_FAULTS = (
     Fault("client-cut", "a store client is partitioned from some or all members", 6, 0.7),
+    Fault("client-late-response", "a client gets late responses, then is partitioned", 5, 0.3),
     Fault("client-pause", "a store client is suspended for a while", 15, 0.4),
     Fault("client-restart", "a store client is killed or closed, and restarted", 15, 0.5),
+    Fault("stale-member", "a member in use by a client is partitioned for a long time", 8, 0.4),
     Fault("revoke", "an operator ends the lease or deletes the key of a holder", 10, 0.4),
     Fault("compact", "a store's history is compacted", 8, 0.4),
 )
@@ -271,7 +273,7 @@ def draw(
     if workload is None and faults is None and not {*NEED_EXTERNAL_CLIENTS, "restore"} & set(names):
         kind = SHAPES if Random(f"{seed}/what changes hold").random() < 0.4 else kind
     adds = "members" in names or "configuration-then-cut" in names
-    return Plan(
+    plan = Plan(
         seed=seed,
         members=count if members is None else members,
         spare=rng.choice((1, 2)) if adds else 0,
@@ -286,6 +288,9 @@ def draw(
         burst=rng.choice((1, 2, 5, 20)),
         settings=settings,
     )
+    if kind in RECIPES:  # the recipe's programs supply the load
+        return msgspec.structs.replace(plan, clients=1, pause_seconds=0.5, burst=2)
+    return plan
 
 
 def _with_snapshots(seed: int, names: tuple[str, ...], settings: Settings) -> Settings:

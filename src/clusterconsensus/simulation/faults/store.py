@@ -20,7 +20,8 @@ def client_cut(context: FaultContext, rng: Random) -> str:
     client = _any_client(context, rng)
     if client is None:
         return ""
-    members = rng.sample(client.addresses, rng.randint(1, len(client.addresses)))
+    count = len(client.addresses)
+    members = rng.sample(client.addresses, rng.choice((1, rng.randint(1, count), count)))
     how = rng.choice(("both", "both", "inbound", "outbound"))
     seconds = 2 * context.random_duration(rng)
     for member in members:
@@ -29,6 +30,31 @@ def client_cut(context: FaultContext, rng: Random) -> str:
         if how != "outbound":
             context.cut_link(member, client.name, seconds)
     return f"{client} is partitioned ({how}) from {' '.join(members)} for {seconds:.2f} s"
+
+
+def client_late_response(context: FaultContext, rng: Random) -> str:
+    """Partition a client, and deliver the responses to its last requests late (T2)."""
+    client = _any_client(context, rng)
+    if client is None:
+        return ""
+    last_request, delay = rng.random(), 0.3 * rng.random()
+    seconds = 2 * context.random_duration(rng)
+    for member in client.addresses:
+        context.cut_link(member, client.name, last_request + delay)
+        context.later(last_request, context.cut_link, client.name, member, seconds)
+    return f"responses to {client} are delayed, and then its requests are dropped"
+
+
+def stale_member(context: FaultContext, rng: Random) -> str:
+    """Partition a member from its peers for so long that its clients must have left it (T8)."""
+    client = _any_client(context, rng)
+    if client is None or context.cluster.network.cuts:
+        return ""
+    in_use = [response.address for response in client.line.responses]
+    machine = context.cluster.machines[rng.choice(in_use or client.addresses)]
+    seconds = rng.uniform(6.0, 14.0)
+    context.isolate(machine, seconds)
+    return f"{machine} can reach only its clients for {seconds:.2f} s"
 
 
 def client_pause(context: FaultContext, rng: Random) -> str:

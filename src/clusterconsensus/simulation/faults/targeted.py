@@ -22,7 +22,7 @@ def configuration_then_cut(context: FaultContext, rng: Random) -> str:
 
     def inject(machine: Machine) -> None:
         others = [each for each in context.cluster.machines if each != machine.id]
-        reached = others[rng.randrange(len(others))] if reaches and others else "nobody"
+        reached = others[rng.randrange(len(others))] if reaches and others else "no member"
         context.cluster.did(
             f"{machine} wrote a configuration, sends it to {reached}, and is isolated"
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from abc import ABC, abstractmethod
 from functools import partial
 from random import Random
@@ -157,9 +158,19 @@ class RecipeActors(ABC):
 
     async def _run(self, process: Process) -> None:
         await process.store.start()
+        process.programs.append(process.spawn(self._keep_lease(process)))
         for number in range(PROGRAMS):
             program = self._program(process, number, Random(process.rng.random()))
             process.programs.append(process.spawn(program))
+
+    async def _keep_lease(self, process: Process) -> None:
+        """Hold a lease at all times, so that every outage tests T2 and T6."""
+        while not (self.is_over or process.is_closing):
+            with contextlib.suppress(ConsensusError):
+                async with process.store.lease(process.rng.choice((3, 5, 10))) as lease:
+                    while not (self.is_over or lease.was_lost):  # noqa: ASYNC110
+                        await asyncio.sleep(0.5)
+            await asyncio.sleep(0.5)
 
     async def _program(self, process: Process, number: int, rng: Random) -> None:
         await asyncio.sleep(rng.random())

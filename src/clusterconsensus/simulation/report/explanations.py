@@ -253,6 +253,46 @@ RULES = {
         "Check the attempt numbers of submits: a member must ignore every duplicate of an "
         "attempt that it has refused (consensus/replica, runtime/requests/submits).",
     ),
+    "T1": Explanation(
+        "A lock never has more holders than it allows, and each holder has a new token.",
+        "Two programs can modify the protected resource at the same time.",
+        "Check how a waiter finds its blockers, in store/atomic and store/recipes/wait_queue.",
+    ),
+    "T2": Explanation(
+        "A lease does not expire while its holder still relies on it.",
+        "A successor can acquire a lock before the previous holder has stopped.",
+        "Compare the holder's deadline (store/keeper) with the master's (store/lease_expiry).",
+    ),
+    "T3": Explanation(
+        "Each addition to a counter is applied exactly once, or reported as failed or unknown.",
+        "A counter has the wrong value, or two callers receive the same number.",
+        "Check the addition in store/atomic, and the retries in store/remote/requests.",
+    ),
+    "T4": Explanation(
+        "A queue entry has one consumer at a time, and stays queued until it is done.",
+        "A job is lost, or processed by two consumers at once.",
+        "Check how entries are claimed and settled, in store/atomic/execution.",
+    ),
+    "T5": Explanation(
+        "A watch delivers every revision completely, once and in order.",
+        "A cache that follows the watch silently differs from the store.",
+        "Check where a watch resumes, in store/watch and store/remote/watches.",
+    ),
+    "T6": Explanation(
+        "A lease survives a short outage, and a holder that loses its lock is interrupted.",
+        "Work is aborted without cause, or continues without the lock.",
+        "Check the renewals in store/keeper, and the monitor in store/recipes/lease_guard.",
+    ),
+    "T7": Explanation(
+        "A waiter gets a free lock or queue entry, and an abandoned wait leaves nothing behind.",
+        "Programs hang although the cluster is working. No data is lost.",
+        "Check what the waiter watches (store/recipes), and how its lease ends (store/lease).",
+    ),
+    "T8": Explanation(
+        "A watch stays current while its process can reach a working member.",
+        "A program acts on outdated data without noticing.",
+        "Check the heartbeats in store/remote/watch_server and store/remote/watch_feed.",
+    ),
     "agreement": INVARIANTS[1],
     "linearizability": INVARIANTS[16],
     "liveness": INVARIANTS[22],

@@ -32,7 +32,7 @@ VISITORS = 6
 START_SECONDS = 30.0
 
 
-class Restoring:
+class RestoreScenario:
     """The scenario that replaces a cluster with one restored from its backup.
 
     Arguments:
@@ -43,7 +43,7 @@ class Restoring:
     def __init__(self, old: Cluster, clients: Clients) -> None:
         self._old = old
         self._clients = clients
-        self._chance = old.world.chance("restoring")
+        self._rng = old.world.chance("restoring")
         self._new = Cluster(old.world, old.make_state, old.settings, old.codec, network=old.network)
         self._new.uses_leases = old.uses_leases
         self._new.trace = old.trace
@@ -55,14 +55,14 @@ class Restoring:
             BrokenError: a rule was violated.
             LivenessError: the restored cluster elected no master.
         """
-        old, new, chance = self._old, self._new, self._chance
+        old, new, rng = self._old, self._new, self._rng
         backup = self._back_up()
         self._clients.left += self._visitors(old, "v")
         in_flight = [
-            asyncio.ensure_future(self._clients.call_outside(f"{place} late", client, chance))
-            for place, client in enumerate(self._clients.left)
+            asyncio.ensure_future(self._clients.call_outside(f"{index} late", client, rng))
+            for index, client in enumerate(self._clients.left)
         ]
-        await asyncio.sleep(chance.choice((0.002, 0.01, 0.5)))
+        await asyncio.sleep(rng.choice((0.002, 0.01, 0.5)))
         for machine in old.machines.values():
             machine.is_lost = True
             machine.kill()
@@ -70,13 +70,13 @@ class Restoring:
         await asyncio.gather(*in_flight)
         try:
             await self._begin(backup)
-            await self._go_on()
+            await self._run_clients()
         finally:
             new.end()
 
     def _back_up(self) -> bytes:
         """Take a backup of a running voter."""
-        machine = self._chance.choice(self._old.sound_voters())
+        machine = self._rng.choice(self._old.sound_voters())
         disk = Disk(machine.disk.snapshot_image())
         save(disk, DIRECTORY, BACKUP)
         return disk.read(BACKUP)
@@ -91,7 +91,7 @@ class Restoring:
         new = self._new
         for machine_id in self._old.machines:
             new.add_machine(machine_id)
-        machine = self._chance.choice(list(new.machines.values()))
+        machine = self._rng.choice(list(new.machines.values()))
         machine.disk.restore_image(Image(files={BACKUP: backup}))
         made = restore(
             machine.disk,
@@ -99,8 +99,8 @@ class Restoring:
             DIRECTORY,
             cluster="simulated",
             member=machine.member,
-            cluster_id=f"{self._chance.getrandbits(128):032x}",
-            disk_id=f"{self._chance.getrandbits(128):032x}",
+            cluster_id=f"{self._rng.getrandbits(128):032x}",
+            disk_id=f"{self._rng.getrandbits(128):032x}",
             segment_bytes=new.settings.segment_bytes,
             jump=TokenJump(now=0.0),  # uses the time of the backup, which is virtual
         )
@@ -123,11 +123,11 @@ class Restoring:
         new.results[:] = old.results[: len(new.order)]
         new.refused = set(old.refused)
 
-    async def _go_on(self) -> None:
+    async def _run_clients(self) -> None:
         """Run old and new clients concurrently, while old ones retry their unknown outcomes."""
-        clients, new, chance = self._clients, self._new, self._chance
+        clients, new, rng = self._clients, self._new, self._rng
         clients.cluster = new
-        self._judge_sessions()
+        self._check_sessions()
         calls: list[Awaitable[object]] = []
         for client in clients.left:
             client.line.simulated = new
@@ -135,18 +135,18 @@ class Restoring:
             if client.unknown is not None:
                 calls.append(self._ask_again(client))
         all_clients = [*clients.left, *self._visitors(new, "w")]
-        chance.shuffle(all_clients)
+        rng.shuffle(all_clients)
         for _ in range(3):
             calls += [
-                clients.call_outside(f"{place} later", client, chance)
-                for place, client in enumerate(all_clients)
+                clients.call_outside(f"{index} later", client, rng)
+                for index, client in enumerate(all_clients)
             ]
             await asyncio.gather(*calls)
             calls.clear()
         new.ghost.sometimes["restored"] += 1
         self._old.sometimes.update(new.sometimes)
 
-    def _judge_sessions(self) -> None:
+    def _check_sessions(self) -> None:
         """Check that the new cluster rejects the secret session numbers of the old one (X6)."""
         (machine, *_) = self._new.masters
         driver = machine.participant and machine.participant._driver
@@ -160,14 +160,14 @@ class Restoring:
         """Retry a client's change with an unknown outcome, and check the response."""
         assert client.unknown is not None
         operation, error = client.unknown
-        ghost, number = self._new.ghost, operation.number
+        checker, number = self._new.ghost, operation.number
         operation_asked.set(number)
         try:
             result = await client.ask_again(error, self._new.settings.read_timeout_seconds)
         except ApplyError:
-            ghost.on_answer(number, None)
+            checker.on_answer(number, None)
         except ConsensusError as found:
             if found.outcome is Outcome.NOT_APPLIED:
-                ghost.on_refusal(number)
+                checker.on_refusal(number)
         else:
-            ghost.on_answer(number, self._clients.encoded(result))
+            checker.on_answer(number, self._clients.encoded(result))

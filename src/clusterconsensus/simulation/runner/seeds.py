@@ -33,7 +33,7 @@ from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.recipes.workload import RECIPES, StoreWorkload
 from clusterconsensus.simulation.report.recording import Recorder, Recording
 from clusterconsensus.simulation.runner.final_checks import FinalChecks
-from clusterconsensus.simulation.runner.restore_scenario import Restoring
+from clusterconsensus.simulation.runner.restore_scenario import RestoreScenario
 from clusterconsensus.simulation.workloads import PLAIN, Workload, built_in
 from clusterconsensus.simulation.world.loop import StalledError, World
 from clusterconsensus.simulation.world.wire_formats import check_of
@@ -210,7 +210,7 @@ class Trial:
         await self._ends()
         FinalChecks(cluster, self.clients).check()
         if "restore" in plan.faults and self.workload.name in PLAIN and cluster.has_majority():
-            await Restoring(cluster, self.clients).run()
+            await RestoreScenario(cluster, self.clients).run()
 
     async def _check_recovery(self) -> None:
         """Check that a change is applied and read soon after healing (I-22)."""

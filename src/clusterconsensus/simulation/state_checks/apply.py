@@ -43,14 +43,14 @@ class Answer(msgspec.Struct, frozen=True):
         value: The object that ``apply`` returned.
         shown: The result or exception as text, for messages.
         raised: Whether ``apply`` raised.
-        trouble: The reason why the result cannot be sent to the submitter, or "".
+        encoding_error: Why the result cannot be sent to the submitter, or "".
     """
 
     outcome: bytes
     value: Any
     shown: str
     raised: bool = False
-    trouble: str = ""
+    encoding_error: str = ""
 
 
 class FoundError(Exception):
@@ -132,17 +132,17 @@ def perform(state: State, codec: Codec, step: Step) -> Answer:
         data = result_encoder(codec)(value)
     except Exception as error:
         outcome = outcomes.comparable(outcomes.failure(error))
-        trouble = f"cannot be encoded: {type(error).__name__}: {error}"
-        return Answer(outcome, value, shown(value), trouble=trouble)
-    trouble = ""
+        encoding_error = f"cannot be encoded: {type(error).__name__}: {error}"
+        return Answer(outcome, value, shown(value), encoding_error=encoding_error)
+    encoding_error = ""
     if len(data) > MAX_RESULT_BYTES:
-        trouble = f"has {len(data)} bytes encoded; MAX_RESULT_BYTES is {MAX_RESULT_BYTES}"
+        encoding_error = f"has {len(data)} bytes encoded; MAX_RESULT_BYTES is {MAX_RESULT_BYTES}"
     else:
         try:
             codec.decode_result(data)
         except Exception as error:
-            trouble = f"can be encoded but not decoded: {type(error).__name__}: {error}"
-    return Answer(outcomes.RESULT + data, value, shown(value), trouble=trouble)
+            encoding_error = f"can be encoded but not decoded: {type(error).__name__}: {error}"
+    return Answer(outcomes.RESULT + data, value, shown(value), encoding_error=encoding_error)
 
 
 def first_difference(one: list[Answer], other: list[Answer]) -> int | None:

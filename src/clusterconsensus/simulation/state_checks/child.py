@@ -38,7 +38,7 @@ def main() -> None:
     output = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
 
-    def tell(line: ChildReply) -> None:
+    def reply(line: ChildReply) -> None:
         output.write(msgspec.json.encode(line) + b"\n")
 
     task = msgspec.json.decode(sys.stdin.buffer.read(), type=Task)
@@ -47,13 +47,13 @@ def main() -> None:
     loaded = load_state(task.state)
     if task.workload:
         own = draw(load_workload(task.workload), loaded.codec, task.seed, len(task.changes))
-        tell(ChildReply("workload", 0, digest_all(own)))
+        reply(ChildReply("workload", 0, digest_all(own)))
     state = loaded.factory()
     steps = place_in_log(task.changes, task.seed)
     every = max(1, len(steps) // 10)
     for number, step in enumerate(steps, 1):
         answer = perform(state, loaded.codec, step)
-        tell(ChildReply("answer", number, digest(answer.outcome), answer.shown))
+        reply(ChildReply("answer", number, digest(answer.outcome), answer.shown))
         if number % every == 0 or number == len(steps):
             snapshot: object = None
             with contextlib.suppress(Exception):  # check_snapshot reports it
@@ -61,7 +61,7 @@ def main() -> None:
             if isinstance(snapshot, bytes):
                 fits = number == len(steps) and len(snapshot) <= MAX_SNAPSHOT_BYTES
                 data = snapshot if fits else b""
-                tell(ChildReply("snapshot", number, digest(snapshot), shown(snapshot), data))
+                reply(ChildReply("snapshot", number, digest(snapshot), shown(snapshot), data))
     output.close()
 
 

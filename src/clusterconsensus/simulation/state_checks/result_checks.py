@@ -97,13 +97,14 @@ def run_for_reference(trial: Trial) -> list[Answer]:
 def check_results(trial: Trial, answers: list[Answer]) -> list[Finding]:
     """Check that every result can be encoded, and that not every change raises."""
     found: list[Finding] = []
-    invalid = [place for place, answer in enumerate(answers) if answer.trouble]
+    invalid = [place for place, answer in enumerate(answers) if answer.encoding_error]
     if invalid:
         step, answer = trial.steps[invalid[0]], answers[invalid[0]]
         found.append(
             Finding(
                 "results",
-                f"the result {answer.shown} {answer.trouble} ({len(invalid)} of {len(answers)} "
+                f"the result {answer.shown} {answer.encoding_error} ({len(invalid)} of "
+                f"{len(answers)} "
                 "results are affected). The change is applied, but its submitter gets an "
                 "ApplyError",
                 "Return a smaller result or plain data (None, booleans, numbers, strings, bytes, "
@@ -139,7 +140,7 @@ def check_live_results(trial: Trial, answers: list[Answer]) -> list[Finding]:
             return True  # it could be encoded earlier
 
     for number, answer in enumerate(answers):
-        if answer.raised or answer.trouble or isinstance(answer.value, _CANNOT_CHANGE):
+        if answer.raised or answer.encoding_error or isinstance(answer.value, _CANNOT_CHANGE):
             continue
         if not is_altered(answer):
             continue
@@ -147,7 +148,7 @@ def check_live_results(trial: Trial, answers: list[Answer]) -> list[Finding]:
         state, shown_by = trial.fresh(), trial.describe(trial.steps[number])
         again = trial.run(state, trial.steps[: number + 1])[-1]
         for step in trial.steps[number + 1 :]:
-            if again.trouble or is_altered(again):
+            if again.encoding_error or is_altered(again):
                 break
             perform(state, trial.loaded.codec, step)
             if is_altered(again):

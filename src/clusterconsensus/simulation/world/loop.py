@@ -264,11 +264,11 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     def is_due(self, handle: Handle) -> bool:
         """Return whether a timer is due on this machine's clock. If not, reschedule it."""
         when = handle.when()
-        behind = when - self.time()
-        if behind > _CLOCK_NOISE_SECONDS and not self.is_held:
-            self.world.push(self.world.now + behind / self._rate, handle)
+        remaining = when - self.time()
+        if remaining > _CLOCK_NOISE_SECONDS and not self.is_held:
+            self.world.push(self.world.now + remaining / self._rate, handle)
             return False
-        if behind > 0.0 and self._frozen_at is None:
+        if remaining > 0.0 and self._frozen_at is None:
             self._floor = when
         return True
 
