@@ -8,7 +8,7 @@ import random
 import socket
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Literal, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
@@ -52,6 +52,9 @@ class Connection(ABC):
 
     _owner: str | None = None
     """Identifies this process to operators; by default its host name and process id."""
+
+    _wall_clock: Callable[[], float] = staticmethod(time.time)
+    """Returns Unix time, for clusters that are too old to report the replicated clock."""
 
     def __init__(self) -> None:
         self._keeper = LeaseKeeper(
@@ -123,10 +126,6 @@ class Connection(ABC):
         self._spawned[task] = None
         task.add_done_callback(self._spawned.pop)
         return task
-
-    def _wall_clock(self) -> float:
-        """Return Unix time, for clusters that are too old to report the replicated clock."""
-        return time.time()
 
     def _owner_name(self) -> str:
         return f"{socket.gethostname()}:{os.getpid()}" if self._owner is None else self._owner

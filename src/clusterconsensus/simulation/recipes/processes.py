@@ -14,7 +14,7 @@ from clusterconsensus.client.connector import Connector
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.external_clients import Line
-from clusterconsensus.simulation.machine import Machine
+from clusterconsensus.simulation.machine import WALL_START, Machine
 from clusterconsensus.simulation.recipes.availability import Availability
 from clusterconsensus.simulation.world.loop import SimulatedLoop
 from clusterconsensus.store.api import BaseStore
@@ -40,6 +40,7 @@ class Process(ABC):
     ) -> None:
         self.name = store._owner = name
         self.rng = store.chance = rng
+        store._wall_clock = lambda: WALL_START + loop.world.now
         self.loop = loop
         self.store = store
         self.availability = Availability(addresses)

@@ -19,6 +19,7 @@ class Reference:
         self._cluster = cluster
         self._state = StoreState()
         self._applied = 0
+        self._time = 0.0
         self._revisions: dict[int, Revision] = {}
 
     def state(self) -> StoreState:
@@ -27,12 +28,18 @@ class Reference:
         while self._applied < len(checker.order):
             data, context = checker.change(self._applied)
             self._applied += 1
+            self._time = context.time
             before = state.space.revision
             with contextlib.suppress(ConsensusError):  # rejected on every member
                 state.apply(codec.decode_change(data[HEAD_BYTES:]), context)
             if state.space.revision > before:
                 self._revisions[state.space.revision] = state.space.history[-1]
         return state
+
+    def time(self) -> float:
+        """Return the replicated time of the latest committed change."""
+        self.state()
+        return self._time
 
     def keys(self, prefix: bytes) -> list[KeyValue]:
         """Return the keys with a prefix, oldest first."""

@@ -8,7 +8,15 @@ from typing import Any
 
 from clusterconsensus.simulation.checkers.models import Model
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.recipes import counter, locks, queue, watch
+from clusterconsensus.simulation.recipes import (
+    counter,
+    expiry,
+    locks,
+    mirror,
+    queue,
+    schedule,
+    watch,
+)
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.state import Codec
 from clusterconsensus.store.codec import StoreCodec
@@ -23,6 +31,9 @@ RECIPES: dict[str, Callable[[Cluster, bool], RecipeActors]] = {
     "store-counter": counter.CounterActors,
     "store-queue": queue.QueueActors,
     "watch": watch.WatchActors,
+    "schedule": schedule.ScheduleActors,
+    "mirror": mirror.MirrorActors,
+    "expiry": expiry.ExpiryActors,
 }
 
 ANY_RECIPE = "store"

@@ -1,7 +1,7 @@
 """Keeps a copy of a map current: loads it, applies a watch, and verifies the result.
 
 A silent watch proves nothing, so the replica regularly confirms with a linearizable read that no
-key is newer than its copy and that none is missing.
+key is newer than its copy and that none is missing (T10).
 """
 
 from __future__ import annotations

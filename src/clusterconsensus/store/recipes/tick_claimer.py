@@ -3,7 +3,7 @@
 An idle runner has no key and no lease, so its death delays nobody. When a tick is due and
 unclaimed, the runner joins the schedule's wait queue, which excludes overlapping jobs and tells it
 the replicated time. Once admitted, it advances the record with a compare-and-set. That comparison
-alone ensures that no tick is claimed twice; it depends on neither clocks nor leases.
+alone ensures that no tick is claimed twice (T9); it depends on neither clocks nor leases.
 """
 
 from __future__ import annotations
