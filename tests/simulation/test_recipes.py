@@ -1,4 +1,4 @@
-"""The store workloads. The deliberate bugs for rules T1 to T8 prove that their checks can fail."""
+"""The store workloads. The deliberate bugs for rules T1 to T11 show that the checks can fail."""
 
 from __future__ import annotations
 
@@ -22,6 +22,9 @@ SEEDS = how_many(0, 42, "STORE_SEEDS")
 PROGRESS = {
     "store-counter": "addition acknowledged",
     "store-queue": "entry taken",
+    "schedule": "tick claimed",
+    "mirror": "revision mirrored",
+    "expiry": "expiring key written",
     "watch": "revision watched",
 }
 

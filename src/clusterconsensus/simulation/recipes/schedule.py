@@ -6,10 +6,11 @@ import asyncio
 import contextlib
 from random import Random
 
+from clusterconsensus.errors import ConsensusError
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.machine import WALL_START
 from clusterconsensus.simulation.recipes.actors import RecipeActors
-from clusterconsensus.simulation.recipes.processes import Process
+from clusterconsensus.simulation.recipes.processes import ClientProcess, Process
 from clusterconsensus.store.recipes.schedule_record import SCHEDULES, parse_record, runners_prefix
 from clusterconsensus.store.recipes.tick_claimer import Tick
 
@@ -45,6 +46,10 @@ class ScheduleActors(RecipeActors):
                     async with contextlib.aclosing(aiter(schedule)) as ticks:
                         async for tick in ticks:
                             await self._work(process, tick, rng)
+            except ConsensusError as error:
+                if isinstance(process, ClientProcess) and not process.is_closing:
+                    self.stuck("T7", f"the loop on {process} ended with {error!r}")
+                raise  # a member can be removed or stopped
             finally:
                 del self._waiting_since[process]
 

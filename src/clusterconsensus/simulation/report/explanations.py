@@ -293,6 +293,21 @@ RULES = {
         "A program acts on outdated data without noticing.",
         "Check the heartbeats in store/remote/watch_server and store/remote/watch_feed.",
     ),
+    "T9": Explanation(
+        "A tick of a schedule is claimed once, when it is due and the previous job has ended.",
+        "A periodic job runs twice, too early, or next to its predecessor.",
+        "Check how store/recipes/tick_claimer advances the schedule's record.",
+    ),
+    "T10": Explanation(
+        "A mirror shows one revision of its map, and does not understate its staleness.",
+        "A program acts on wrong or outdated settings without noticing.",
+        "Check how store/recipes/map_replica loads and verifies its copy.",
+    ),
+    "T11": Explanation(
+        "TTLs, delays and backoffs last as long as requested.",
+        "A key disappears early, a rate limit never resets, or an entry is delivered too soon.",
+        "Check the leases and timers in store/atomic.",
+    ),
     "agreement": INVARIANTS[1],
     "linearizability": INVARIANTS[16],
     "liveness": INVARIANTS[22],
