@@ -46,13 +46,16 @@ def client_late_response(context: FaultContext, rng: Random) -> str:
 
 
 def stale_member(context: FaultContext, rng: Random) -> str:
-    """Partition a member from its peers for so long that its clients must have left it (T8)."""
+    """Partition a member from its peers or a client, for so long that clients must move (T8)."""
     client = _any_client(context, rng)
     if client is None or context.cluster.network.cuts:
         return ""
     in_use = [response.address for response in client.line.responses]
     machine = context.cluster.machines[rng.choice(in_use or client.addresses)]
     seconds = rng.uniform(6.0, 14.0)
+    if rng.random() < 0.3:
+        context.cut_link(machine.id, client.name, seconds)
+        return f"responses from {machine} to {client} are dropped for {seconds:.2f} s"
     context.isolate(machine, seconds)
     return f"{machine} can reach only its clients for {seconds:.2f} s"
 
