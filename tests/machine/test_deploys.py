@@ -246,8 +246,8 @@ def test_call_that_would_stop_the_majority_is_rejected(tmp_path, master):
     run(main())
 
 
-@pytest.mark.parametrize("edits", [REQUIRED_FIELD, ("copies: int = 1", "shelf: int, copies=1")])
-def test_interface_detects_new_requirements(edits):
+def test_interface_detects_a_new_required_parameter():
+    edits = ("copies: int = 1", "shelf: int, copies=1")
     old, new = (interface_of(version(*each).Shop)["place"] for each in ((), edits))
     old.check(old.signature, [{"cents": 1}], {})
     with pytest.raises(TypeError, match="it requires"):

@@ -66,6 +66,26 @@ def test_released_directory_opens_with_all_its_data(tmp_path, released, kind, ha
 
 
 @pytest.mark.search
+def test_released_library_stops_instead_of_skipping_calls_of_level_4(tmp_path, released):
+    async def story(group):
+        await start_released(group, "machine")
+        await ask(group, "a", "work")
+        await group.upgrade("a")
+        for _ in range(2):
+            await ask(group, "a", "work")
+        await group.kill("a")
+        group.sources["a"] = released
+        with pytest.raises(ConnectionError):
+            await group.start("a")
+        assert "cannot decode" in group.logs()
+        group.sources["a"] = SOURCE
+        await group.start("a")
+        assert set(await ask(group, "a", "rounds")) == {3}
+
+    run(tmp_path, "a", released, story)
+
+
+@pytest.mark.search
 @pytest.mark.parametrize("kind", ["store", "machine"])
 def test_rolling_upgrade_under_traffic_loses_nothing(tmp_path, released, kind):
     """Includes a rollback onto a snapshot of this version, and an upgrade after a crash."""

@@ -180,7 +180,8 @@ def resolve(machine: Machine, change: Any) -> tuple[Method, Arguments]:
     if type(named) is dict and type(named.get(SIGNATURE_KEY)) is bytes:
         signature = named.pop(SIGNATURE_KEY)
         if signature != method.encoded_signature:
-            return method, method.bind_as(decode_signature(signature), machine, args, named)
+            written = decode_signature(signature)
+            return method.for_caller(written), method.bind_as(written, machine, args, named)
     return method, method.bind(machine, args, named)
 
 

@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.checksum import crc32
-from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.codec.models import decoder, encode_canonical
+from clusterconsensus.codec.msgpack import LEVEL_4_PREFIX, MsgpackCodec
 from clusterconsensus.errors import ReplayError
 from clusterconsensus.machine import base
 from clusterconsensus.machine.attributes import DECODE_ERRORS
@@ -48,15 +48,31 @@ def screen(state: Machine, codec: Codec, data: bytes, level: int, max_bytes: int
         except Exception:
             raise base.invalid_call(state, RejectedCallError(error)) from None
         return data
-    if level >= CHECKED_LEVEL and type(codec) is MsgpackCodec:
+    if level < CHECKED_LEVEL:
+        return data
+    signed = sign(codec, data, method.encoded_signature)
+    return signed if len(signed) <= max_bytes else data
+
+
+def sign(codec: Codec, data: bytes, signature: bytes) -> bytes:
+    """Add an encoded signature to a call, unless it has one or the codec cannot carry it."""
+    if type(codec) is MsgpackCodec:
         with contextlib.suppress(*DECODE_ERRORS):  # a codec with a narrow change_type
-            raw_name, raw_args, raw_named = _split_call(data)
-            signed = _encode(
-                [raw_name, raw_args, {**raw_named, SIGNATURE_KEY: method.encoded_signature}]
-            )
-            if len(signed) <= max_bytes and SIGNATURE_KEY in codec.decode_change(signed)[2]:
+            name, args, named = _split_call(data)
+            # Without the prefix, an older library would skip the call and save the loss.
+            signed = LEVEL_4_PREFIX + _encode([name, args, {**named, SIGNATURE_KEY: signature}])
+            if SIGNATURE_KEY in codec.decode_change(signed)[2]:
                 return signed
     return data
+
+
+def without_signature(data: bytes) -> bytes:
+    """Undo ``sign``."""
+    if not data.startswith(LEVEL_4_PREFIX):
+        return data
+    name, args, named = _split_call(data[1:])
+    del named[SIGNATURE_KEY]
+    return _encode([name, args, named])
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -9,8 +9,9 @@ from typing import Annotated, Any
 import msgspec
 
 from clusterconsensus.machine.base import Machine, methods_of
-from clusterconsensus.machine.fields import encode_default, layout_of, record_fields
+from clusterconsensus.machine.fields import encode_default
 from clusterconsensus.machine.methods import Signature, check_order
+from clusterconsensus.machine.shapes import Shape, check_shape, shapes_of
 
 _KINDS = (
     inspect.Parameter.POSITIONAL_ONLY,
@@ -26,10 +27,24 @@ class MethodInterface(msgspec.Struct, frozen=True, array_like=True):
 
     signature: Signature
     parameters: list[tuple[str, Annotated[int, msgspec.Meta(ge=0, le=4)], bool]]
-    required_fields: list[str]
     retired_fields: list[str]
-    layout: int
-    """A checksum of the parameter types."""
+    shapes: list[Shape]
+    """The type of each parameter, followed by the types that these refer to."""
+
+    def _bind(self, args: list[Any], named: dict[str, Any]) -> dict[str, Any]:
+        parameters = [inspect.Parameter(name, _KINDS[kind]) for name, kind, _ in self.parameters]
+        return inspect.Signature(parameters).bind_partial(None, *args, **named).arguments
+
+    def type_error(self, args: list[Any], named: dict[str, Any]) -> str:
+        """Return why the arguments of a call do not match the parameter types, or ""."""
+        try:
+            given = self._bind(args, named)
+            for index, (name, _, _) in enumerate(self.parameters):
+                if index and name in given:
+                    check_shape(self.shapes, index, given[name], name)
+        except (TypeError, LookupError, ValueError, RecursionError) as error:
+            return str(error)
+        return ""
 
     def check(self, written: Signature, args: list[Any], named: dict[str, Any]) -> None:
         """Check a call that was made for the signature ``written``. Value types are not checked.
@@ -38,14 +53,11 @@ class MethodInterface(msgspec.Struct, frozen=True, array_like=True):
             TypeError, ValueError: the method would not accept the call, or would lose part of it.
         """
         check_order(written, self.signature, len(args))
-        bound = inspect.Signature(
-            [inspect.Parameter(name, _KINDS[kind]) for name, kind, _ in self.parameters]
-        ).bind_partial(None, *args, **named)
+        given = self._bind(args, named)
         for name, _, is_optional in self.parameters:
-            if not (is_optional or name in bound.arguments or name in written.defaults):
+            if not (is_optional or name in given or name in written.defaults):
                 raise TypeError(f"it requires the argument {name!r}")
-        given = list(_items([args, *named.values()]))
-        for key, value in given:
+        for key, value in _items([args, *named.values()]):
             defaults = written.fields.get(key, [])
             is_unknown = len(defaults) > len(self.signature.fields.get(key, []))
             if (
@@ -54,13 +66,6 @@ class MethodInterface(msgspec.Struct, frozen=True, array_like=True):
                 and encode_default(value) not in defaults
             ):
                 raise TypeError(f"it has no field {key!r}")
-        for key in self.required_fields:
-            if (
-                given
-                and key not in written.fields
-                and written.positional == self.signature.positional
-            ):
-                raise TypeError(f"it requires the field {key!r}")
 
 
 Interface = dict[str, MethodInterface]
@@ -80,14 +85,13 @@ def interface_of(kind: type[Machine]) -> Interface:
                 )
                 for each in inspect.signature(method.function).parameters.values()
             ],
-            [
-                field.key
-                for annotation in method.annotations.values()
-                for field in record_fields(annotation) or ()
-                if field.is_required
-            ],
             sorted(each.partition(".")[2] for each in kind._machine_retired),
-            layout_of(*method.annotations.values()),
+            shapes_of(
+                [
+                    method.annotations.get(each, Any)
+                    for each in inspect.signature(method.function).parameters
+                ]
+            ),
         )
         for name, method in methods_of(kind).items()
     }

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
+from copy import copy
 from types import GenericAlias
 from typing import Any
 
@@ -17,6 +18,7 @@ import msgspec
 
 from clusterconsensus.codec.models import convert, encode_canonical, is_model
 from clusterconsensus.errors import ApplyError
+from clusterconsensus.machine.attributes import DECODE_ERRORS
 from clusterconsensus.machine.fields import (
     Fields,
     check_fields,
@@ -25,6 +27,7 @@ from clusterconsensus.machine.fields import (
     hints_of,
     types_in,
 )
+from clusterconsensus.machine.results import Records, records_in, with_fields
 
 SIGNATURE_KEY = "\0"
 """The named argument that holds the encoded signature. No parameter can have this name."""
@@ -42,6 +45,7 @@ class Signature(msgspec.Struct, frozen=True, array_like=True):
     positional: list[str]
     defaults: dict[str, bytes]
     fields: Fields
+    results: Records = {}
 
 
 decode_signature = msgspec.msgpack.Decoder(Signature).decode
@@ -85,7 +89,9 @@ class Method:
             [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD],
             {each.name: data for each in parameters if (data := encode_default(each.default))},
             fields_in(*self.annotations.values()),
+            records_in(self._returns),
         )
+        self._caller_records: Records = {}
         self.encoded_signature = msgspec.msgpack.encode(self.signature)
         self._positional_types = [self.annotations.get(name) for name in self.signature.positional]
         self._simple_counts = set()
@@ -159,12 +165,21 @@ class Method:
             and default != self.signature.defaults.get(name)
         }
 
+    def for_caller(self, written: Signature) -> Method:
+        """Return a variant whose results have the record fields of another signature."""
+        variant = copy(self)
+        variant._caller_records = written.results
+        return variant
+
     def typed(self, returned: Any) -> Any:
         """Convert a return value to its annotation, such as 0 to 0.0 for ``float``."""
         try:
             returned = convert(returned, self._returns)
         except msgspec.ValidationError:
             return returned  # ``result`` reports it to the caller
+        if self._caller_records:
+            with contextlib.suppress(*DECODE_ERRORS, OverflowError, RecursionError):
+                return with_fields(returned, self._caller_records)  # else the codec reports it
         return _decode(encode_canonical(returned)) if self._returns_models else returned
 
     def result(self, found: Any) -> Any:

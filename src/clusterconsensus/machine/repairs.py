@@ -154,6 +154,17 @@ def _enum(module: str, name: str) -> type[Enum] | None:
     return found if isinstance(found, type) and issubclass(found, Enum) else None
 
 
+def _moved_enum(name: str) -> type[Enum] | None:
+    """Return the only enum class with this name, whose module may have been ``__main__``."""
+    kinds = [Enum]
+    for kind in kinds:  # the list grows
+        kinds += kind.__subclasses__()
+    found = {
+        kind for kind in kinds if kind.__qualname__ == name and _enum(kind.__module__, name) is kind
+    }
+    return found.pop() if len(found) == 1 else None
+
+
 def apply_repairs(value: Any, repairs: list[Repair], shared: dict[int, Any], depth: int = 0) -> Any:
     """Return the repaired value. ``shared`` collects the shared objects of all attributes.
 
@@ -195,7 +206,7 @@ def _apply(value: Any, repair: Repair, shared: dict[int, Any]) -> Any:
         case "zone":
             return _datetime(*argument)
         case "enum":
-            kind = _enum(*argument)
+            kind = _enum(*argument) or _moved_enum(argument[1])
             if kind is None:
                 raise TypeError(f"the enum {'.'.join(argument)} is not defined")
             return kind(value)

@@ -517,6 +517,9 @@ class Participant(Generic[StateT]):
         ]
         # What tells them apart counts too: many small changes could outgrow a message otherwise.
         size = sum(map(len, data)) + CHANGE_OVERHEAD_BYTES * len(data)
+        if size > self._settings.max_change_bytes and isinstance(self._state, machine.Machine):
+            data = list(map(machine.without_signature, data))  # the limit is for the caller's data
+            size = sum(map(len, data)) + CHANGE_OVERHEAD_BYTES * len(data)
         if size > self._settings.max_change_bytes:
             raise InvalidChangeError(
                 f"the batch of {len(data)} changes has {size} bytes encoded; max_change_bytes is "

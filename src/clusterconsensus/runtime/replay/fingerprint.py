@@ -8,18 +8,53 @@ refuses a start.
 from __future__ import annotations
 
 import contextlib
+import re
 import sys
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterator
+from datetime import date, time, timedelta, timezone
 from decimal import Decimal
+from enum import Enum
+from fractions import Fraction
+from functools import cache, cached_property, partial, partialmethod
 from hashlib import blake2b
-from types import CodeType, FunctionType, ModuleType
+from types import (
+    BuiltinFunctionType,
+    CodeType,
+    FunctionType,
+    MappingProxyType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any
+from zoneinfo import ZoneInfo
 
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.machine import Machine
+from clusterconsensus.machine.fields import record_fields
 
 MAX_OBJECTS = 20_000
+MAX_ITEMS = 1_000
 _LIBRARIES = sys.stdlib_module_names | {"clusterconsensus", "msgspec", "pydantic", "pydantic_core"}
+_CONSTANTS = (Decimal, Fraction, complex, range, date, time, timedelta, timezone, ZoneInfo)
+"""Types whose ``repr`` is their value. A datetime is omitted: it is often the time of the start."""
+_ATTRIBUTES: dict[Any, tuple[str, ...]] = {
+    CodeType: ("co_code", "co_names", "co_consts"),
+    BuiltinFunctionType: ("__name__",),
+    MethodType: ("__func__", "__self__"),
+    staticmethod: ("__func__",),
+    classmethod: ("__func__",),
+    property: ("fget", "fset"),
+    cached_property: ("func",),
+    partial: ("func", "args", "keywords"),
+    partialmethod: ("func", "args", "keywords"),
+    type(cache(len)): ("__wrapped__",),
+    re.Pattern: ("pattern", "flags"),
+    SimpleNamespace: ("__dict__",),
+}
+"""For other types of the standard library, the attributes that determine their behaviour."""
 _CACHES = frozenset(Machine.__annotations__)
 
 
@@ -36,13 +71,20 @@ def fingerprint(state: object) -> bytes:
     package = type(state).__module__.partition(".")[0]
     seen: set[int] = set()
     for value in pending:  # the list grows, breadth first
-        if type(value) in SIMPLE or type(value) is Decimal:
+        if type(value) in SIMPLE or type(value) in _CONSTANTS:
             digest.update((hex(value) if type(value) is int else ascii(value)).encode() + b",")
         elif id(value) not in seen and len(pending) < MAX_OBJECTS:
             seen.add(id(value))
             if not _is_third_party(value, package):
                 pending += _parts(value)
     return digest.digest()
+
+
+def _is_constant(value: Any) -> bool:
+    kind = type(value)
+    if kind is tuple:
+        return all(map(_is_constant, value))
+    return kind in SIMPLE or kind in _CONSTANTS or issubclass(kind, Enum)
 
 
 def _is_third_party(value: Any, package: str) -> bool:
@@ -59,29 +101,40 @@ def _is_third_party(value: Any, package: str) -> bool:
 def _parts(value: Any) -> Iterator[Any]:
     kind = type(value)  # isinstance would evaluate lazy proxies
     if kind in (list, tuple):
-        yield from value[:1000]
-    elif kind is dict:
-        yield list(value.items())
+        yield from value[:MAX_ITEMS]
+    elif kind is deque:
+        yield from (value.maxlen, list(value))
+    elif kind in (dict, defaultdict, OrderedDict, Counter, MappingProxyType):
+        yield from (list(value.items()), getattr(value, "default_factory", None))
     elif kind in (set, frozenset):
-        yield sorted(ascii(each) for each in list(value) if type(each) in SIMPLE)
-    elif kind is CodeType:
-        yield from (value.co_code, value.co_names, value.co_consts)
+        yield sorted(ascii(each) for each in list(value) if _is_constant(each))
+    elif kind in _ATTRIBUTES:
+        yield from (getattr(value, name, None) for name in _ATTRIBUTES[kind])
     elif kind is FunctionType:
         yield from _function_parts(value)
-    elif kind in (staticmethod, classmethod):
-        yield value.__func__
-    elif kind is property:
-        yield from (value.fget, value.fset)
     elif issubclass(kind, type):
         for owner in filter(is_application_code, value.__mro__):
             for name, member in list(vars(owner).items()):
                 if name not in _CACHES and (name[:2] != "__" or type(member) is FunctionType):
                     yield from (name, member)
+            yield [field.default for field in record_fields(owner) or ()]
     elif is_application_code(kind):
         yield kind
-        if any("__dict__" in vars(owner) for owner in kind.__mro__):
-            with contextlib.suppress(Exception):  # a proxy may define __dict__ as a property
-                yield dict(object.__getattribute__(value, "__dict__"))
+        with contextlib.suppress(Exception):  # a proxy may define __dict__ as a property
+            yield from _instance_parts(value)
+
+
+def _instance_parts(value: Any) -> Iterator[Any]:
+    bases = type(value).__mro__
+    for base in bases:
+        if base in (list, tuple, dict):
+            yield base(value)
+        for slot in list(vars(base).values()):
+            if type(slot) is MemberDescriptorType:
+                with contextlib.suppress(AttributeError):  # an empty slot
+                    yield slot.__get__(value)
+    if any("__dict__" in vars(base) for base in bases):
+        yield dict(object.__getattribute__(value, "__dict__"))
 
 
 def _function_parts(function: FunctionType) -> Iterator[Any]:

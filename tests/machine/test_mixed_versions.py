@@ -1,0 +1,197 @@
+"""Changed argument types, result fields and constants, at a restart and during a deploy."""
+
+import io
+import sys
+from asyncio import run
+
+import pytest
+from msgspec.structs import replace
+
+from clusterconsensus import ApplyError, InvalidChangeError, Participant
+from clusterconsensus.machine.interface import interface_of
+from clusterconsensus.runtime.replay.fingerprint import fingerprint
+from clusterconsensus.transport.grpc import GrpcTransport
+from clusterconsensus.transport.http import HttpTransport
+from clusterconsensus.transport.tcp import TcpTransport
+from tests.machine.test_deploys import LOG_ONLY, NEW_FIELD, NEW_METHOD, deploy, form_cluster, reopen
+from tests.machine.versions import TRADED, summary, trade, version
+from tests.participant.helpers import STEADY, cluster
+
+IMPORTS = (
+    "from dataclasses",
+    "import collections, datetime, enum, functools, msgspec, pydantic, re, typing, uuid\n"
+    "from dataclasses",
+)
+RETURNS_ORDERS = (
+    "copies: int = 1) -> None:",
+    "copies: int = 1) -> dict[str, list[Order]]:",
+    "* copies",
+    "* copies\n        return {'all': self.orders}",
+)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "accepted", "refused"),
+    [
+        ("int", 1, 1.5),
+        ("float", 1, "1"),
+        ("str | None", None, 1),
+        ("uuid.UUID", "0" * 32, "x"),
+        ("typing.Literal['a']", "a", "b"),
+        ("enum.Enum('Size', 'S M')", 2, 3),
+        ("typing.NewType('Id', int)", 1, "1"),
+        ("tuple[int, str]", [1, ""], [1]),
+        ("set[int]", [1], [""]),
+        ("dict[int, str]", {1: ""}, {"1": ""}),
+        ("Order", {"cents": 1}, {"note": ""}),
+        ("dict[str, list[Order | None]]", {"": [None, {"cents": 1}]}, {"": [{}]}),
+        ("typing.TypedDict('T', {'x': int})", {"x": 1}, {}),
+        ("pydantic.create_model('M', x=(list[int], ...))", {"x": [1]}, {"x": 1}),
+        ("msgspec.defstruct('A', [], tag=True)", {"type": "A"}, {"type": "B"}),
+    ],
+)
+def test_interface_checks_argument_types(annotation, accepted, refused):
+    pay = interface_of(version(*IMPORTS, "rebate: int", f"*rebate: {annotation}").Shop)["pay"]
+    assert not pay.type_error([1, accepted], {})
+    assert "it requires" in pay.type_error([1, accepted, refused], {})
+
+
+@pytest.mark.parametrize("transport", [TcpTransport, HttpTransport, GrpcTransport])
+def test_changed_argument_type_does_not_stop_the_majority(tmp_path, transport):
+    old, new = version(), version("rebate: int", "rebate: int | None")
+
+    async def main():
+        async with cluster(tmp_path) as members:
+            for name, app in zip("abc", (new, old, old), strict=True):
+                address = members.member(name).address
+                await members.start(name, state=app.Shop(), transport=transport(address))
+            await members["a"].init_master()
+            for name in "bc":
+                await members["a"].add_participant(members.member(name))
+            await trade(members["a"], new)
+            with pytest.raises(ApplyError, match="another type or value for 'rebate'"):
+                await members["a"].call(new.Shop.pay, 1, None)
+            for name in "abc":
+                assert await members[name].read(summary) == TRADED
+
+    run(main())
+
+
+def test_absent_member_does_not_count_as_accepting_a_call(tmp_path):
+    old, new = version(), version(*NEW_METHOD)
+
+    async def main():
+        async with cluster(tmp_path) as members:
+            await form_cluster(members, old)
+            await trade(members["a"], old)
+            for name in "cba":
+                await members.stop(name)
+            await members.start("a", state=new.Shop())
+            await (await members.start("b", state=old.Shop())).read(vars)
+            with pytest.raises(ApplyError, match="no method 'clear'"):
+                await members["a"].call(new.Shop.clear)
+            assert await members["b"].read(summary) == TRADED
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        "@dataclass\nclass Order",
+        "class Order(pydantic.BaseModel)",
+        "class Order(msgspec.Struct, tag=True, omit_defaults=True)",
+    ],
+)
+def test_returned_record_can_get_a_field_during_a_deploy(tmp_path, record):
+    edits = (*IMPORTS, *RETURNS_ORDERS, "@dataclass\nclass Order", record)
+    old, new = version(*edits), version(*edits, *NEW_FIELD)
+
+    async def main():
+        async with cluster(tmp_path, settings=LOG_ONLY) as members:
+            await form_cluster(members, old)
+            for changed in (new, old):
+                await deploy(members, "c", changed.Shop())
+                for name, app in [("a", old), ("c", changed)]:
+                    result = await members[name].call(app.Shop.place, app.Order(cents=1))
+                    assert result["all"][-1] == app.Order(cents=1)
+            for name in "abc":
+                await members[name].read(vars)
+            assert len({members[name]._driver.parts.applier.checksum for name in "abc"}) == 1
+
+    run(main())
+
+
+def test_call_made_before_the_first_election_keeps_its_signature(tmp_path):
+    app = version(*RETURNS_ORDERS)
+
+    async def main():
+        async with (
+            cluster(tmp_path) as members,
+            Participant(
+                cluster="shop",
+                member="a",
+                members={"a": members.member("a").address},
+                state=app.Shop(),
+                directory=members.directory("a"),
+                settings=LOG_ONLY,
+            ) as shop,
+        ):
+            await trade(shop, app)
+        changed = version(*RETURNS_ORDERS, *NEW_FIELD, "copies: int = 1", "copies: int = 2")
+        assert await reopen(tmp_path, changed.Shop()) == TRADED
+
+    run(main())
+
+
+def test_signatures_do_not_count_towards_the_size_of_a_batch(tmp_path):
+    change, settings = ["place", [{"cents": 1}], {}], replace(STEADY, max_change_bytes=4096)
+
+    async def main():
+        async with cluster(tmp_path, "a", state=version().Shop(), settings=settings) as members:
+            assert await members["a"].submit_all([change] * 150) == [None] * 150
+            with pytest.raises(InvalidChangeError, match="max_change_bytes"):
+                await members["a"].submit_all([change] * 300)
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    "constant",
+    [
+        "datetime.timedelta(days=#)",
+        "functools.cache(lambda: #)",
+        "functools.partial(round, ndigits=#)",
+        "re.compile('#')",
+        "{('a', #)}",
+        "collections.defaultdict(lambda: #)",
+        "collections.deque(maxlen=#)",
+        "collections.namedtuple('Fees', 'card')(#)",
+        "msgspec.defstruct('Fees', ['card'], module=__name__)(#)",
+        "msgspec.defstruct('Fees', [('card', int, #)], module=__name__)",
+        "pydantic.create_model('Fees', card=(int, #))",
+    ],
+)
+def test_fingerprint_covers_common_constants(constant):
+    first, again, second = (
+        fingerprint(version(*IMPORTS, "FEE = 1", f"FEE = {constant}", "#", digit).Shop())
+        for digit in "112"
+    )
+    assert first == again != second
+
+
+def test_snapshot_finds_an_enum_whose_module_was_renamed(monkeypatch):
+    def application(module):
+        app = version(
+            *IMPORTS, "FEE = 1", f"Wrap = enum.StrEnum('Wrap', 'gift', module={module!r})"
+        )
+        monkeypatch.setitem(sys.modules, module, app)
+        return app
+
+    old, new = application("shop_script"), application("shop_package")
+    before, after = old.Shop(), new.Shop()
+    before.orders.append(old.Order(1, old.Wrap.gift))
+    snapshot = before.snapshot()
+    monkeypatch.delitem(sys.modules, "shop_script")
+    after.install(io.BytesIO(snapshot))
+    assert after.orders[0].note is new.Wrap.gift
