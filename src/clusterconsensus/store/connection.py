@@ -23,6 +23,7 @@ from clusterconsensus.store.atomic.operations import (
 from clusterconsensus.store.atomic.validation import check_atomic
 from clusterconsensus.store.errors import UnsupportedOperationError
 from clusterconsensus.store.keeper import LeaseKeeper
+from clusterconsensus.store.lag import LagDetector
 from clusterconsensus.store.operations import Change, Event, Range, RangeResult, Result
 
 ValueT = TypeVar("ValueT")
@@ -62,6 +63,7 @@ class Connection(ABC):
         )
         self.leases = self._keeper.granted
         """The leases that this object keeps alive, by id."""
+        self._lag = LagDetector()
         self._spawned: dict[asyncio.Task[Any], None] = {}
         self._fallback_mutexes: Mutexes = WeakValueDictionary()
         self._recipe_state: WeakValueDictionary[object, Any] = WeakValueDictionary()

@@ -244,6 +244,7 @@ class StoreOnParticipant(BaseStore):
 
     def _acknowledged(self, result: Result) -> Result:
         self._acknowledged_revision = max(self._acknowledged_revision, result.revision)
+        self._lag.observe(self._acknowledged_revision, self.state.space.revision, self._clock())
         return result
 
     async def ask_all(

@@ -288,9 +288,20 @@ def draw(
         burst=rng.choice((1, 2, 5, 20)),
         settings=settings,
     )
-    if kind in RECIPES:  # the recipe's programs supply the load
-        return msgspec.structs.replace(plan, clients=1, pause_seconds=0.5, burst=2)
-    return plan
+    return _for_store(plan) if kind in RECIPES else plan
+
+
+def _for_store(plan: Plan) -> Plan:
+    """Adapt a plan to a store, whose snapshots are larger and whose programs supply the load."""
+    settings = msgspec.structs.replace(
+        plan.settings,
+        snapshot_entries=max(80, plan.settings.snapshot_entries),
+        snapshot_log_bytes=1024 * KIB,
+        chunk_bytes=16 * KIB,
+        # Renewals never stop, so a slow transfer finishes only if the master keeps the log for it.
+        max_kept_log_entries=10_000,
+    )
+    return msgspec.structs.replace(plan, clients=1, pause_seconds=0.5, burst=2, settings=settings)
 
 
 def _with_snapshots(seed: int, names: tuple[str, ...], settings: Settings) -> Settings:

@@ -114,7 +114,7 @@ def run(
     world = World(plan.seed)
     cluster = Cluster(world, work.make_state, plan.settings, work.codec, recorder)
     cluster.uses_leases = plan.settings.lease_reads or "settings" in plan.faults
-    cluster.network.check = check_of(plan.seed)
+    cluster.network.check = None if isinstance(work, StoreWorkload) else check_of(plan.seed)
     trial = Trial(world, cluster, plan, work)
     violation: Violation | None = None
     began = time.perf_counter()

@@ -28,7 +28,12 @@ from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.lease import Lease
 from clusterconsensus.store.operations import Event, Range
 from clusterconsensus.store.recipes.wait_queue import wait_until_admitted
-from clusterconsensus.store.recipes.waiting import Deadline, first_of, next_change, read_at_least
+from clusterconsensus.store.recipes.waiting import (
+    Deadline,
+    first_of,
+    next_change_or_lag,
+    read_at_least,
+)
 
 CHECK_SECONDS = 1.0
 """How often a consumer that is not first looks for unclaimed entries."""
@@ -180,6 +185,8 @@ class Consumer:
             async with alarm:
                 while not view.unclaimed:
                     wake_at(view.due)
-                    if await next_change(self._store, keys.top, end, view.revision, frees_entry):
+                    if await next_change_or_lag(
+                        self._store, keys.top, end, view.revision, frees_entry
+                    ):
                         return
                     view = await self._view()

@@ -14,7 +14,7 @@ from clusterconsensus.store.errors import KeyNotFoundError, LeaseLostError, Leas
 from clusterconsensus.store.keeper import CLOSED
 from clusterconsensus.store.lease import BRIEF_SECONDS, Lease
 from clusterconsensus.store.operations import Range
-from clusterconsensus.store.recipes.waiting import any_deletion, next_change, read_at_least
+from clusterconsensus.store.recipes.waiting import any_deletion, next_change_or_lag, read_at_least
 
 logger = logging.getLogger("clusterconsensus.store")
 
@@ -121,7 +121,7 @@ def monitor_key(store: KeyStore, lease: Lease, key: bytes, written: int) -> None
     async def monitor() -> None:
         revision = written
         try:
-            while not await next_change(store, key, b"", revision, any_deletion):
+            while not await next_change_or_lag(store, key, b"", revision, any_deletion):
                 [found] = await read_at_least(store, [Range(key, keys_only=True)], 0)
                 if not found.kvs or found.kvs[0].create_revision > written:
                     break

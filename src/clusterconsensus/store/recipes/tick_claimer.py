@@ -41,7 +41,8 @@ from clusterconsensus.store.recipes.waiting import (
     first_of,
     is_transient,
     may_pass,
-    next_change,
+    next_change_or_lag,
+    read_current,
 )
 
 logger = logging.getLogger("clusterconsensus.store")
@@ -184,7 +185,7 @@ class TickClaimer:
 
     async def _read(self, timeout: float | None) -> tuple[ScheduleRecord, int, int]:
         """Return the record, the revision of its last change, and the store's revision."""
-        found = await self._store.ask(Range(self._key), timeout=timeout)
+        [found] = await read_current(self._store, [Range(self._key)], timeout)
         if not found.kvs:
             return ScheduleRecord(), 0, found.revision
         return parse_record(found.kvs[0]), found.kvs[0].mod_revision, found.revision
@@ -258,7 +259,7 @@ class TickClaimer:
         async with asyncio.timeout(deadline.request_timeout):
             await first_of(
                 wait_until_admitted(self._store, waiter, position),
-                next_change(self._store, self._key, b"", revision),
+                next_change_or_lag(self._store, self._key, b"", revision),
             )
 
     def _tick(self, record: ScheduleRecord, previous: float, lease: Lease) -> Tick:

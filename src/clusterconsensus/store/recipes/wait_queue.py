@@ -21,7 +21,7 @@ from clusterconsensus.store.operations import KeyValue, Range, SortOrder, SortTa
 from clusterconsensus.store.recipes.waiting import (
     any_deletion,
     first_of,
-    next_change,
+    next_change_or_lag,
     read_at_least,
 )
 
@@ -69,9 +69,9 @@ async def _blocker_leaves(store: KeyStore, waiter: Enqueue, position: Position) 
         return after
     if waiter.limit > len(position.blockers):  # too many to watch one by one
         end = end_of_directory(waiter.prefix)
-        return await next_change(store, waiter.prefix, end, after, any_deletion)
+        return await next_change_or_lag(store, waiter.prefix, end, after, any_deletion)
     return await first_of(
-        *(next_change(store, key, b"", after, any_deletion) for key in position.blockers)
+        *(next_change_or_lag(store, key, b"", after, any_deletion) for key in position.blockers)
     )
 
 

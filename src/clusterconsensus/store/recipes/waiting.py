@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from clusterconsensus.errors import ConsensusError, Outcome
+from clusterconsensus.errors import ConsensusError, OutcomeUnknownError, ReadFailedError
 from clusterconsensus.store.arguments import wait_timeout
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import CompactedError, LeaseLostError, QuotaExceededError
@@ -92,6 +93,37 @@ async def next_change(
         await watch.aclose()
 
 
+async def next_change_or_lag(
+    store: KeyStore,
+    key: bytes,
+    end: bytes,
+    after: int,
+    wanted: Callable[[tuple[Event, ...]], bool] = bool,
+) -> int:
+    """Like ``next_change``, but also return 0 if this member is too far behind to see the event.
+
+    For waits that hold a lease. The caller must then read with one of the functions below.
+    """
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(None) as timeout:
+            with store._lag.expiring(timeout):
+                return await next_change(store, key, end, after, wanted)
+    return 0
+
+
+async def read_current(
+    store: KeyStore, ranges: list[Range], timeout: float | None = None
+) -> list[RangeResult]:
+    """Read ranges linearizably. A lagging member has the master read them, in a transaction."""
+    if not store._lag.is_lagging:
+        return await store.ask_all(ranges, timeout=timeout)
+    try:
+        result = await store.transaction((), ranges, timeout=timeout)
+    except OutcomeUnknownError as error:
+        raise ReadFailedError(f"the read through the master failed: {error}") from error
+    return [each for each in result.responses if isinstance(each, RangeResult)]
+
+
 async def read_at_least(store: KeyStore, ranges: list[Range], revision: int) -> list[RangeResult]:
     """Read ranges at ``revision`` or later, or linearizably if it is 0. Retry during outages."""
     while True:
@@ -100,7 +132,7 @@ async def read_at_least(store: KeyStore, ranges: list[Range], revision: int) -> 
                 found = await store.ask_all(ranges, consistency="local")
                 if found[0].revision >= revision:
                     return found
-            return await store.ask_all(ranges)
+            return await read_current(store, ranges)
         except ConsensusError as error:
             if not error.retryable:
                 raise

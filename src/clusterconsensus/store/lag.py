@@ -1,0 +1,46 @@
+"""Detects that a member's own copy of the store has fallen behind its acknowledged changes.
+
+A member with a hung disk, or one that is receiving a snapshot, still forwards changes to the
+master. Its waiters therefore keep their leases, while its watches miss the release that they wait
+for. To avoid blocking every later waiter in the cluster, they poll the master until the member has
+caught up (T7). The responses to their renewals drive the polling, so it needs no timer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+
+LAG_SECONDS = 1.0
+"""How long an acknowledged revision may stay unapplied, and the least time between two polls."""
+
+
+class LagDetector:
+    """The lag of one store object. A remote client never lags, because it changes members."""
+
+    def __init__(self) -> None:
+        self.is_lagging = False
+        self._awaited = 0
+        """An acknowledged revision that the member should apply."""
+        self._awaited_since = 0.0
+        self._waits: dict[asyncio.Timeout, None] = {}
+
+    def observe(self, acknowledged: int, applied: int, now: float) -> None:
+        """Compare the highest acknowledged revision with the member's own, after each response."""
+        if applied >= self._awaited:
+            self.is_lagging, self._awaited, self._awaited_since = False, acknowledged, now
+        elif now - self._awaited_since >= LAG_SECONDS:
+            self.is_lagging, self._awaited_since = True, now
+            waits, self._waits = self._waits, {}
+            for timeout in waits:
+                timeout.reschedule(asyncio.get_running_loop().time())
+
+    @contextlib.contextmanager
+    def expiring(self, timeout: asyncio.Timeout) -> Iterator[None]:
+        """Make an active timeout expire when it is time to poll."""
+        self._waits[timeout] = None
+        try:
+            yield
+        finally:
+            self._waits.pop(timeout, None)

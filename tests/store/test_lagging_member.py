@@ -1,0 +1,78 @@
+"""A member that cannot apply the log can still renew leases through the master.
+
+Its waiters therefore keep their places, and must not block everyone after them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+import pytest
+
+from clusterconsensus import Settings
+from clusterconsensus.simulation import Cluster, World
+from clusterconsensus.simulation.recipes.processes import MemberProcess
+from clusterconsensus.store import LeaseLostError
+from clusterconsensus.store.codec import StoreCodec
+from clusterconsensus.store.state import StoreState
+
+
+def simulate(scenario):
+    """Run a scenario with the stores of the master and of a follower whose disk hangs."""
+    cluster = Cluster(World(1), StoreState, Settings(segment_bytes=65536), StoreCodec())
+
+    async def main():
+        await cluster.found("abc")
+        a, b, _ = cluster.machines.values()
+        master, lagging = (MemberProcess(each, Random(each.id)).store for each in (a, b))
+        await a.ask(lambda _: master.start())
+        await b.ask(lambda _: lagging.start())
+        await b.ask(lambda _: lagging.counter("opens the session").add())
+        b.disk_hangs = True
+        await scenario(
+            lambda work: a.ask(lambda _: work(master)), lambda work: b.ask(lambda _: work(lagging))
+        )
+        assert lagging.state.space.revision < master.state.space.revision
+
+    cluster.run(main(), until=30)
+
+
+def test_waiter_on_lagging_member_acquires_in_order_and_unblocks_its_successor():
+    tokens = []
+
+    async def hold(store):
+        async with store.lock("L", ttl=4) as lock:
+            tokens.append(lock.token)
+            await asyncio.sleep(3)
+            tokens.append(lock.token)
+
+    async def scenario(on_master, on_lagging):
+        holders = []
+        for run in (on_master, on_lagging, on_master):
+            holders.append(run(hold))
+            await asyncio.sleep(0.1)
+        await asyncio.gather(*holders)
+
+    simulate(scenario)
+    assert tokens == sorted(tokens)
+    assert len(set(tokens)) == 3
+
+
+def test_holder_on_lagging_member_is_interrupted_when_its_key_is_deleted():
+    keys = []
+
+    async def hold(store):
+        async with store.lock("L", ttl=4) as lock:
+            keys.append(lock.key)
+            await asyncio.Event().wait()
+
+    async def scenario(on_master, on_lagging):
+        holder = on_lagging(hold)
+        await asyncio.sleep(5)
+        assert not holder.done()
+        await on_master(lambda store: store.delete(keys[0]))
+        with pytest.raises(LeaseLostError, match="deleted"):
+            await holder
+
+    simulate(scenario)
