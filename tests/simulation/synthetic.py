@@ -95,7 +95,7 @@ def lost_write() -> Recording:
     recorder.span_ends(2.345, "m1", "candidate")
     recorder.span_begins(2.345, "m1", "master", "3:m1")
     number = recorder.sent(
-        2.35, "accept", "m1", "m3", "Accept 3:m1 round 1 behind 11@2:m2 [12@3:m1 noop] commit 11"
+        2.35, "accept", "m1", "m3", "Accept 3:m1 round 1 after 11@2:m2 [12@3:m1 noop] commit 11"
     )
     recorder.arrived(number, 2.358)
     recorder.mark(2.36, "m3", "cut_log", "cuts 12@2:m2 transfer 30 from A to B")

@@ -18,7 +18,7 @@ from clusterconsensus.store.codec import StoreCodec
 from clusterconsensus.store.state import StoreState
 
 
-def simulate(scenario):
+def simulate(scenario, hangs_after=0.0):
     """Run a scenario with the stores of the master and of a follower whose disk hangs."""
     cluster = Cluster(World(1), StoreState, Settings(segment_bytes=65536), StoreCodec())
 
@@ -29,7 +29,7 @@ def simulate(scenario):
         await a.ask(lambda _: master.start())
         await b.ask(lambda _: lagging.start())
         await b.ask(lambda _: lagging.counter("opens the session").add())
-        b.disk_hangs = True
+        cluster.world.outside.call_later(hangs_after, setattr, b, "disk_hangs", True)
         await scenario(
             lambda work: a.ask(lambda _: work(master)), lambda work: b.ask(lambda _: work(lagging))
         )
@@ -76,3 +76,19 @@ def test_holder_on_lagging_member_is_interrupted_when_its_key_is_deleted():
             await holder
 
     simulate(scenario)
+
+
+def test_party_on_lagging_member_passes_a_double_barrier():
+    entered = []
+
+    async def meet(store):
+        async with store.double_barrier("B", 2, store.participant.member.id, ttl=4):
+            entered.append(store)
+
+    async def scenario(on_master, on_lagging):
+        first = on_lagging(meet)
+        await asyncio.sleep(0.1)
+        await asyncio.gather(first, on_master(meet))
+
+    simulate(scenario, hangs_after=0.05)
+    assert len(entered) == 2

@@ -140,7 +140,7 @@ def describe(message: Message, show: Show = plain) -> str:
             return f"PromisePart {message.ballot} {_entries(message.entries, show)}{more}"
         case Accept():
             return (
-                f"Accept {message.ballot} round {message.round} behind {message.previous} "
+                f"Accept {message.ballot} round {message.round} after {message.previous} "
                 f"{_entries(message.entries, show)} commit {message.commit}"
             )
         case Accepted():
@@ -151,7 +151,7 @@ def describe(message: Message, show: Show = plain) -> str:
         case Reject():
             return (
                 f"Reject {message.ballot} {message.refusal.name}, promised {message.promised}, "
-                f"behind {message.previous_seq} hint {message.hint}"
+                f"after {message.previous_seq} hint {message.hint}"
             )
         case _:
             return _describe_request(message, show)

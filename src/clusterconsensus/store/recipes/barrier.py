@@ -24,7 +24,14 @@ from clusterconsensus.store.operations import (
     Range,
 )
 from clusterconsensus.store.recipes.group import Presence
-from clusterconsensus.store.recipes.waiting import Deadline, any_deletion, first_of, next_change
+from clusterconsensus.store.recipes.waiting import (
+    Deadline,
+    any_deletion,
+    first_of,
+    next_change,
+    next_change_or_lag,
+    read_current,
+)
 
 
 class Barrier:
@@ -162,7 +169,10 @@ class DoubleBarrier:
             # The last party to arrive begins the round. After rejoining, that may be this one.
             async with deadline.limit():
                 await first_of(
-                    *(next_change(store, key, b"", revision) for key in (self._ready, self._key))
+                    *(
+                        next_change_or_lag(store, key, b"", revision)
+                        for key in (self._ready, self._key)
+                    )
                 )
 
     async def _wait_for_end(self, own_round: int, deadline: Deadline) -> None:
@@ -173,13 +183,15 @@ class DoubleBarrier:
             # On average, half of the parties leave before a random one does.
             other = self._store.chance.choice([kv for kv in parties if kv.create_revision < began])
             async with deadline.limit():
-                await next_change(self._store, other.key, b"", revision, any_deletion)
+                await next_change_or_lag(self._store, other.key, b"", revision, any_deletion)
 
     async def _read(self, timeout: float | None) -> tuple[int, list[KeyValue], int]:
         """Return the current round (0 if none), the parties, and the revision of that view."""
         prefix = self._prefix
-        ready, present = await self._store.ask_all(
-            [Range(self._ready), Range(prefix, end_of_directory(prefix))], timeout=timeout
+        ready, present = await read_current(
+            self._store,
+            [Range(self._ready), Range(prefix, end_of_directory(prefix))],
+            timeout=timeout,
         )
         parties = [
             kv

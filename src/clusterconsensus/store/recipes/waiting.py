@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from clusterconsensus.errors import ConsensusError, OutcomeUnknownError, ReadFailedError
+from clusterconsensus.errors import ConsensusError, Outcome, OutcomeUnknownError, ReadFailedError
 from clusterconsensus.store.arguments import wait_timeout
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import CompactedError, LeaseLostError, QuotaExceededError
