@@ -6,7 +6,7 @@ import random
 import pytest
 
 from clusterconsensus import ParticipantClosedError, ReadFailedError
-from clusterconsensus.store import CostLimitError, StaleWatchError
+from clusterconsensus.store import CostLimitError, StaleWatchError, StoreState
 from clusterconsensus.store.recipes import map_replica
 from tests.store.virtual import at_levels
 
@@ -74,13 +74,13 @@ async def test_mirror_shows_a_real_revision_and_never_understates_staleness(clus
 @at_levels(4)
 async def test_a_short_lived_key_does_not_survive_a_verification(cluster):
     store, values = lagging(cluster, 0.2), cluster.process().map("x", int)
-    mirror, ask = await store.map("x", int).mirror(), store.ask
+    mirror, ask = await store.map("x", int).mirror(), store.ask_all
 
     async def slowly(*arguments, **options):
         await asyncio.sleep(0.3)
         return await ask(*arguments, **options)
 
-    store.ask = slowly
+    store.ask_all = slowly
     await values.set("a", 1)
     await values.delete("a")
     assert await mirror.refresh() == {}
@@ -90,18 +90,18 @@ async def test_a_short_lived_key_does_not_survive_a_verification(cluster):
 async def test_a_large_map_is_loaded_in_pages_of_one_revision(cluster, monkeypatch):
     monkeypatch.setattr(map_replica, "PAGE_KEYS", 10)
     store, values = cluster.process(), cluster.process().map("x", int)
-    ask = store.ask
+    ask = store.ask_all
     for key in "abc":
         await values.set(key, 0)
 
-    async def limited(question, **options):
-        if question.limit > 1 or question.min_mod_revision:
+    async def limited(ranges, **options):
+        if ranges[0].limit > 1 or ranges[0].min_mod_revision:
             raise CostLimitError("too large")
-        found = await ask(question, **options)
+        found = await ask(ranges, **options)
         await values.set("c", 1)
         return found
 
-    store.ask = limited
+    store.ask_all = limited
     mirror = await store.map("x", int).mirror()
     assert mirror == {"a": 0, "b": 0, "c": 0}
     assert (await mirror.refresh())["c"] == 1
@@ -142,3 +142,19 @@ async def test_mirror_lifecycle(cluster):
     assert not len(cluster.state.watches)
     with pytest.raises(ParticipantClosedError):
         mirror.get("a")
+
+
+@at_levels(4)
+async def test_mirror_notices_older_values_at_a_later_revision(cluster):
+    """That is how a store looks after a restore from a backup."""
+    store = cluster.process()
+    values = store.map("x", int)
+    await values.set("a", 1)
+    await values.set("a", 2)
+    mirror = await values.mirror()
+    cluster.state = StoreState()
+    await values.set("a", 1)
+    for _ in range(3):
+        await store.put("other", "")
+    await asyncio.sleep(3)
+    assert mirror == {"a": 1}

@@ -11,6 +11,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable
 from enum import Enum
+from operator import itemgetter
 from typing import Generic, TypeVar
 
 from clusterconsensus.errors import ConsensusError
@@ -115,14 +116,19 @@ class MapReplica(Generic[ValueT]):
         newer = Range(
             self._prefix, self._end, 1, keys_only=True, min_mod_revision=self.revision + 1
         )
+        # A restore from a backup can bring older values back, which the latest write reveals.
+        key, written = max(self._revisions.items(), key=itemgetter(1), default=(self._prefix, 0))
         try:
-            found = await self._store.ask(newer, timeout=deadline.request_timeout)
+            found, latest = await self._store.ask_all(
+                [newer, Range(key, keys_only=True)], timeout=deadline.request_timeout
+            )
         except CostLimitError:  # too many keys for one request
             await self._load(deadline)
             return True
         self._awaited = found.revision, sent
+        has_latest = written == (latest.kvs[0].mod_revision if latest.kvs else 0)
+        is_unchanged = has_latest and not found.kvs and found.count == count
         # Meanwhile the watch may have added a key that is deleted again in ``found``.
-        is_unchanged = not found.kvs and found.count == count
         if self.revision >= found.revision or (is_unchanged and count == len(self._revisions)):
             self._apply(found.revision, ())
             return True
