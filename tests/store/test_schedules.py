@@ -71,6 +71,16 @@ async def test_a_long_job_delays_the_next_and_ticks_coalesce(cluster):
     await stop(*runners.tasks)
 
 
+@at_levels(4)
+async def test_breaking_a_stuck_job_starts_the_latest_tick(cluster):
+    runners = Runners(cluster, seconds=1000)
+    await at(250)
+    await runners.latest.delete(b"schedule/x/%016x" % runners.ticks[0]._lease.id)
+    await at(260)
+    assert runners.runs == [(60, 60), (240, 250)]
+    await stop(*runners.tasks)
+
+
 @pytest.mark.parametrize(("lateness", "late"), [(None, [(240, 270)]), (31, [(240, 270)]), (29, [])])
 @at_levels(3, 4)
 async def test_only_the_latest_missed_tick_runs(cluster, lateness, late):
@@ -195,6 +205,7 @@ async def test_callers_with_skewed_clocks_share_a_period(cluster):
         return tick and due(tick)
 
     assert await call(30) == 0
+    assert await call(52) is None
     assert await asyncio.gather(call(57), call(58), call(62)) == [60, None, None]
     assert await asyncio.gather(call(119), call(123)) == [120, None]
     long = asyncio.create_task(call(180, seconds=70))

@@ -47,7 +47,8 @@ class ScheduleActors(RecipeActors):
                         async for tick in ticks:
                             await self._work(process, tick, rng)
             except ConsensusError as error:
-                if isinstance(process, ClientProcess) and not process.is_closing:
+                has_choice = isinstance(process, ClientProcess) and len(process.addresses) > 1
+                if has_choice and not process.is_closing:
                     self.stuck("T7", f"the loop on {process} ended with {error!r}")
                 raise  # a member can be removed or stopped
             finally:

@@ -7,7 +7,13 @@ import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from clusterconsensus.errors import ConsensusError, Outcome, OutcomeUnknownError, ReadFailedError
+from clusterconsensus.errors import (
+    ConsensusError,
+    Outcome,
+    OutcomeUnknownError,
+    ReadFailedError,
+    WrongClusterError,
+)
 from clusterconsensus.store.arguments import wait_timeout
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import CompactedError, LeaseLostError, QuotaExceededError
@@ -31,7 +37,8 @@ def is_transient(error: ConsensusError) -> bool:
 
 def may_pass(error: ConsensusError) -> bool:
     """Return whether a background loop should start over after an error."""
-    return is_transient(error) or isinstance(error, LeaseLostError | QuotaExceededError)
+    passing = (LeaseLostError, QuotaExceededError, WrongClusterError)  # the last after a restore
+    return is_transient(error) or isinstance(error, passing)
 
 
 class Deadline:
