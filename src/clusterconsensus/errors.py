@@ -156,7 +156,8 @@ class DeniedError(ConsensusError):
 class WrongClusterError(ConsensusError):
     """A client reached a cluster with another id than the one it was using, as after a restore.
 
-    Nothing was done. What the client has read or holds may not exist there: create a new client.
+    Nothing was done. What the client has read or holds may not exist there. After a restore, its
+    later calls use the restored cluster; for any other cluster, create a new client.
     """
 
     code = "wrong_cluster"

@@ -530,6 +530,30 @@ async def etcd_json() -> AsyncIterator[Target]:
     yield Target(feed_json, JSON_SAMPLES)
 
 
+@asynccontextmanager
+async def responses() -> AsyncIterator[Target]:
+    """An HTTP response to a client."""
+    from tests.fuzz.store import RESPONSES, feed_response
+
+    yield Target(lambda data: feed_response(data, Deaf()), RESPONSES)
+
+
+@asynccontextmanager
+async def store_frames() -> AsyncIterator[Target]:
+    """A store's binary response or watch stream."""
+    from tests.fuzz.store import FRAMES, feed_frames
+
+    yield Target(feed_frames, FRAMES)
+
+
+@asynccontextmanager
+async def store_snapshot() -> AsyncIterator[Target]:
+    """A store's snapshot, in both formats."""
+    from tests.fuzz.store import feed_snapshot, snapshots
+
+    yield Target(feed_snapshot, snapshots())
+
+
 TARGETS: dict[str, Callable[[], AbstractAsyncContextManager[Target]]] = {
     made.__name__: made
     for made in (
@@ -548,5 +572,8 @@ TARGETS: dict[str, Callable[[], AbstractAsyncContextManager[Target]]] = {
         requests,
         etcd,
         etcd_json,
+        responses,
+        store_frames,
+        store_snapshot,
     )
 }

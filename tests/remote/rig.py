@@ -116,7 +116,7 @@ class Rig:
         self.network = Network(self.world, self.rng, Trace(None, lambda: self.world.now))
         self.stores, self.stack = {}, AsyncExitStack()
 
-    async def cluster(self, names, *, legacy=False):
+    async def cluster(self, names, *, legacy=False, **settings):
         """Start members. With ``legacy`` they offer only the protocol of feature level 3."""
         loop = self.world.outside
         for name in names:
@@ -128,7 +128,7 @@ class Rig:
                 state=state,
                 codec=StoreCodec(),
                 directory="/data",
-                settings=Settings(segment_bytes=65536, snapshot_on_close=False),
+                settings=Settings(segment_bytes=65536, snapshot_on_close=False, **settings),
                 transport=self.network.transport(loop, f"{name}:1"),
                 environment=Environment(
                     files=Disk(),

@@ -17,6 +17,7 @@ from clusterconsensus.errors import (
     SessionExpiredError,
     WrongClusterError,
 )
+from clusterconsensus.participant.client_handler import ParticipantClientHandler
 from clusterconsensus.store.errors import (
     FutureRevisionError,
     LeaseNotFoundError,
@@ -31,6 +32,7 @@ from clusterconsensus.store.operations import (
     RangeResult,
     RenewLease,
 )
+from clusterconsensus.transport.responder import Caller
 from tests.remote.rig import simulate, take
 
 both_protocols = pytest.mark.parametrize("legacy", [False, True])
@@ -335,5 +337,23 @@ def test_concurrent_first_calls_agree_on_one_cluster():
         client.route = lambda _: next(routes)
         results = await asyncio.gather(client.range(), client.range(), return_exceptions=True)
         assert len({each.kvs for each in results if not isinstance(each, WrongClusterError)}) == 1
+
+    simulate(main)
+
+
+@both_protocols
+def test_custom_transports_and_bare_participants_check_the_content_too(legacy):
+    async def main(rig):
+        [store] = await rig.cluster("a", legacy=legacy)
+        handler = ParticipantClientHandler(store.participant)
+        writer = Caller("", frozenset({Permission.SUBMIT}))
+        await handler.respond(calls.Submit(changes=[Put(b"k")]), writer)
+        for call in (
+            handler.answer(calls.Submit(changes=[["announce", "a"]])),
+            handler.respond(calls.Submit(changes=[Put(b"k", want_previous=True)]), writer),
+            handler.respond(calls.Read(question=Range(b"k")), writer),
+        ):
+            with pytest.raises(DeniedError):
+                await call
 
     simulate(main)

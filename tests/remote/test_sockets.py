@@ -128,8 +128,12 @@ def test_streams_under_another_server_end_regularly_and_are_resumed(tmp_path, mo
         ),
         (b"HTTP/1.1 200 OK\r\nX: " + b"x" * 70_000, "bytes of headers"),
         (b"hello\r\n", "a port for clients?"),
+        (b"HTTP/1.1 100 Continue\r\n\r\n", "closed the connection"),
+        (b"HTTP/1.0 202 Accepted\r\n\r\nqueued", "queued"),
+        (b"HTTP/1.0 200 OK\r\n\r\n<html>", "invalid character (byte 0)"),
+        (b"HTTP/1.0 200 OK\r\n\r\n[7", "truncated"),
     ],
-    ids=range(7),
+    ids=range(11),
 )
 def test_unusual_responses_are_read_or_rejected(response, expected):
     async def main():
@@ -145,6 +149,27 @@ def test_unusual_responses_are_read_or_rejected(response, expected):
             [result] = await asyncio.gather(client.call(calls.Elect()), return_exceptions=True)
         assert str(result).rpartition(": ")[2].endswith(expected)
         assert result == 7 or isinstance(result, OutcomeUnknownError)
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    "response", [b"200 OK\r\n\r\n{}", b"429 Busy\r\n\r\n", b"408 Late\r\n\r\n"]
+)
+def test_an_address_that_is_answered_by_a_proxy_is_skipped(tmp_path, response):
+    async def main():
+        async def reply(reader, writer):
+            await reader.readuntil(b"}")
+            writer.write(b"HTTP/1.0 " + response)
+            writer.close()
+
+        async with (
+            served(tmp_path) as (_, admin),
+            await asyncio.start_server(reply, "127.0.0.1", 0) as proxy,
+        ):
+            addresses = [f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}", admin.address]
+            async with StoreClient(addresses, timeout=PATIENCE) as client:
+                assert await client.put("k", "") == 2
 
     run(main())
 
@@ -173,7 +198,7 @@ def test_http_clients_that_do_not_read_are_dropped_above_the_budget(tmp_path, mo
     run(main())
 
 
-def test_the_grpc_port_has_the_same_guards(tmp_path):
+def test_the_grpc_port_has_the_same_guards(tmp_path, monkeypatch):
     async def main():
         address = f"127.0.0.1:{free_port()}"
         async with (
@@ -192,6 +217,13 @@ def test_the_grpc_port_has_the_same_guards(tmp_path):
             with pytest.raises(grpc.RpcError, match="FAILED_PRECONDITION"):
                 await stub.Read(read, metadata=[("clusterconsensus-cluster-id", "another")])
             assert msgspec.json.decode((await stub.Read(read)).answer)["kvs"][0]["key"] == "aw=="
+            monkeypatch.setattr(unread, "MAX_BYTES", 2**20)
+            look = pb.SubmitRequest(
+                cluster="store", changes=[f'["transaction",[],[{read.question}]]']
+            )
+            for method, request in ((stub.Read, read), (stub.Submit, look)):
+                with pytest.raises(grpc.RpcError, match="limit of 1048576 bytes"):
+                    await method(request)
 
     run(main())
 

@@ -12,6 +12,7 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.store.errors import (
     CompactedError,
+    InvalidOperationError,
 )
 from clusterconsensus.store.operations import (
     Follow,
@@ -234,5 +235,65 @@ def test_heartbeats_do_not_advance_a_watch_that_the_member_has_not_received():
         revision = await store.put("k", "")
         assert (await asyncio.wait_for(anext(client.watch("k", revision=1)), 5))[0] == revision
         first.cancel()
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("addresses", ["a", "abc"])
+def test_watches_work_behind_a_proxy_that_buffers_responses(addresses):
+    async def main(rig):
+        store, *_ = await rig.cluster(addresses)
+        client = await rig.client(addresses)
+        client.fault = lambda exchange: exchange.verb == "watch" and "unanswered"
+        watch = client.watch("k")
+        assert await client.put("k", "") == (await anext(watch))[0]
+        await asyncio.sleep(5)
+        for _ in range(10):
+            async with asyncio.timeout(0.2):
+                assert await store.put("k", "") == (await anext(watch))[0]
+            await asyncio.sleep(0.7)
+
+    simulate(main)
+
+
+def test_a_watch_with_an_extreme_revision_does_not_disturb_the_stream():
+    async def main(rig):
+        await rig.cluster("a")
+        client = await rig.client()
+        for revision in (2**64, 2.0):
+            with pytest.raises(InvalidOperationError):
+                client.watch("k", revision=revision)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(client.watch("k", revision=2**63)), 3)
+        assert client.sent == {"watch": 1}
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("compact", [False, True])
+def test_a_watch_has_no_gap_when_its_member_installs_a_snapshot(compact):
+    async def main(rig):
+        a, _, c = await rig.cluster(
+            "abc", keep_log_entries=1, keep_log_bytes=1, max_kept_log_entries=1
+        )
+        await a.participant.transfer_master("a")
+        client, space = await rig.client("c"), c.state.space
+        watch = client.watch("k")
+        assert await client.put("k", "") == (await anext(watch))[0]
+        rig.isolate("c")
+        revisions = []
+        for _ in range(4):
+            revisions.append(await a.put("k", bytes(70_000)))
+            if compact:
+                await a.compact(revisions[-1])
+            await a.participant.snapshot()
+        rig.network.cuts.clear()
+        revisions.append(await c.put("k", ""))
+        if compact:
+            with pytest.raises(CompactedError):
+                await anext(watch)
+        else:
+            assert [revision for revision, _ in await take(watch, 5)] == revisions
+        assert c.state.space is not space
 
     simulate(main)

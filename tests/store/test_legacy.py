@@ -2,6 +2,7 @@
 
 import io
 import tracemalloc
+from contextlib import suppress
 
 import pytest
 
@@ -90,3 +91,16 @@ def test_snapshot_keeps_the_old_format_while_older_members_may_read_it():
     copy = reloaded(state)
     assert (copy.leases, copy.quota_bytes) == (state.leases, state.quota_bytes)
     assert copy.space.history[-1][1][0].kv is copy.space.keys.get(b"a")
+
+
+def test_batch_with_thousands_of_large_results_is_applied_with_few_of_them():
+    state, returned = StoreState(), 0
+    state.apply(Put(b"k", bytes(1_000_000)), OLD)
+    change = Transaction((), (Range(b"k"), Put(b"x")))
+    for position in range(3_000):
+        with suppress(ResultTooLargeError):
+            state.apply(change, Context(1, position, 0.0, 1, level=3, position=position))
+            returned += 1
+    assert 256 < returned < 275
+    assert state.query(Range(b"x")).kvs[0].version == 3_000
+    assert state.apply(change, OLD).succeeded

@@ -171,3 +171,27 @@ def test_permissions_follow_from_what_a_request_does(operation, expected):
 def test_clients_may_not_submit_the_changes_of_members(change):
     with pytest.raises(DeniedError, match="only members"):
         required_permissions(change)
+
+
+def test_a_batch_takes_no_more_work_than_one_change():
+    state = filled(1_000).state
+    change = txn(*[txn(*[txn(compare=(ALL_DELETED,))] * 6)] * 100)
+    state.apply(change, Context(1, 0, 0.0, 1))
+    with pytest.raises(errors.BatchLimitError, match="1000000 steps"):
+        state.apply(change, Context(1, 1, 0.0, 1, position=1))
+
+
+def test_a_plain_delete_has_no_work_limit(monkeypatch):
+    monkeypatch.setattr("clusterconsensus.store.draft.DELETE_STEPS", limits.MAX_STEPS)
+    store = filled(3)
+    assert_refused(store, txn(Delete(b"k", b"l")), errors.CostLimitError, "steps")
+    assert store(Delete(b"k", b"l")).deleted == 3
+
+
+@pytest.mark.parametrize("other", [b"k", b"k5x", b"k999\0"])
+def test_a_large_lease_deletes_only_its_own_keys(other):
+    store = Store()
+    for change in (GrantLease(1, 5), Put(other), *(Put(b"k%d" % n, lease=1) for n in range(1100))):
+        store(change)
+    store(RevokeLease(1))
+    assert [kv.key for kv in store.state.query(ALL).kvs] == [other]

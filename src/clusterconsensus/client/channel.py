@@ -12,7 +12,7 @@ from clusterconsensus.calls import Call
 from clusterconsensus.client.connector import Connector
 from clusterconsensus.client.failover import Answer, Failover
 from clusterconsensus.client.session import ClientSession
-from clusterconsensus.errors import OverloadedError, SettingsError
+from clusterconsensus.errors import OverloadedError, SettingsError, WrongClusterError
 from clusterconsensus.transport.http.paths import JSON_TYPE
 from clusterconsensus.transport.tls import Tls
 
@@ -35,6 +35,7 @@ class Channel:
         random_bits: The source of session names.
         accept: The preferred media type of responses.
         on_replaced: Called when ``failover`` and ``session`` are new: after a fork or a reopening.
+        on_restored: Called when the client moves to a restored cluster.
     """
 
     def __init__(
@@ -49,6 +50,7 @@ class Channel:
         cluster_id: str | None,
         accept: str = JSON_TYPE,
         on_replaced: Callable[[], None] = lambda: None,
+        on_restored: Callable[[WrongClusterError], None] = lambda error: None,
     ) -> None:
         self._addresses = [addresses] if isinstance(addresses, str) else [*dict.fromkeys(addresses)]
         if not self._addresses:
@@ -62,15 +64,17 @@ class Channel:
         self._name = name
         self._accept = accept
         self._on_replaced = on_replaced
+        self._on_restored = None if cluster_id else on_restored
         self._affinity: LoopAffinity | None = None
         self._reset(cluster_id or "")
 
-    def _reset(self, cluster_id: str) -> None:
+    def _reset(self, cluster_id: str, era: int = 0) -> None:
         self._pid = os.getpid()
         connector = self._connect(self._addresses)
         self.failover = Failover(
             connector, self._addresses, self._cluster, cluster_id, self._accept
         )
+        self.failover.era, self.failover.on_restored = era, self._on_restored
         self.session = ClientSession(self.failover, self._name, self._random_bits)
         self._slots = asyncio.Semaphore(MAX_CALLS)
 
@@ -78,7 +82,8 @@ class Channel:
         """Bind the channel to the running event loop. Connections are made on first use."""
         self.check_process()
         if self._affinity is not None and not self.failover.is_open:
-            self._reset(self.failover.cluster_id)  # it is reopened, perhaps in another loop
+            # It is reopened, perhaps in another loop.
+            self._reset(self.failover.cluster_id, self.failover.era)
             self._on_replaced()
         self._affinity = LoopAffinity("this client", "one client for each event loop")
         self.failover.is_open = True
@@ -102,7 +107,7 @@ class Channel:
         parents = self.failover
         inherited.append(self.session)
         self._affinity = None
-        self._reset(parents.cluster_id)
+        self._reset(parents.cluster_id, parents.era)
         self.session.rename()
         self._on_replaced()
         if parents.is_open:

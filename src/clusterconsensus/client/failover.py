@@ -7,10 +7,12 @@ submit without a session, and not a call that is meant for one particular member
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from http import HTTPStatus
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -33,6 +35,8 @@ from clusterconsensus.printable import printable
 from clusterconsensus.transport.http import paths
 from clusterconsensus.transport.http.paths import ClusterInfo
 
+logger = logging.getLogger("clusterconsensus.client")
+
 PAUSE_SECONDS = 0.05
 MAX_PAUSE_SECONDS = 0.25
 """The pause between two rounds over all addresses doubles from the first value to the second."""
@@ -44,6 +48,8 @@ MIN_ELECTION_SECONDS = 0.25
 """Clients assume no shorter election timeout: they may be further away than the members."""
 UPLOAD_BYTES_PER_SECOND = 1024 * 1024
 """A large request extends the patience at this rate."""
+MAX_ERROR_BYTES = 16 * 1024 * 1024
+"""The rest of a longer error response is not read."""
 
 MEMBER_CALLS = (calls.Elect, calls.Snapshot)
 """Calls that act on the member that receives them."""
@@ -51,6 +57,12 @@ MEMBER_ERRORS = (ParticipantClosedError, RemovedError, DivergedError, WrongClust
 """Errors that are permanent for one member, while another may succeed."""
 
 _decode_failure = msgspec.json.Decoder(calls.Failure).decode
+_SHAPES: dict[str, Any] = {"submit": list[dict[str, msgspec.Raw]], "session": int}
+"""The types of JSON responses, as far as the verb determines them."""
+_RESTORED = (
+    "the cluster was restored from a backup or recovered, so what this client has read, written or "
+    "held may be lost; its later calls use the restored cluster"
+)
 
 
 class Answer(NamedTuple):
@@ -83,6 +95,12 @@ class Failover:
         self.connector = connector
         self.addresses = addresses
         self.cluster_id = cluster_id
+        self.era = 0
+        """The highest ``ClusterInfo.era`` that this client's cluster has reported."""
+        self.on_restored: Callable[[WrongClusterError], None] | None = None
+        """Called when the client moves to a restored cluster; None if it must not."""
+        self._foreign: ClusterInfo | None = None
+        """From the latest refusal by a member of another cluster."""
         self.is_open = False
         self.info: ClusterInfo | None = None
         """From the latest successful response."""
@@ -134,6 +152,37 @@ class Failover:
             OutcomeUnknownError: the call was sent, and no response arrived.
         """
         self.check_open()
+        cluster_id = self.cluster_id
+        try:
+            return await self._try_members(call, deadline, patience, idempotent, after_loss)
+        except WrongClusterError:
+            # A lease renewal would hide the error, which the program must see once.
+            if self.cluster_id == cluster_id and not idempotent:
+                self._follow_restore()
+            if cluster_id and self.cluster_id != cluster_id:
+                raise WrongClusterError(_RESTORED) from None
+            raise
+
+    def _follow_restore(self) -> None:
+        """Move to the other cluster if a later restore made it, so that tokens still only grow."""
+        other = self._foreign
+        if other is None or other.era <= self.era or self.on_restored is None:
+            return
+        logger.warning("%s: %s", self._cluster, _RESTORED)
+        self.cluster_id, self.era = other.cluster_id, other.era
+        self.info = self._info_header = None
+        self.on_restored(WrongClusterError(_RESTORED))
+
+    async def _try_members(
+        self,
+        call: Call,
+        deadline: float,
+        patience: float,
+        idempotent: bool,
+        after_loss: Callable[[], Call] | None,
+    ) -> Answer:
+        # All attempts name the same cluster, even if the client moves to a restored one meanwhile.
+        pinned = {paths.CLUSTER_ID_HEADER: self.cluster_id} if self.cluster_id else {}
         verb = paths.VERB_OF[type(call)]
         headers, body = _encode(call)
         clock = asyncio.get_running_loop().time
@@ -154,7 +203,7 @@ class Failover:
                     seconds = limit
                 is_final = False
                 try:
-                    return await self.post(address, verb, headers, body, seconds, deadline)
+                    return await self.post(address, verb, headers | pinned, body, seconds, deadline)
                 except ConnectError as failure:
                     last = failure
                 except ResponseLostError as failure:
@@ -220,6 +269,7 @@ class Failover:
         """
         response = None
         chunks: list[bytes] = []
+        size = 0
         try:
             async with asyncio.timeout(seconds) as timeout:
                 response = await self.send(address, verb, headers, body, seconds)
@@ -228,7 +278,12 @@ class Failover:
                         now = asyncio.get_running_loop().time()
                         timeout.reschedule(min(deadline, now + seconds))
                     chunks.append(chunk)
-            return self.check(address, response, b"".join(chunks))
+                    size += len(chunk)
+                    if size > MAX_ERROR_BYTES and response.status != HTTPStatus.OK:
+                        break
+            content = b"".join(chunks)
+            _check_shape(verb, response, content)
+            return self.check(address, response, content)
         except TimeoutError:
             kind = ConnectError if response is None else ResponseLostError
             raise kind(f"timed out after {seconds:.3g} s") from None
@@ -249,9 +304,12 @@ class Failover:
 
     def check(self, address: str, response: Response, body: bytes) -> Answer:
         """Raise the error that a response reports, or else record its cluster information."""
+        header = response.headers.get(paths.INFO_HEADER.lower(), "")
+        if response.status == HTTPStatus.MISDIRECTED_REQUEST:
+            with suppress(ValueError):
+                self._foreign = ClusterInfo.parse(header)
         if response.status != HTTPStatus.OK:
             raise _error_of(address, response.status, body)
-        header = response.headers.get(paths.INFO_HEADER.lower(), "")
         if header != self._info_header:
             try:
                 info = ClusterInfo.parse(header) if header else ClusterInfo()
@@ -261,7 +319,21 @@ class Failover:
             if info.cluster_id not in ("", self.cluster_id):  # sent before the id was known
                 raise ResponseLostError("the response came from another cluster")
             self.info, self._info_header = info, header
-        return Answer(body, response.headers.get("content-type") == paths.FRAMES_TYPE, not header)
+            self.era = max(self.era, info.era)
+        return Answer(body, _is_frames(response), not header)
+
+
+def _is_frames(response: Response) -> bool:
+    return response.headers.get("content-type", "").startswith(paths.FRAMES_TYPE)
+
+
+def _check_shape(verb: str, response: Response, body: bytes) -> None:
+    """Refuse a success that is truncated or not from a member, such as a proxy's own page."""
+    if response.status == HTTPStatus.OK and not _is_frames(response):
+        try:
+            msgspec.json.decode(body.decode(), type=_SHAPES.get(verb, msgspec.Raw))
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            raise ResponseLostError(f"the response is not from a member: {error}") from None
 
 
 def _encode(call: Call) -> tuple[dict[str, str], bytes]:
@@ -284,8 +356,10 @@ def _error_of(address: str, status: int, body: bytes) -> Exception:
         failure = _decode_failure(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         text = f"answered {status}: {printable(body[:200].decode(errors='replace').strip())}"
-        if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        if not HTTPStatus.MULTIPLE_CHOICES <= status < HTTPStatus.INTERNAL_SERVER_ERROR:
             return ResponseLostError(text)
+        if status in (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS):
+            return ConnectError(text)
         return (InvalidChangeError if is_too_large else ConsensusError)(f"{address} {text}")
     return InvalidChangeError(failure.detail) if is_too_large else calls.error(failure)
 

@@ -7,6 +7,7 @@ request separately, which keeps lease renewals independent of other work.
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import ssl
 from asyncio.trsock import TransportSocket
@@ -107,6 +108,8 @@ class _Pool:
     def __init__(self, address: str, tls: Tls | None) -> None:
         self.path, self.host = "", "localhost"
         if address.startswith(f"{UNIX_PREFIX}/"):
+            if not hasattr(socket, "AF_UNIX"):
+                raise TransportError(f"cannot use {address!r}: this system has no Unix sockets")
             self.path = address.removeprefix(UNIX_PREFIX)
         else:
             self.host = _without_scheme(address, tls)
@@ -194,7 +197,8 @@ class _Connection(asyncio.Protocol):
             return
         self._failure = reason
         self._pool.idle.pop(self, None)
-        if isinstance(sock := self._transport.get_extra_info("socket"), TransportSocket):
+        sock = self._transport.get_extra_info("socket")
+        if hasattr(os, "fork") and isinstance(sock, TransportSocket):
             with suppress(OSError):  # a forked child may hold a copy of the descriptor
                 sock.shutdown(socket.SHUT_RDWR)
         self._transport.abort()
@@ -256,4 +260,6 @@ class _Connection(asyncio.Protocol):
             self._chunks.append(body)
 
     def on_message_complete(self) -> None:
-        self._is_complete = self.status >= 200  # else it is informational, and another follows
+        self._is_complete = self.status >= 200
+        if not self._is_complete:  # it was informational, and another follows
+            self.status, self.headers = 0, {}

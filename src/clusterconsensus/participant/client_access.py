@@ -77,7 +77,8 @@ class ClientAccess:
         if driver is None:
             return ClusterInfo(election_seconds=seconds)
         level = driver.membership.feature_level()
-        return ClusterInfo(driver.parts.envelopes.cluster_id, level, seconds)
+        era = driver.parts.applier.tokens.sequence_offset
+        return ClusterInfo(driver.parts.envelopes.cluster_id, level, seconds, era)
 
     async def open_session(self, client: str, caller: str, timeout: float | None) -> int:
         """Open a session and return its number."""
@@ -130,8 +131,6 @@ class ClientAccess:
         timeout: float | None,
     ) -> list[Any]:
         """Apply a numbered batch at most once; see ``Participant.submit_in_session``."""
-        """As ``submit_in_session``, for whom a certificate proves to be the caller (None: for this
-        process itself), and who has the outcomes of all numbers below one."""
         for what, given in (("session", session), ("number", number)):
             if not 0 < given < MAX_NUMBER:
                 shown = given if abs(given) < 2**70 else "with too many digits"

@@ -13,7 +13,7 @@ from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import ApplyError, ConsensusError, QueryError, SettingsError
 from clusterconsensus.participant.client_access import ClientAccess
 from clusterconsensus.transport.http.paths import ClusterInfo
-from clusterconsensus.transport.responder import Body, Caller, Responder
+from clusterconsensus.transport.responder import ALL_PERMISSIONS, Body, Caller, Responder
 
 
 class ServedParticipant(Protocol):
@@ -105,7 +105,10 @@ class ParticipantClientHandler(Responder):
         return super().admits(kind, caller)
 
     async def respond(self, call: calls.Call, caller: Caller) -> Body:
+        self.admit(type(call), caller)
         service = self._access.service
+        if service is None and isinstance(call, calls.Submit):
+            return Body(msgspec.json.encode(await self._submit(call, caller)))
         if service is None or not isinstance(call, calls.Submit | calls.Read):
             return await super().respond(call, caller)
         _check_timeout(call)
@@ -122,13 +125,22 @@ class ParticipantClientHandler(Responder):
         """Execute a call and return plain data; see ``transport.base.ClientHandler``."""
         _check_timeout(call)
         if isinstance(call, calls.Submit):
-            return [_result(result) for result in await self._access.submit(call, caller)]
+            return await self._submit(call, Caller(caller, ALL_PERMISSIONS))
         if isinstance(call, calls.OpenSession):
             return await self._access.open_session(call.client, caller, call.timeout_seconds)
         if isinstance(call, calls.CloseSession):
             self._access.close_session(call.session, caller)
             return None
         return await self._answers[type(call)](call)
+
+    async def _submit(self, call: calls.Submit, caller: Caller) -> list[calls.Result]:
+        """Submit without a ``StateService``. A store's state still decides on the permissions."""
+        _check_timeout(call)
+        if (needed := getattr(self._participant.state, "_permissions_for", None)) is not None:
+            self._access.check_batch(call)
+            for change in call.changes:
+                calls.demand_all(needed(change), caller.permissions)
+        return [_result(result) for result in await self._access.submit(call, caller.name)]
 
     async def _read(self, call: calls.Read) -> object:
         query = getattr(self._participant.state, "query", None)

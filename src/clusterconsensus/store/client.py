@@ -17,6 +17,7 @@ from clusterconsensus.errors import (
     NotAppliedError,
     OutcomeUnknownError,
     ParticipantClosedError,
+    WrongClusterError,
 )
 from clusterconsensus.runtime.environment import boot_seconds
 from clusterconsensus.store.api import BaseStore, Consistency, WatchStream
@@ -29,7 +30,7 @@ from clusterconsensus.store.operations import (
     RangeResult,
     Result,
 )
-from clusterconsensus.store.remote.requests import RENEWALS, Requests
+from clusterconsensus.store.remote.requests import RENEWALS, Requests, encode_ranges
 from clusterconsensus.store.remote.watch_feed import WatchFeed
 from clusterconsensus.store.remote.watches import RemoteWatch
 from clusterconsensus.store.validation import check, check_question
@@ -87,6 +88,7 @@ class StoreClient(BaseStore):
             cluster_id=cluster_id,
             accept=f"{FRAMES_TYPE}, {JSON_TYPE}",
             on_replaced=self._attach,
+            on_restored=self._on_restored,
         )
         self._attach()
         _clients.add(self)
@@ -108,6 +110,12 @@ class StoreClient(BaseStore):
         self._starts: dict[asyncio.Task[int], None] = {}
         """The reads that determine where new watches start."""
         self._unsent_start: asyncio.Task[int] | None = None
+
+    def _on_restored(self, error: WrongClusterError) -> None:
+        """Give up the watches and leases of the lost cluster."""
+        self._feed.restart(error)
+        for lease in tuple(self._keeper.granted.values()):
+            lease._lose("the cluster was restored")
 
     async def start(self) -> None:
         """Bind the client to the running event loop. It connects on first use."""
@@ -172,6 +180,7 @@ class StoreClient(BaseStore):
 
     def watch_range(self, question: Range) -> WatchStream:
         check_question(question)
+        encode_ranges([question])  # a wrong type would fail the stream that all watches share
         self._channel.check()
         feed = self._feed
 

@@ -17,7 +17,7 @@ from clusterconsensus.store.errors import (
     LeaseNotFoundError,
     QuotaExceededError,
 )
-from clusterconsensus.store.keyspace import Keyspace
+from clusterconsensus.store.keyspace import BULK_DELETE_KEYS, Keyspace
 from clusterconsensus.store.limits import (
     DELETE_STEPS,
     ENTRY_BYTES,
@@ -197,8 +197,12 @@ class Draft:
         lease = self.lease(id)
         self.saved_leases.setdefault(id, lease)
         del self.leases[id]
-        for key in sorted(lease.keys):
-            self.space.delete(key)
+        keys = sorted(lease.keys)
+        if len(keys) >= BULK_DELETE_KEYS and self.count(keys[0], keys[-1]) == len(keys) - 1:
+            self.space.delete_range(keys[0], keys[-1] + b"\0")  # no other key lies between them
+        else:
+            for key in keys:
+                self.space.delete(key)
         steps = OPERATION_STEPS * len(lease.keys)
         self.cost.steps += steps  # still counts against the batch
         self.cost.max_steps += steps

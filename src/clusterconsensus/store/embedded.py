@@ -37,6 +37,7 @@ from clusterconsensus.store.housekeeping import HistoryRetention, Housekeeping
 from clusterconsensus.store.keys import Text, end_of
 from clusterconsensus.store.limits import LIMITS_LEVEL, MAX_INTEGER
 from clusterconsensus.store.operations import Announce, Change, Range, RangeResult, Result, SetQuota
+from clusterconsensus.store.pacing import ReadPacer
 from clusterconsensus.store.remote.service import StoreService
 from clusterconsensus.store.staleness import BoundedStalenessWatch
 from clusterconsensus.store.state import StoreState
@@ -81,7 +82,8 @@ class StoreOnParticipant(BaseStore):
         super().__init__()
         self.participant = participant
         self.state = state
-        participant.client_access.service = StoreService(participant, state)
+        self._reads = ReadPacer(participant, state)
+        participant.client_access.service = StoreService(participant, state, self._reads)
         self._clock = clock
         self._housekeeping = Housekeeping(
             state,
@@ -258,8 +260,8 @@ class StoreOnParticipant(BaseStore):
             check_question(query)
         if not self._has_formed and timeout is None:
             await self._until_formed()
-        return await self.participant.read(
-            lambda _: self.state.read_ranges(questions), consistency=consistency, timeout=timeout
+        return await self._reads.read(
+            lambda: self.state.read_ranges(questions), timeout, consistency=consistency
         )
 
     def watch_range(self, question: Range) -> Watch:

@@ -39,7 +39,7 @@ MAX_DEPTH = 8
 MAX_INTEGER = 2**63 - 1
 MAX_TTL_SECONDS = 9_000_000_000
 
-MAX_LEASE_KEYS = 100_000
+MAX_LEASE_KEYS = 1_000_000
 """Keys attached to one lease. An expiry cannot be refused, so its cost is bounded in advance."""
 
 MAX_STEPS = 1_000_000
@@ -104,21 +104,33 @@ def check_lease(id: int, ttl: int) -> None:
 
 
 class Cost:
-    """The work and the result size of one request so far. Callers charge before they work."""
+    """The work and the result size of one request so far. Callers charge before they work.
 
-    __slots__ = ("max_result_bytes", "max_steps", "result_bytes", "steps")
+    ``batch_steps`` is the work of earlier changes in the same batch, which shares ``max_steps``.
+    """
+
+    __slots__ = ("batch_steps", "max_result_bytes", "max_steps", "result_bytes", "steps")
 
     def __init__(
-        self, max_result_bytes: float = MAX_RESULT_BYTES, max_steps: float = MAX_STEPS
+        self,
+        max_result_bytes: float = MAX_RESULT_BYTES,
+        max_steps: float = MAX_STEPS,
+        batch_steps: int = 0,
     ) -> None:
         self.max_result_bytes = max_result_bytes
-        self.max_steps = max_steps
+        self.max_steps = max_steps - batch_steps
+        self.batch_steps = batch_steps
         self.steps = 0
         self.result_bytes = 0
 
     def charge(self, steps: int) -> None:
         """Count work, and raise ``CostLimitError`` if there is too much."""
         if self.steps + steps > self.max_steps:
+            if self.batch_steps:
+                raise BatchLimitError(
+                    f"the batch exceeds the limit of {MAX_STEPS} steps with this change; submit "
+                    "the change again"
+                )
             raise CostLimitError(
                 f"the request exceeds the limit of {self.max_steps} steps (examining a key takes "
                 f"1, deleting one takes {DELETE_STEPS}); split it into smaller ranges"

@@ -8,6 +8,7 @@ log, which ``housekeeping`` proposes.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterator, Sequence
 from copy import copy
 from dataclasses import replace
@@ -15,10 +16,12 @@ from typing import Any
 
 import msgspec
 
-from clusterconsensus.errors import BrokenInvariantError
+from clusterconsensus.calls import Permission
+from clusterconsensus.errors import BrokenInvariantError, InvalidChangeError
 from clusterconsensus.state import Context, Readable
 from clusterconsensus.store import legacy
 from clusterconsensus.store import snapshot as snapshots
+from clusterconsensus.store.codec import to_change
 from clusterconsensus.store.draft import Draft, LeaseRecord
 from clusterconsensus.store.errors import InvalidOperationError, TooManyOperationsError
 from clusterconsensus.store.execution import EXECUTORS, run_transaction
@@ -42,6 +45,7 @@ from clusterconsensus.store.operations import (
     Announce,
     Change,
     Compact,
+    Delete,
     Done,
     Follow,
     Put,
@@ -54,6 +58,7 @@ from clusterconsensus.store.operations import (
     Transaction,
     TransactionResult,
 )
+from clusterconsensus.store.permissions import required_permissions
 from clusterconsensus.store.validation import changes_something, check, check_question
 from clusterconsensus.store.watch import WatchHub
 
@@ -69,6 +74,9 @@ _encode = msgspec.msgpack.Encoder().encode
 class StoreState:
     """The replicated state of a store: keys, leases and recent history."""
 
+    _clock_interval = 1
+    """The applier checks its time slice after every request: any one can be expensive."""
+
     def __init__(self) -> None:
         self.space = Keyspace()
         self.leases: dict[int, LeaseRecord] = {}
@@ -79,7 +87,10 @@ class StoreState:
         self.watches = WatchHub(lambda: self.space)
         self.on_lease: Callable[[int], None] = lambda id: None
         """Called on this member after a lease was granted, renewed, checkpointed or revoked."""
+        self.read_steps = 0
+        """The work of local reads since their last pause; see ``pacing``."""
         self._budget = SharedBudget()
+        self._legacy_batch_bytes = 0
 
     @property
     def size_bytes(self) -> int:
@@ -115,6 +126,13 @@ class StoreState:
         """
         if level < LIMITS_LEVEL:
             legacy.admit(change)
+
+    def _permissions_for(self, change: Any) -> frozenset[Permission]:
+        """Return what a client needs to submit a change, which may be plain data."""
+        try:
+            return required_permissions(to_change(change))
+        except (msgspec.ValidationError, RecursionError) as error:
+            raise InvalidChangeError(f"the change is not a store operation: {error}") from None
 
     def apply(self, change: Change, context: Context) -> Result:
         """Apply a change completely or, if anything raises, not at all.
@@ -159,7 +177,9 @@ class StoreState:
         return PutResult(space.revision)
 
     def _apply_drafted(self, change: Change, context: Context) -> Result:
-        cost = Cost()
+        cost = Cost(batch_steps=self._budget.steps)
+        if type(change) is Delete and not change.want_previous:
+            cost.max_steps = math.inf  # it cannot fail, so its work is never repeated
         draft = Draft(self.space, self.leases, context, cost)
         try:
             check(change, cost)
@@ -207,13 +227,16 @@ class StoreState:
             self.quota_bytes = 0
             for id, lease in self.leases.items():
                 self.leases[id] = replace(lease, granted=0, age_ms=0)
+        if not context.position:
+            self._legacy_batch_bytes = 0
         legacy.check(change)
         if isinstance(change, (Compact, Announce)):
             return self._maintain(change)
-        draft = legacy.LegacyDraft(self.space, self.leases, context)
+        draft = legacy.LegacyDraft(self.space, self.leases, context, self._legacy_batch_bytes)
         result = EXECUTORS[type(change)](draft, change)
         self._notify(self.space.commit() if draft.commits(change) else None, draft)
         draft.check_result()
+        self._legacy_batch_bytes += draft.cost.result_bytes
         return result
 
     def _upgrade(self) -> None:
@@ -248,15 +271,30 @@ class StoreState:
         check(transaction)
         if changes_something(transaction):
             raise InvalidOperationError("a transaction that writes must go through the log")
-        return run_transaction(self._reader(), transaction)
+        reader = self._reader()
+        try:
+            return run_transaction(reader, transaction)
+        finally:
+            self.read_steps += reader.cost.steps
 
     def read_ranges(self, queries: Sequence[Range]) -> list[RangeResult]:
         """Read several ranges at one revision, within the cost limits of one request."""
         if 0 < len(queries) <= 2 and (oldest := self.space.indexed_range(queries[-1])):
-            return [*map(self.space.range, queries[:-1]), oldest]  # a waiter reads its position
+            return [*map(self._range, queries[:-1]), oldest]  # a waiter reads its position
         if len(queries) == 1:  # cannot be larger than the store
-            return [self.space.range(queries[0])]
-        return list(map(self._reader().range, queries))
+            return [self._range(queries[0])]
+        reader = self._reader()
+        try:
+            return list(map(reader.range, queries))
+        finally:
+            self.read_steps += reader.cost.steps
+
+    def _range(self, query: Range) -> RangeResult:
+        cost = Cost()
+        try:
+            return self.space.range(query, cost)
+        finally:
+            self.read_steps += cost.steps
 
     def _reader(self) -> Draft:
         limit = self.size_bytes + self.space.history_bytes + READ_SURPLUS_BYTES
@@ -274,7 +312,7 @@ class StoreState:
         if isinstance(query, Follow):
             watch = self.watches.open(*end_of(query), query.revision)
             return watch.gather(min(query.seconds, MAX_FOLLOW_SECONDS))
-        return self.space.range(query)
+        return self._range(query)
 
     # -- snapshots
 

@@ -124,7 +124,12 @@ async def respond(
     Raises:
         ConsensusError: it failed; ``error_reply`` makes the response.
     """
-    check_cluster_id(responder, headers.get(paths.CLUSTER_ID_HEADER.lower(), ""))
+    try:
+        check_cluster_id(responder, headers.get(paths.CLUSTER_ID_HEADER.lower(), ""))
+    except WrongClusterError as error:
+        refusal = error_reply(error)
+        refusal.headers[paths.INFO_HEADER.lower()] = responder.info().header()
+        return refusal
     if paths.FRAMES_TYPE in headers.get("accept", ""):
         caller = Caller(caller.name, caller.permissions, accepts_frames=True)
     calls.demand_few(body)

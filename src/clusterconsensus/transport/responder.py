@@ -42,6 +42,8 @@ class Body(NamedTuple):
 
     content: Content
     media_type: str = JSON_TYPE
+    is_read_only: bool = False
+    """Whether it answers a submit that had no effect, so that a port may still refuse it."""
 
 
 class Responder:

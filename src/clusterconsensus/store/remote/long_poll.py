@@ -1,4 +1,4 @@
-"""Watches at a member below feature level 4, which has no streams.
+"""Watches without a stream: at a member below feature level 4, or behind a proxy that buffers.
 
 One long poll covers the smallest range that contains all watches, and the client sorts out the
 events. That may transfer events that no watch wants, but takes one connection for any number of
@@ -14,6 +14,7 @@ from itertools import groupby
 import msgspec
 
 from clusterconsensus import calls
+from clusterconsensus.client.connector import ResponseLostError
 from clusterconsensus.client.failover import Failover
 from clusterconsensus.store.codec import follow_result
 from clusterconsensus.store.errors import CompactedError
@@ -49,8 +50,11 @@ async def poll(
             if cursor.next == oldest:
                 subscriptions.end(cursor, error)
         return
-    result = follow_result(msgspec.json.decode(answer.body))
-    # Such a member may report a revision twice.
+    try:
+        result = follow_result(msgspec.json.decode(answer.body))
+    except (msgspec.MsgspecError, LookupError, TypeError, ValueError) as error:
+        raise ResponseLostError(f"the response is not from a member: {error!r}") from None
+    # An older member may report a revision twice.
     events = [
         (revision, event) for revision, part in dict(result.revisions).items() for event in part
     ]

@@ -204,7 +204,7 @@ class Requests:
             raise SettingsError(
                 f"consistency must be 'linearizable' or 'local', not {consistency!r}"
             )
-        payload = _to_json(list(ranges), _ranges_decoder, InvalidOperationError)[1:-1]
+        payload = encode_ranges(ranges)
         is_one_key = len(ranges) == 1 and not ranges[0].range_end
         outcome = await batcher.run(BatchedCall(payload, not is_one_key), deadline)
         if outcome is _SEND_ALONE:
@@ -229,6 +229,11 @@ class Requests:
         except ConsensusError as error:
             return _refused(error, len(payloads))
         return [results] if len(payloads) == 1 else [[result] for result in results]
+
+
+def encode_ranges(ranges: Sequence[Range]) -> bytes:
+    """Return the JSON of ranges, separated by commas; raises ``InvalidOperationError``."""
+    return _to_json(list(ranges), _ranges_decoder, InvalidOperationError)[1:-1]
 
 
 def _to_json(value: object, decoder: msgspec.msgpack.Decoder[Any], kind: type[Exception]) -> bytes:

@@ -10,17 +10,19 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterator
 from inspect import isawaitable
 from typing import Any
+from weakref import finalize
 
 import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.calls import Permission
-from clusterconsensus.errors import ApplyError, InvalidChangeError
+from clusterconsensus.errors import ApplyError, InvalidChangeError, OverloadedError
 from clusterconsensus.participant import Participant
 from clusterconsensus.store.codec import to_change
 from clusterconsensus.store.errors import StoreError, TooManyOperationsError
 from clusterconsensus.store.limits import MAX_TOTAL_OPERATIONS
-from clusterconsensus.store.operations import Change, Transaction
+from clusterconsensus.store.operations import Change, RangeResult, Transaction, TransactionResult
+from clusterconsensus.store.pacing import ReadPacer
 from clusterconsensus.store.permissions import required_permissions
 from clusterconsensus.store.remote import wire
 from clusterconsensus.store.remote.json_results import encode_json
@@ -31,13 +33,19 @@ from clusterconsensus.transport.http.paths import FRAMES_TYPE
 from clusterconsensus.transport.responder import Body, Caller, Content
 
 CHANGES_PER_SLICE = 1024
+MAX_UNSENT_ENTRIES = 4_000_000
+"""Entries in the results of reads that clients have not taken yet. An entry that only its result
+refers to, as with ``keys_only``, takes about 70 bytes."""
+SMALL_ENTRIES = 1_000
+"""A result with up to this many entries is neither counted nor refused."""
 
 
 class StoreService:
     """Implements ``StateService`` for a store."""
 
-    def __init__(self, participant: Participant[Any], state: StoreState) -> None:
-        self._participant = participant
+    def __init__(self, participant: Participant[Any], state: StoreState, reads: ReadPacer) -> None:
+        self._reads = reads
+        self._unsent_entries = 0
         self._access = participant.client_access
         self._state = state
         self.watches = WatchServer(participant, state)
@@ -65,8 +73,10 @@ class StoreService:
                 await asyncio.sleep(0)
         first = changes[0]
         is_single = len(changes) == 1 and not call.session
+        entries = 0  # the results of changes are small, and must not be refused
         if is_single and isinstance(first, Transaction) and not changes_something(first):
             results = [await self._look(first, call.timeout_seconds)]
+            entries = _entries_in(results)
         else:
             calls.demand_all({Permission.SUBMIT}, caller.permissions)  # it takes room in the log
             call = msgspec.structs.replace(call, changes=changes)
@@ -76,19 +86,17 @@ class StoreService:
                 wire.Failed(calls.failure(each)) if isinstance(each, ApplyError) else each
                 for each in results
             ]
-            return Body(_content(wire.encode_results(framed)), FRAMES_TYPE)
+            return Body(self._content(wire.encode_results(framed), entries), FRAMES_TYPE)
         named = [
             {"error": calls.failure(each)} if isinstance(each, ApplyError) else {"value": each}
             for each in results
         ]
-        return Body(_content(encode_json(named)))
+        return Body(self._content(encode_json(named), entries), is_read_only=entries > 0)
 
     async def _look(self, transaction: Transaction, timeout: float | None) -> object:
         """Execute a read-only transaction without the log."""
         try:
-            return await self._participant.read(
-                lambda _: self._state.look(transaction), timeout=timeout
-            )
+            return await self._reads.read(lambda: self._state.look(transaction), timeout=timeout)
         except StoreError as error:
             return ApplyError(type(error).__name__, str(error))
 
@@ -97,8 +105,8 @@ class StoreService:
         if isinstance(question, list) and question[:1] == ["follow"]:
             # Otherwise a partitioned member would report "no events" to a long poll forever.
             await self.watches.current_revision()
-        result = await self._participant.read(
-            lambda _: self._state.query(question),
+        result = await self._reads.read(
+            lambda: self._state.query(question),
             consistency=call.consistency,
             max_staleness_seconds=call.max_staleness_seconds,
             timeout=call.timeout_seconds,
@@ -106,24 +114,48 @@ class StoreService:
         if isawaitable(result):
             result = await result
         if caller.accepts_frames and isinstance(result, list):
-            return Body(_content(wire.encode_results(result)), FRAMES_TYPE)
-        return Body(_content(encode_json(result)))
+            return Body(
+                self._content(wire.encode_results(result), _entries_in(result)), FRAMES_TYPE
+            )
+        return Body(self._content(encode_json(result), _entries_in(result)))
 
     async def watch(self, request: bytes, caller: Caller) -> Body:
         return await self.watches.handle(request, caller.name)
 
+    def _content(self, parts: Iterator[bytes], entries: int) -> Content:
+        """Return a small body whole, and a large one as chunks that are encoded on demand."""
+        if entries > SMALL_ENTRIES and self._unsent_entries > MAX_UNSENT_ENTRIES:
+            raise OverloadedError(
+                f"unread responses exceed the limit of {MAX_UNSENT_ENTRIES} keys at this member"
+            )
+        chunk = _next_chunk(parts)
+        if len(chunk) < wire.SLICE_BYTES:
+            return chunk
+        if entries > SMALL_ENTRIES:
+            self._unsent_entries += entries
+            finalize(parts, self._on_freed, entries)  # also if the body is never started
+        return _chunks(chunk, parts)
 
-def _content(parts: Iterator[bytes]) -> Content:
-    """Return a small body whole, and a large one as chunks that are encoded on demand."""
-    chunk = _next_chunk(parts)
-    return chunk if len(chunk) < wire.SLICE_BYTES else _chunks(chunk, parts)
+    def _on_freed(self, entries: int) -> None:
+        self._unsent_entries -= entries
+
+
+def _entries_in(result: object) -> int:
+    if isinstance(result, TransactionResult):
+        result = result.responses
+    if isinstance(result, list | tuple):
+        return sum(map(_entries_in, result))
+    return len(result.kvs) if isinstance(result, RangeResult) else 0
 
 
 async def _chunks(chunk: bytes, parts: Iterator[bytes]) -> AsyncGenerator[bytes, None]:
-    while chunk:
-        yield chunk
-        await asyncio.sleep(0)
-        chunk = _next_chunk(parts)
+    try:
+        while chunk:
+            yield chunk
+            await asyncio.sleep(0)
+            chunk = _next_chunk(parts)
+    finally:
+        del parts  # a traceback must not keep the result in memory
 
 
 def _next_chunk(parts: Iterator[bytes]) -> bytes:

@@ -2,6 +2,7 @@
 
 One task holds one stream while there are watches. It moves to the next member if the stream fails
 or misses its heartbeats. A member of an earlier version has no streams, and is long-polled instead.
+So is an address that answers polls but no stream, as a proxy that buffers responses does.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import msgspec
 from clusterconsensus import calls
 from clusterconsensus.client.connector import ConnectError, Response, ResponseLostError
 from clusterconsensus.client.failover import (
+    MAX_ERROR_BYTES,
     MAX_PAUSE_SECONDS,
     MEMBER_ERRORS,
     PATIENCE,
@@ -26,6 +28,7 @@ from clusterconsensus.client.failover import (
     Failover,
 )
 from clusterconsensus.errors import ConsensusError, NotAppliedError, ParticipantClosedError
+from clusterconsensus.store.limits import MAX_INTEGER
 from clusterconsensus.store.operations import Event
 from clusterconsensus.store.remote import wire
 from clusterconsensus.store.remote.long_poll import poll
@@ -34,6 +37,8 @@ from clusterconsensus.transport.http.paths import WATCH_VERB
 
 MAX_REQUEST_BYTES = 4 * 1024 * 1024
 """The size of the watches in one request; the rest follow as updates."""
+POLL_SECONDS = 300.0
+"""How long an address without streams is polled before a stream is tried again."""
 
 
 class WatchFeed:
@@ -58,6 +63,17 @@ class WatchFeed:
         self._attempts = 0
         self._report_at = 0.0
         self._has_reported = False
+        self._poll_until: dict[str, float] = {}
+        """The addresses whose last stream did not start; each gets at least one poll."""
+        self._polled: str | None = None
+        """The address that answered a poll just before the current attempt."""
+        self._restart = asyncio.Event()
+
+    def restart(self, error: ConsensusError) -> None:
+        """End all watches, and give later ones a new stream."""
+        self.subscriptions.end_all(error)
+        self._failures.clear()
+        self._restart.set()
 
     async def aclose(self) -> None:
         """End all watches and the stream."""
@@ -90,7 +106,8 @@ class WatchFeed:
             while self.subscriptions.active:
                 address = self._failover.address
                 try:
-                    await self._follow(address)
+                    self._restart.clear()
+                    await _race(self._follow(address), self._restart.wait())
                 except TimeoutError:
                     await self._on_failure(address, ResponseLostError("the stream timed out"))
                 except (ConnectError, ResponseLostError, ConsensusError) as failure:
@@ -123,16 +140,25 @@ class WatchFeed:
     async def _follow(self, address: str) -> None:
         """Use one stream. Returns if it ends through no fault of the member."""
         subscriptions, failover = self.subscriptions, self._failover
+        polled, self._polled = self._polled, None
+        if address in self._poll_until:
+            await self._poll(address)
+            return
         subscriptions.added, subscriptions.removed = dict(subscriptions.active), []
         name, seconds = f"{self._random_bits(128):032x}", self._patience_seconds
         request = self._request(name, open=True)
         async with asyncio.timeout(seconds):
             response = await failover.send(address, WATCH_VERB, {}, request, seconds)
         with closing(response):
-            async with asyncio.timeout(seconds + len(request) / UPLOAD_BYTES_PER_SECOND):
-                chunk = await response.read()
-                while response.status != HTTPStatus.OK and (rest := await response.read()):
-                    chunk += rest
+            try:
+                async with asyncio.timeout(seconds + len(request) / UPLOAD_BYTES_PER_SECOND):
+                    chunk = await _first_chunk(response)
+            except TimeoutError:
+                if polled != address:  # it may just be frozen
+                    self._poll_until[address] = 0.0
+                    raise
+                self._poll_until[address] = asyncio.get_running_loop().time() + POLL_SECONDS
+                return
             if response.status != HTTPStatus.BAD_REQUEST:
                 failover.check(address, response, chunk)
                 await _race(self._receive(response, chunk), self._send_updates(address, name))
@@ -143,7 +169,8 @@ class WatchFeed:
         """Take the pending changes to the subscriptions, and encode them."""
         subscriptions, add, size = self.subscriptions, [], 0
         for id, cursor in subscriptions.added.items():
-            add.append((id, cursor.keys.key, cursor.keys.range_end, max(1, cursor.next)))
+            revision = min(max(1, cursor.next), MAX_INTEGER)
+            add.append((id, cursor.keys.key, cursor.keys.range_end, revision))
             size += 32 + len(cursor.keys.key) + len(cursor.keys.range_end)
             if size >= MAX_REQUEST_BYTES:
                 break
@@ -199,7 +226,7 @@ class WatchFeed:
             raise ResponseLostError("the response is not a watch stream")
 
     async def _poll(self, address: str) -> None:
-        """Long-poll a member, until it turns out to have been upgraded."""
+        """Long-poll a member, until a stream is worth another attempt."""
         subscriptions, failover = self.subscriptions, self._failover
 
         async def once(seconds: float) -> None:
@@ -213,8 +240,21 @@ class WatchFeed:
             await once(0.0)
             if not self._has_updates.is_set():
                 await _race(once(failover.election_seconds / 2), self._has_updates.wait())
-            if failover.info is not None and failover.info.cluster_id:
+            is_due = asyncio.get_running_loop().time() >= self._poll_until.get(address, 0.0)
+            if is_due and failover.info is not None and failover.info.cluster_id:
+                self._poll_until.pop(address, None)
+                self._polled = address
                 return
+
+
+async def _first_chunk(response: Response) -> bytes:
+    """Return the start of a stream, or the body of an error."""
+    body = bytearray(await response.read())
+    while response.status != HTTPStatus.OK and len(body) < MAX_ERROR_BYTES:
+        if not (rest := await response.read()):
+            break
+        body += rest
+    return bytes(body)
 
 
 async def _race(*work: Coroutine[Any, Any, object]) -> None:

@@ -33,7 +33,7 @@ HEARTBEAT = 0.5
 MAX_MEMBER_WATCHES = 500_000
 """Watches of all clients at one member. Each full KiB of keys counts as one more."""
 WATCHES_PER_SLICE = 256
-"""Watches that are opened or polled in one iteration of the event loop."""
+"""Watches that are opened, polled or closed in one iteration of the event loop."""
 
 _decode_request = msgspec.json.Decoder(wire.WatchRequest).decode
 
@@ -135,7 +135,9 @@ class _Stream:
         self._is_closed = False
 
     async def update(self, request: wire.WatchRequest) -> None:
-        for id in request.remove:
+        for index, id in enumerate(request.remove, 1):
+            if index % WATCHES_PER_SLICE == 0:
+                await asyncio.sleep(0)
             self._remove(id)
         for index, (id, key, range_end, revision) in enumerate(request.add, 1):
             if index % WATCHES_PER_SLICE == 0:
@@ -157,8 +159,13 @@ class _Stream:
 
     def close(self) -> None:
         self._is_closed = True
-        for id in tuple(self._watches):
-            self._remove(id)
+        self._remove_in_slices(list(self._watches))
+
+    def _remove_in_slices(self, ids: list[int]) -> None:
+        for _ in range(min(len(ids), WATCHES_PER_SLICE)):
+            self._remove(ids.pop())
+        if ids:
+            asyncio.get_running_loop().call_soon(self._remove_in_slices, ids)
 
     def on_proof(self, result: int | ConsensusError) -> None:
         self._proof = result

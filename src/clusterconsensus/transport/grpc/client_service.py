@@ -286,7 +286,8 @@ class ClientService:
                 self.unread.admit_submit(context.peer(), bool(request.session))
             call = method.call(timeout_seconds=_seconds(context), **method.arguments(request))
             body = await responder.respond(call, caller)
-            text = await self.unread.gather(body.content, context.peer(), method.call is calls.Read)
+            is_read = method.call is calls.Read or body.is_read_only
+            text = await self.unread.gather(body.content, context.peer(), is_read)
             return method.reply(text).SerializeToString()
         except ConsensusError as error:
             await _fail(context, error)

@@ -11,7 +11,7 @@ import asyncio
 from collections import Counter
 from contextlib import aclosing
 
-from clusterconsensus.errors import OutcomeUnknownError, OverloadedError
+from clusterconsensus.errors import OutcomeUnknownError, OverloadedError, QueryError
 from clusterconsensus.transport.responder import Content
 
 MAX_BYTES = 256 * 1024 * 1024
@@ -38,6 +38,7 @@ class UnreadResponses:
 
         Raises:
             OverloadedError: ``may_refuse`` is set, and other responses have used up the budget.
+            QueryError: ``may_refuse`` is set, and this response alone exceeds the budget.
         """
         if isinstance(content, bytes) and len(content) <= SMALL_BYTES:
             return content
@@ -49,6 +50,11 @@ class UnreadResponses:
             if may_refuse and (refusal := self._refusal(peer, size)) is not None:
                 release()
                 raise refusal
+            if may_refuse and size + len(chunk) > MAX_BYTES:
+                release()
+                raise QueryError(
+                    f"the response exceeds the limit of {MAX_BYTES} bytes; read it in pages"
+                )
             size += len(chunk)
             self._add(peer, len(chunk))
             return chunk

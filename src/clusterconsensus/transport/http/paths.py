@@ -70,18 +70,20 @@ class ClusterInfo(NamedTuple):
     cluster_id: str = ""
     feature_level: int = 0
     election_seconds: float = 1.0
+    era: int = 0
+    """0 until the first restore. Every restore raises it, together with all fencing tokens."""
 
     def header(self) -> str:
         """Return the value of ``INFO_HEADER``."""
-        return f"{self.cluster_id};{self.feature_level};{self.election_seconds}"
+        return f"{self.cluster_id};{self.feature_level};{self.election_seconds};{self.era}"
 
     @classmethod
     def parse(cls, header: str) -> ClusterInfo:
         """Parse ``INFO_HEADER``, ignoring fields of later versions; raises ``ValueError``."""
-        cluster_id, level, seconds, *_ = header.split(";")
+        cluster_id, level, seconds, *rest = header.split(";")
         if not 0 < float(seconds) < float("inf"):
             raise ValueError(f"invalid election timeout {seconds!r}")
-        return cls(cluster_id, int(level), float(seconds))
+        return cls(cluster_id, int(level), float(seconds), int(rest[0]) if rest else 0)
 
 
 def path_of(cluster: str, verb: str) -> str:
