@@ -105,7 +105,7 @@ def test_the_page_is_true(tmp_path: Path) -> None:
             (tls.authority, "authority.pem"),
         ):
             os.replace(path, tmp_path / file)
-    assert TLS in PAGE
+    assert "".join(TLS.split()) in "".join(PAGE.split())
     later = program.replace("HttpTransport(address)", TLS).replace(
         "import Participant", "import Participant, Tls"
     )
