@@ -1,9 +1,8 @@
-"""``Participant``: one member's half of the consensus, as an application uses it."""
+"""``Participant``: the API through which an application runs one member of a cluster."""
 
 from __future__ import annotations
 
 import asyncio
-import reprlib
 from collections.abc import Callable, Mapping, Sequence
 from os import PathLike
 from types import TracebackType
@@ -11,7 +10,7 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar
 
 from clusterconsensus import machine
 from clusterconsensus.affinity import LoopAffinity
-from clusterconsensus.codec import MAX_NESTING, MsgpackCodec, NestingError, check_nesting
+from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.consensus.divergence import CAUSES
 from clusterconsensus.consensus.membership_changes import (
     MAX_PRIORITY,
@@ -20,7 +19,6 @@ from clusterconsensus.consensus.membership_changes import (
 )
 from clusterconsensus.consensus.messages import Action
 from clusterconsensus.consensus.replica_state import OLDEST_LEVEL
-from clusterconsensus.consensus.sessions import Request
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import (
     ConsensusError,
@@ -36,6 +34,7 @@ from clusterconsensus.errors import (
     SessionExpiredError,
     SettingsError,
 )
+from clusterconsensus.participant.change_encoder import ChangeEncoder
 from clusterconsensus.participant.client_access import ClientAccess
 from clusterconsensus.participant.client_handler import ParticipantClientHandler
 from clusterconsensus.participant.directory_wait import check_directory_timeout, start_when_free
@@ -64,49 +63,39 @@ StateT = TypeVar("StateT", bound=State)
 AnswerT = TypeVar("AnswerT")
 P = ParamSpec("P")
 
-_names = reprlib.Repr()
-"""Names a change in an error, however large it is."""
-_names.maxlist = _names.maxtuple = _names.maxdict = 20
-_names.maxstring = _names.maxother = 150
-
 NOT_STARTED = "the participant is not started: use it in 'async with', or await start() first"
-
-CHANGE_OVERHEAD_BYTES = 5
-"""What each change of a batch counts beside its own bytes."""
 
 
 class Participant(Generic[StateT]):
-    """One member of a cluster that keeps one state machine identical on all of them.
+    """One member of a cluster that replicates a state machine.
 
-    Nothing starts before ``async with`` (or ``start``). A directory that has belonged to a cluster
-    rejoins it by itself. Members on fresh directories that are given the same ``members`` form a
-    cluster as soon as all of them run. Without that list a fresh one waits until ``init_master``
-    founds a cluster on it, until it asks a member of one by ``join``, or until a member of one
-    calls ``add_participant`` for it.
+    Start it with ``async with`` or ``start``. If the directory already belongs to a cluster, the
+    member rejoins automatically. Members with empty directories and the same ``members`` form a
+    cluster as soon as all of them are running. Without ``members``, a new member waits until it
+    calls ``init_master`` or ``join``, or until an existing member calls ``add_participant`` for it.
 
     Every call that changes something ends in one of three ways: a result; an error whose
     ``outcome`` is *not applied* (safe to try again); an error whose ``outcome`` is *unknown*.
 
     Arguments:
-        cluster: The cluster's name, 1 to 64 of ``A-Z a-z 0-9 . _ -``; equal on all members.
-        member: This member: its id, and the address at which the others reach it; with ``members``
-            the id will do.
-        members: The members that form the cluster, this one among them: the address of each by its
-            id, and the same on every host. Once there is a cluster, its members are changed by
-            ``add_participant`` and the like, and not by this.
-        state: The state machine; see ``State``. Given empty: its content comes from the newest
-            snapshot and the log behind it.
-        directory: Where the journal lives; made if it is missing; held exclusively.
-        transport: How members are reached. By default ``TcpTransport(address)``, which listens
-            where the others reach this member.
-        settings: Limits and times.
+        cluster: The cluster's name, 1 to 64 characters from ``A-Z a-z 0-9 . _ -``; the same on all
+            members.
+        member: This member's id and advertised address. With ``members``, the id alone is enough.
+        members: The initial members, including this one, as a mapping from id to address; the same
+            on every host. To change an existing cluster, use ``add_participant`` and related
+            methods instead.
+        state: The state machine; see ``State``. Pass it empty: it is restored from the latest
+            snapshot and the log.
+        directory: The data directory. It is created if missing, and locked exclusively.
+        transport: The network transport. Defaults to a ``TcpTransport`` on this member's address.
+        settings: Limits and timeouts.
         codec: Encodes changes and results; MessagePack of plain data by default.
-        event_handler: Is told of masterships and commits; see ``EventHandler``.
-        environment: The machine's ports; for simulators.
+        event_handler: Receives callbacks for leadership changes and commits; see ``EventHandler``.
+        environment: The file system, clocks and randomness; replaced in simulations.
         directory_timeout: Seconds that ``start`` waits for a directory that is in use.
 
     Raises:
-        SettingsError: a name or a setting is out of its bounds.
+        SettingsError: a name or a setting is invalid.
     """
 
     def __init__(
@@ -150,8 +139,6 @@ class Participant(Generic[StateT]):
         self._member = own
         self._expected = expected
         self._state = state
-        self._admit: Callable[[Any, int], None] | None = getattr(state, "_admit_at_level", None)
-        """Lets the store refuse changes that members of an older version cannot apply."""
         self._directory = settled(directory, "the member's directory")
         check_directory_timeout(directory_timeout)
         self._directory_timeout = directory_timeout
@@ -161,8 +148,9 @@ class Participant(Generic[StateT]):
             if isinstance(state, machine.Machine):
                 codec.be_quiet()
         self._codec = codec
-        # In MessagePack each list or dict takes a byte at least.
-        self._shallow_bytes = MAX_NESTING if type(self._codec) is MsgpackCodec else 0
+        self._encoder = ChangeEncoder(
+            state, codec, self._settings.max_change_bytes, lambda: self.feature_level
+        )
         self._publisher = EventPublisher(
             event_handler or EventHandler(), self._codec.decode_result, self._settings.max_events
         )
@@ -170,27 +158,31 @@ class Participant(Generic[StateT]):
         self._opened: OpenedMember | None = None
         self._driver: Driver | None = None
         self._started = False
-        self._check_loop: Callable[[], None] = _started_nowhere
-        self._check_process: Callable[[], None] = _started_nowhere
+        self._check_loop: Callable[[], None] = _allow_any_caller
+        self._check_process: Callable[[], None] = _allow_any_caller
         self._closing: asyncio.Future[None] | None = None
         self._ended: asyncio.Future[None] | None = None
         self._error: Exception | None = None
         self._error_raised = False
         self.client_access = ClientAccess(
-            self._serving, lambda: self._driver, self._encode_batch, self._codec, self._settings
+            self._serving,
+            lambda: self._driver,
+            self._encoder.encode_batch,
+            self._codec,
+            self._settings,
         )
 
-    # -- life
+    # -- lifecycle
 
     async def start(self) -> None:
-        """Open the directory, apply the committed entries of the log, and begin to take part.
+        """Open the directory, replay the committed log, and connect to the cluster.
 
         Raises:
-            DirectoryInUseError: another process holds the directory, or another participant here.
-            UnsupportedError: this system or this program lacks what a member needs.
-            WrongDirectoryError: it belongs to another member or cluster.
-            DamagedError: acknowledged data in it is damaged, and no other member can have it, or
-                ``repair`` is switched off.
+            DirectoryInUseError: another process or participant has locked the directory.
+            UnsupportedError: a member cannot run in this program or on this platform.
+            WrongDirectoryError: the directory belongs to another member or cluster.
+            DamagedError: acknowledged data is corrupt, and either no other member can have a copy
+                or ``repair`` is off.
             ReplayError: this version of the state machine would lose or rewrite saved data.
             TransportError: the address cannot be listened on.
         """
@@ -198,9 +190,9 @@ class Participant(Generic[StateT]):
 
     async def _start(self) -> None:
         if self._started or self._closing is not None:
-            # Not after a failure either: the state may hold a part of the log already.
+            # This holds after a failed start too: part of the log may already be applied.
             raise ParticipantClosedError(
-                "a participant, and so a store on it, is started once: make another one"
+                "a participant or store can only be started once: create a new one"
             )
         self._started = True
         affinity = LoopAffinity(
@@ -217,13 +209,13 @@ class Participant(Generic[StateT]):
                 codec=self._codec,
                 directory=self._directory,
                 settings=self._settings,
-                # Made now: a copy that a fork made of an earlier one would draw the same ids.
+                # Created at start, because a forked copy would generate the same random ids.
                 environment=self._environment or Environment(),
                 transport=self._transport,
             )
         except BaseException as error:
             self._started = not isinstance(error, DirectoryInUseError)
-            self._check_loop = self._check_process = _started_nowhere  # any loop may close it
+            self._check_loop = self._check_process = _allow_any_caller  # any loop may close it
             raise
         try:
             if self._closing is not None:
@@ -236,7 +228,7 @@ class Participant(Generic[StateT]):
             if isinstance(self._transport, ServingTransport):
                 self._transport.serve(self._cluster, ParticipantClientHandler(self))
         except BaseException:
-            self._check_loop = self._check_process = _started_nowhere
+            self._check_loop = self._check_process = _allow_any_caller
             await opened.aclose()
             raise
         self._ended = asyncio.get_running_loop().create_future()
@@ -248,13 +240,13 @@ class Participant(Generic[StateT]):
     async def aclose(self) -> None:
         """Stop cleanly.
 
-        Waiting calls get an error, a last snapshot is taken, and the connections are closed. Safe
-        to repeat, and before ``start``.
+        Pending calls fail, a final snapshot is taken, and the connections are closed. Idempotent,
+        and safe to call before ``start``.
 
         A master hands over first, if another voter could lead: that takes a moment, and at most
         ``election_timeout_seconds`` (see ``hand_over_on_close``).
 
-        **Cancellation** stops the waiting; the closing goes on.
+        **Cancellation** stops the wait, but the shutdown continues.
         """
         if self._closing is None or not self._closing.done():
             self._check_loop()
@@ -298,7 +290,8 @@ class Participant(Generic[StateT]):
         """Wait until the participant has stopped.
 
         Raises:
-            ConsensusError: trouble stopped it (a poisoned disk, a broken invariant, a divergence).
+            ConsensusError: a fatal error stopped the participant: a disk failure, a broken
+                invariant or divergence.
         """
         if self._ended is None:
             raise ParticipantClosedError("the participant was never started")
@@ -329,7 +322,7 @@ class Participant(Generic[StateT]):
         self._check_loop()
         return driver
 
-    def _taking_part(self) -> Driver:
+    def _participating(self) -> Driver:
         driver = self._running()
         if driver.membership.removed is not None:
             raise RemovedError(str(driver.membership.removed))
@@ -340,22 +333,22 @@ class Participant(Generic[StateT]):
         if driver is not None and driver.serving and self._closing is None:
             self._check_loop()
             return driver
-        driver = self._taking_part()
+        driver = self._participating()
         if driver.replica.local.quarantined:
             raise DivergedError(
-                f"the state of member {self._member.id!r} differs from the majority's; it does not "
-                f"serve it: {CAUSES}"
+                f"the state of member {self._member.id!r} differs from the majority's, so it "
+                f"rejects requests: {CAUSES}"
             )
         return driver
 
     @property
     def cluster(self) -> str:
-        """The name of its cluster."""
+        """The name of the cluster."""
         return self._cluster
 
     @property
     def member(self) -> Member:
-        """This member."""
+        """This member's id and address."""
         return self._member
 
     @property
@@ -365,8 +358,9 @@ class Participant(Generic[StateT]):
 
     @property
     def listed(self) -> tuple[Member, ...]:
-        """The list ``members`` that it was given; empty without one. Who belongs to the cluster
-        now, ``status().members`` tells."""
+        """The ``members`` passed to the constructor, if any. For the current membership, use
+        ``status().members``.
+        """
         return self._expected
 
     # -- changes
@@ -374,11 +368,12 @@ class Participant(Generic[StateT]):
     async def submit(self, change: Any, *, timeout: float | None = None) -> Any:
         """Apply a change on every member, exactly once, and return its result.
 
-        Callable on any member. It is sent again until the outcome is known or the time is up.
+        Callable on any member. The change is resent until its outcome is known or the call times
+        out.
 
         Arguments:
             change: Anything the codec encodes, up to ``max_change_bytes``.
-            timeout: Seconds to try; ``submit_timeout_seconds`` by default.
+            timeout: Timeout in seconds; ``submit_timeout_seconds`` by default.
 
         Returns:
             What ``State.apply`` returned.
@@ -386,9 +381,10 @@ class Participant(Generic[StateT]):
         Raises:
             ApplyError: ``State.apply`` raised; it did so on every member.
             InvalidChangeError: the change cannot be encoded or is too large; nothing was sent.
-            NotAppliedError: it was not applied and never will be (nobody led, overloaded, closed,
-                this member was removed).
-            OutcomeUnknownError: it may have been applied, or may yet be; see ``retry``.
+            NotAppliedError: the change was not applied and never will be: there is no master, or
+                this member is overloaded, closed or removed.
+            OutcomeUnknownError: the change may have been applied, or may be applied later; see
+                ``retry``.
 
         **Cancellation** stops the waiting; the change may still be applied.
         **Consistency**: when this returns, a majority holds the change durably, and every
@@ -396,22 +392,22 @@ class Participant(Generic[StateT]):
         order.
         """
         driver = self._serving()
-        data = self._encode(change, "change")
+        data = self._encoder.encode(change, "change")
         outcome = await driver.submits.submit(data, len(data), timeout)
         return outcomes.unpack(outcome, self._codec.decode_result)
 
     async def submit_all(
         self, changes: Sequence[Any], *, timeout: float | None = None
     ) -> list[Any]:
-        """Apply several changes one right after the other, or none of them.
+        """Commit several changes as one atomic batch and apply them consecutively.
 
         Arguments:
-            changes: Together up to ``max_change_bytes``.
+            changes: The changes, at most ``max_change_bytes`` in total.
             timeout: As for ``submit``.
 
         Returns:
-            One result for each change, in order; an ``ApplyError`` in the place of a change for
-            which ``State.apply`` raised (the others are applied all the same).
+            One result per change, in order. If ``State.apply`` raised for a change, its result is
+            an ``ApplyError``; the other changes are still applied.
 
         Raises:
             InvalidChangeError, NotAppliedError, OutcomeUnknownError: as for ``submit``, for the
@@ -422,7 +418,7 @@ class Participant(Generic[StateT]):
         driver = self._serving()
         if not changes:
             return []
-        request, size = self._encode_batch(changes)
+        request, size = self._encoder.encode_batch(changes)
         outcome = await driver.submits.submit(request, size, timeout)
         return outcomes.unpack_batch(outcome, self._codec.decode_result)
 
@@ -441,94 +437,78 @@ class Participant(Generic[StateT]):
 
         Raises:
             ApplyError: the method raised; it did so on every member.
-            InvalidChangeError: it cannot be called so; nothing was sent.
+            InvalidChangeError: the method or its arguments are invalid; nothing was sent.
             NotAppliedError, OutcomeUnknownError: as for ``submit``.
 
         **Cancellation** and **Consistency** as for ``submit``.
         """
-        held, change = machine.call(self._state, method, arguments, named)
+        declared, change = machine.call(self._state, method, arguments, named)
         try:
-            result: AnswerT = held.result(await self.submit(change))
+            result: AnswerT = declared.result(await self.submit(change))
         except OutcomeUnknownError as error:
-            error.typed = held.result
+            error.typed = declared.result
             raise
         return result
 
     async def open_session(self, client: str, *, timeout: float | None = None) -> int:
         """Open a session for a client that is not a member, and return its number.
 
-        For programs that accept requests of such clients, who may repeat them: with
-        ``submit_in_session`` a repetition is applied once, at whichever member it arrives. A
-        participant's own ``submit`` needs none of this.
+        Use this in a server whose clients may repeat requests: ``submit_in_session`` applies a
+        repeated request only once, whichever member receives it. ``submit`` manages its own
+        session.
 
         Arguments:
-            client: 1 to 64 of ``A-Z a-z 0-9 . _ -``. A client has one session: a later one takes
-                the place of the earlier.
+            client: The client's name, 1 to 64 characters from ``A-Z a-z 0-9 . _ -``. A new session
+                replaces the client's previous one.
             timeout: As for ``submit``.
 
         Raises:
-            NotAppliedError: no session was opened: nobody led in time, or whoever leads runs an
-                older version that does not know sessions of clients.
+            NotAppliedError: no session was opened: the call timed out, or the master's version does
+                not support client sessions.
         """
         return await self.client_access.open_session(client, "", timeout)
 
     async def close_session(self, session: int) -> None:
         """End the session of a client that no longer needs it.
 
-        Returns at once. Otherwise the session ends when it was idle for ``session_expiry_seconds``.
+        Returns immediately. A session that is not closed expires after ``session_expiry_seconds``
+        of inactivity.
 
         Raises:
-            NotAppliedError: this participant does not run.
+            NotAppliedError: this participant is not running.
         """
         self.client_access.close_session(session, None)
 
     async def submit_in_session(
         self, session: int, number: int, changes: Sequence[Any], *, timeout: float | None = None
     ) -> list[Any]:
-        """Apply a client's changes as one atomic batch, once for each number of its session.
+        """Apply a client's changes as one atomic batch, deduplicated by session and number.
 
-        However often and at whichever member this is called.
+        The batch is applied at most once, even if the call is repeated on another member.
 
         Arguments:
             session: From ``open_session``, on any member.
-            number: The client's own, from 1, another for each batch. Only the newest 64 can still
-                be repeated.
-            changes: As for ``submit_all``, and the same whenever the number is repeated: what comes
-                first counts.
+            number: The client's request number, starting at 1 and unique per batch. Only the latest
+                64 can be retried.
+            changes: As for ``submit_all``. A retry must pass the same changes; the first to arrive
+                are applied.
             timeout: As for ``submit``.
 
         Returns:
-            As ``submit_all``; for a repetition what the first call returned, or would have.
+            As for ``submit_all``. A retry returns the original results.
 
         Raises:
             InvalidChangeError: as for ``submit_all``.
-            OutcomeUnknownError: call it again, with the same number, here or at another member. Its
-                ``refusal`` is the ``NotAppliedError`` of this call, if that surely did nothing; an
-                earlier one may have been heard.
-            SessionExpiredError: the same, but to call it again can no longer tell: the session has
-                ended, or has gone on too far.
+            OutcomeUnknownError: retry with the same number, on any member. If this call definitely
+                had no effect, ``refusal`` holds its ``NotAppliedError``; an earlier call may still
+                have been applied.
+            SessionExpiredError: the outcome can no longer be determined, because the session has
+                ended or the number is too old.
         """
         return await self.client_access.submit_in_session(session, number, changes, timeout=timeout)
 
-    def _encode_batch(self, changes: Sequence[Any]) -> tuple[Request, int]:
-        data = [
-            self._encode(change, f"change {place} of the batch")
-            for place, change in enumerate(changes)
-        ]
-        # What tells them apart counts too: many small changes could outgrow a message otherwise.
-        size = sum(map(len, data)) + CHANGE_OVERHEAD_BYTES * len(data)
-        if size > self._settings.max_change_bytes and isinstance(self._state, machine.Machine):
-            data = list(map(machine.without_signature, data))  # the limit is for the caller's data
-            size = sum(map(len, data)) + CHANGE_OVERHEAD_BYTES * len(data)
-        if size > self._settings.max_change_bytes:
-            raise InvalidChangeError(
-                f"the batch of {len(data)} changes has {size} bytes encoded; max_change_bytes is "
-                f"{self._settings.max_change_bytes}"
-            )
-        return [*data], size
-
     async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> Any:
-        """Ask again for the outcome of a change.
+        """Retry a change whose outcome is unknown, and return its result.
 
         It is applied now if it was not before, and never twice.
 
@@ -540,9 +520,9 @@ class Participant(Generic[StateT]):
             What the first call would have returned.
 
         Raises:
-            SessionExpiredError: it can no longer be told.
-            OutcomeUnknownError: no outcome in time, or this participant has stopped: what was sent
-                before may have been applied all the same.
+            SessionExpiredError: the outcome can no longer be determined.
+            OutcomeUnknownError: the retry timed out or this participant has stopped; the change may
+                still have been applied.
             ApplyError: as for ``submit``.
         """
         if error.request is None:
@@ -554,7 +534,7 @@ class Participant(Generic[StateT]):
         try:
             driver = self._serving()
         except ConsensusError as stopped:
-            # That nothing is sent now says nothing of what was sent before (X4).
+            # This attempt was not sent, but an earlier one may have been applied (X4).
             raise OutcomeUnknownError(f"request {number}: {stopped}") from stopped
         if error.asked not in (None, driver.submits.run):
             raise SessionExpiredError(
@@ -563,47 +543,16 @@ class Participant(Generic[StateT]):
         outcome = await driver.submits.retry(number, timeout)
         if outcome[:1] == outcomes.BATCH:
             return outcomes.unpack_batch(outcome, self._codec.decode_result)
-        found = outcomes.unpack(outcome, self._codec.decode_result)
-        return found if error.typed is None else error.typed(found)
-
-    def _encode(self, change: Any, what: str) -> bytes:
-        try:
-            data = self._codec.encode_change(change)
-        except Exception as error:
-            raise InvalidChangeError(
-                f"{what} cannot be encoded: {error}: {_shortened(change)}"
-            ) from error
-        if len(data) > self._settings.max_change_bytes:
-            raise InvalidChangeError(
-                f"{what} has {len(data)} bytes encoded; max_change_bytes is "
-                f"{self._settings.max_change_bytes}: {_shortened(change)}"
-            )
-        try:
-            arrives = self._codec.decode_change(data)
-        except Exception as error:
-            # In the log it would stop every member for good (R8), so it must not get there.
-            raise InvalidChangeError(
-                f"{what} can be encoded but not decoded again: {error}: {_shortened(change)}"
-            ) from error
-        if self._admit is not None:
-            self._admit(arrives, self.feature_level)
-        if len(data) > self._shallow_bytes:
-            try:
-                check_nesting(arrives)
-            except NestingError as error:
-                raise InvalidChangeError(f"{what}: {error}: {_shortened(change)}") from error
-        if isinstance(self._state, machine.Machine):
-            limit = self._settings.max_change_bytes
-            return machine.screen(self._state, self._codec, data, self.feature_level, limit)
-        return data
+        result = outcomes.unpack(outcome, self._codec.decode_result)
+        return result if error.typed is None else error.typed(result)
 
     # -- reads
 
     @property
     def state(self) -> StateT:
-        """This member's copy of the state, possibly older than the others' (K8).
+        """This member's copy of the state, which may be stale (K8).
 
-        Read it, never change it; for a current view use ``read``.
+        Do not modify it. For an up-to-date view, use ``read``.
         """
         return self._state
 
@@ -615,31 +564,31 @@ class Participant(Generic[StateT]):
         max_staleness_seconds: float | None = None,
         timeout: float | None = None,
     ) -> AnswerT:
-        """Read this member's copy of the state, once it is proven current.
+        """Run a query on this member's copy of the state, linearizably by default.
 
         Arguments:
-            query: Called with the state, in the event loop; must not change it. What it returns
-                should not be a live part of the state.
-            consistency: ``"linearizable"`` sees every change that was acknowledged anywhere before
-                this call; it costs a round trip to a majority, shared by all reads that wait.
-                ``"lease"`` sees the same, and relies on ``max_clock_drift`` for it: on a master
-                that a majority acknowledged lately it costs nothing, elsewhere a round trip to the
-                master. Needs ``lease_reads``.
-                ``"local"`` sees what this member has applied, without any proof, or with
-                ``max_staleness_seconds``.
-            max_staleness_seconds: For ``"local"``: sees at least everything that was acknowledged
-                anywhere up to this long before this call. Where that is not known, the master is
-                asked first, as for a linearizable read, and then not again for so long.
-            timeout: Seconds to try; ``read_timeout_seconds`` by default.
+            query: Called with the state, in the event loop. It must not modify the state, and
+                should not return references to mutable parts of it.
+            consistency: ``"linearizable"`` sees every change acknowledged anywhere before this
+                call; it costs a round trip to a majority, shared by concurrent reads. ``"lease"``
+                gives the same guarantee if clocks stay within ``max_clock_drift``; it needs no
+                round trip on a master that holds a lease, and one to the master elsewhere, and
+                requires ``lease_reads``. ``"local"`` sees what this member has applied, which may
+                be stale.
+            max_staleness_seconds: Makes a ``"local"`` read see every change acknowledged more than
+                this long ago. If this member has not confirmed its state with the master within
+                that time, the read is linearizable.
+            timeout: Timeout in seconds; ``read_timeout_seconds`` by default.
 
         Returns:
             What ``query`` returned.
 
         Raises:
-            ReadFailedError: not proven current in time.
-            NotReadyError: a local read on a member that has heard no master since it started.
-            SettingsError: ``consistency`` is none of these, or a lease is asked for without
-                ``lease_reads``, or a staleness for what is never stale.
+            ReadFailedError: the read timed out.
+            NotReadyError: the read is local, and no master has contacted this member since it
+                started.
+            SettingsError: ``consistency`` is invalid, ``"lease"`` is used without ``lease_reads``,
+                or ``max_staleness_seconds`` is given for a read that is not local.
         """
         driver = self._serving()
         if (
@@ -657,14 +606,14 @@ class Participant(Generic[StateT]):
             if max_staleness_seconds is not None:
                 if not max_staleness_seconds >= 0:
                     raise SettingsError(
-                        f"max_staleness_seconds is 0 or more, not {max_staleness_seconds}"
+                        f"max_staleness_seconds must be 0 or more, not {max_staleness_seconds}"
                     )
                 if reads.staleness_seconds() > max_staleness_seconds:
                     await reads.read(timeout)
                     self._serving()
             elif not driver.leadership.heard_master:
                 raise NotReadyError(
-                    f"member {self._member.id!r} has heard no master since it started"
+                    f"member {self._member.id!r} has had no contact with a master since it started"
                 )
         elif max_staleness_seconds is not None:
             raise SettingsError(
@@ -678,7 +627,7 @@ class Participant(Generic[StateT]):
             self._serving()
         else:
             raise SettingsError(
-                f"consistency is 'linearizable', 'lease' or 'local', not {consistency!r}"
+                f"consistency must be 'linearizable', 'lease' or 'local', not {consistency!r}"
             )
         while driver.parts.applier.installing:
             await driver.snapshots.installed()
@@ -694,44 +643,44 @@ class Participant(Generic[StateT]):
         planned work. Changes continue meanwhile.
 
         Returns:
-            What it covers, how large it is, and its file: whole, checked, and complete in itself;
-            it may be copied away. It stays until two newer ones exist.
+            The snapshot's sequence, size and path. The file is verified and self-contained, so it
+            can be copied as a backup. It is kept until two newer ones exist.
 
-        **Consistency**: it holds what this member has applied. To have in it everything that was
-        acknowledged anywhere before, await a linearizable ``read`` first.
+        **Consistency**: the snapshot contains what this member has applied. To include every
+        acknowledged change, await a linearizable ``read`` first.
 
         Raises:
             SnapshotError: it cannot be taken or written; the message has the reason.
             DiskFullError: no space.
 
-        **Cancellation** stops the waiting; the snapshot is taken all the same.
+        **Cancellation** stops the wait, but the snapshot is still taken.
         """
         return await self._serving().snapshots.take()
 
-    # -- who belongs to the cluster
+    # -- membership
 
     async def init_master(self, snapshot: bytes | None = None) -> None:
-        """Found a new cluster of which this member is the only one, and wait until it leads.
+        """Bootstrap a new cluster with this member alone, and wait until it is master.
 
-        If others can reach this member from elsewhere, it first listens for two seconds: should the
-        members of a cluster look for one of its id, then it has lost its directory.
+        On a non-loopback address, the member first listens for two seconds. If an existing cluster
+        tries to contact it, the member has lost its directory and the call fails.
 
         Arguments:
-            snapshot: The state to begin with, given to ``State.install`` on every member; None for
-                the state as it was made. At most ``max_change_bytes``.
+            snapshot: The initial state, passed to ``State.install`` on every member; at most
+                ``max_change_bytes``. None keeps the state as constructed.
 
         Raises:
             DirectoryNotEmptyError: the directory belongs to a cluster already; or a cluster exists
                 that knows this member with another disk.
             InvalidChangeError: the snapshot is too large, or ``State.install`` refuses it.
-            SettingsError: this member has a list of members, which form a cluster by themselves.
+            SettingsError: ``members`` was given, so the cluster bootstraps automatically.
         """
         driver = self._running()
         opened = self._opened
         if self._expected:
             raise SettingsError(
-                "the members that this one was given form their cluster by themselves; init_master "
-                "is for one that is started without a list"
+                "init_master cannot be used with `members`: the listed members form their "
+                "cluster by themselves"
             )
         if snapshot is not None and len(snapshot) > self._settings.max_change_bytes:
             raise InvalidChangeError(
@@ -750,28 +699,29 @@ class Participant(Generic[StateT]):
         priority: int = 1,
         timeout: float | None = None,
     ) -> None:
-        """Have this member added to a cluster, and wait until it has its seat.
+        """Request to join an existing cluster, and wait until this member has been added.
 
-        For a member on a fresh directory; for one that has what it asks for it is harmless, and
-        makes a learner a voter. Any member may be asked: it asks its master.
+        Intended for a member with an empty directory. The call is idempotent, and promotes an
+        existing learner unless ``learner`` is set. The contacted member forwards the request to its
+        master.
 
         Arguments:
-            address: Where any member of the cluster is reached.
-            learner: Whether to be a learner for good, which counts for nothing, instead of a voter.
+            address: The address of any member of the cluster.
+            learner: Whether to join as a permanent non-voting member.
             priority: As for ``add_participant``.
             timeout: Seconds to wait; ``read_timeout_seconds`` by default.
 
         Raises:
-            MembershipError: refused, with the reason.
-            MembershipPendingError: nobody answered, or it has not caught up, in time: it may still
-                become a member.
+            MembershipError: the request was rejected.
+            MembershipPendingError: timed out waiting for a response or catching up; this member may
+                still be added.
             RemovedError: it was removed from the cluster.
 
         **Cancellation** stops the waiting; this member may still be added.
         """
         self._check_priority(priority)
         check_address(address, self._transport)
-        driver = self._taking_part()
+        driver = self._participating()
         belongs = bool(driver.parts.envelopes.cluster_id)
         await driver.join_requests.join(address, learner, priority, belongs, timeout)
 
@@ -783,23 +733,24 @@ class Participant(Generic[StateT]):
         priority: int = 1,
         timeout: float | None = None,
     ) -> None:
-        """Make a member a voter of this cluster, or a learner, and wait until it is one.
+        """Add a voter or a learner to the cluster, and wait until that is committed.
 
-        The member must run on a fresh directory at its address. It first receives the log without
-        counting, and is promoted when it has caught up. Callable on any member; adding a member
-        again is harmless, and adding one that is a learner promotes it.
+        The new member must be running at its address with an empty directory. It receives the log
+        as a learner and is promoted once it has caught up. Callable on any member. The call is
+        idempotent, and promotes an existing learner unless ``learner`` is set.
 
         Arguments:
             member: Its id and address.
-            learner: Whether it stays a learner: it follows, serves reads and submits, and counts
-                for nothing.
-            priority: Who should lead; see ``set_priority``.
+            learner: Whether it stays a learner, which replicates the log and serves reads and
+                submits but does not vote.
+            priority: Its priority for becoming master; see ``set_priority``.
             timeout: Seconds to wait; ``read_timeout_seconds`` by default.
 
         Raises:
-            MembershipError: refused, with the reason.
-            MembershipPendingError: not caught up in time; it may still become a voter.
-            NoMasterError: nobody led in time.
+            MembershipError: the request was rejected.
+            MembershipPendingError: timed out before the member caught up; it may still become a
+                voter.
+            NoMasterError: timed out waiting for a master.
             RemovedError: this member was removed from the cluster.
 
         **Cancellation** stops the waiting; the member may still be added.
@@ -813,21 +764,21 @@ class Participant(Generic[StateT]):
     ) -> None:
         """Remove a member from the cluster permanently, and wait until that is committed.
 
-        Callable on any member, also on the one to be removed and for a master, which hands over
-        first. A removed member is told so and serves nothing any more; with the directory it has it
-        never comes back. Removing it again is harmless.
+        Callable on any member, including the one being removed. A master hands over before it is
+        removed. The removed member is notified, stops serving, and can never rejoin with the same
+        directory. The call is idempotent.
 
         Arguments:
-            member_id: Whom to remove.
-            force: Remove it even if too few of the voters that are left are alive to decide
-                anything (M9). The removal itself is then decided only when enough of them are back.
+            member_id: The member to remove.
+            force: Remove it even if the remaining live voters are not a majority (M9). The removal
+                then commits only when enough voters are back.
             timeout: Seconds to wait; ``read_timeout_seconds`` by default.
 
         Raises:
-            MembershipError: refused: no such member, the last voter, nobody left to lead, or too
-                few living voters left.
-            MembershipPendingError: not decided in time; it may still be.
-            NoMasterError: nobody led in time.
+            MembershipError: the member is unknown, is the last voter or the last one that can lead,
+                or too few live voters would remain.
+            MembershipPendingError: timed out; the change may still be committed.
+            NoMasterError: timed out waiting for a master.
 
         **Cancellation** stops the waiting; the member may still be removed.
         """
@@ -838,11 +789,11 @@ class Participant(Generic[StateT]):
     async def replace_participant(
         self, member: Member, *, force: bool = False, timeout: float | None = None
     ) -> None:
-        """Give a member that lost its disk its place again, and wait until it has it.
+        """Readmit a member that lost its data, and wait until it has its former role.
 
-        The member must run on a fresh directory at its address. In one step the old disk is removed
-        for good and the new one becomes a learner; a voter is promoted when it has caught up.
-        Repeating it is harmless.
+        The member must be running at its address with an empty directory. One configuration change
+        removes the old disk permanently and adds the new one as a learner. A former voter is
+        promoted once it has caught up. The call is idempotent.
 
         Arguments:
             member: The id, which the cluster knows, and the address, which may be a new one.
@@ -853,8 +804,8 @@ class Participant(Generic[StateT]):
         Raises:
             MembershipError: refused: no such member, the old disk is alive, another member
                 answers at the address, or the disk that answers was removed before.
-            MembershipPendingError: not achieved in time; the new disk may still become a voter.
-            NoMasterError: nobody led in time.
+            MembershipPendingError: timed out; the member may still become a voter.
+            NoMasterError: timed out waiting for a master.
 
         **Cancellation** stops the waiting; the member may still be replaced.
         """
@@ -865,20 +816,20 @@ class Participant(Generic[StateT]):
     ) -> None:
         """Change the address at which a member is reached, and wait until that is committed.
 
-        Its vote is not touched.
+        The member keeps its vote.
 
-        The member itself is restarted with the new address, before or after this; as long as nobody
-        answers there the cluster counts it as not heard.
+        Restart the member with the new address, before or after this call. Until it responds there,
+        the cluster considers it unreachable.
 
         Arguments:
-            member_id: Whose address changes.
+            member_id: The member whose address changes.
             address: The new one, ``"host:port"`` for TCP.
             timeout: Seconds to wait; ``read_timeout_seconds`` by default.
 
         Raises:
-            MembershipError: refused: no such member, or somebody else is reached there.
-            MembershipPendingError: not decided in time; it may still be.
-            NoMasterError: nobody led in time.
+            MembershipError: the member is unknown, or another member has that address.
+            MembershipPendingError: timed out; the change may still be committed.
+            NoMasterError: timed out waiting for a master.
         """
         await self._change(MembershipChange(Action.MOVE, Member(member_id, address)), timeout)
 
@@ -889,24 +840,24 @@ class Participant(Generic[StateT]):
             MembershipError: refused: no such member.
             MembershipPendingError: not caught up in time (``timeout`` in seconds,
                 ``read_timeout_seconds`` by default); it may still become a voter.
-            NoMasterError: nobody led in time.
+            NoMasterError: timed out waiting for a master.
         """
         await self._change(MembershipChange(Action.PROMOTE, Member(member_id, "")), timeout)
 
     async def demote_participant(
         self, member_id: str, *, force: bool = False, timeout: float | None = None
     ) -> None:
-        """Take a voter's vote: it stays as a learner. A master hands over first.
+        """Turn a voter into a learner. A master hands over before it is demoted.
 
         Arguments:
-            member_id: Whose vote is taken.
+            member_id: The voter to demote.
             force: As for ``remove_participant``.
             timeout: Seconds to wait; ``read_timeout_seconds`` by default.
 
         Raises:
             MembershipError: refused, for the same reasons as in ``remove_participant``.
-            MembershipPendingError: not decided in time; it may still be.
-            NoMasterError: nobody led in time.
+            MembershipPendingError: timed out; the change may still be committed.
+            NoMasterError: timed out waiting for a master.
         """
         await self._change(
             MembershipChange(Action.DEMOTE, Member(member_id, ""), force=force), timeout
@@ -917,20 +868,21 @@ class Participant(Generic[StateT]):
     ) -> None:
         """Set how much a member is preferred as master.
 
-        A master hands over by itself to a voter with a higher priority that has been up to date for
-        a while, though not within the first ten election timeouts of its mastership. With priority
-        0 a member never stands for election by itself; should only such members be left, nobody
-        leads until ``start_election`` is called on one.
+        A master automatically hands over to a higher-priority voter that has been up to date for a
+        while, but not within ten election timeouts of its own election. A member with priority 0
+        never starts an election automatically. If only such members remain, there is no master
+        until ``start_election`` is called on one.
 
         Arguments:
-            member_id: Whose priority it is.
-            priority: From 0; 1 is what a member has without being told.
+            member_id: The member whose priority changes.
+            priority: 0 or more. Members have priority 1 by default.
             timeout: Seconds to wait; ``read_timeout_seconds`` by default.
 
         Raises:
-            MembershipError: refused: no such member, or no voter would be left that stands.
-            MembershipPendingError: not decided in time; it may still be.
-            NoMasterError: nobody led in time.
+            MembershipError: the member is unknown, or no voter with a priority above 0 would
+                remain.
+            MembershipPendingError: timed out; the change may still be committed.
+            NoMasterError: timed out waiting for a master.
         """
         self._check_priority(priority)
         await self._change(
@@ -938,27 +890,26 @@ class Participant(Generic[StateT]):
         )
 
     async def transfer_master(self, to: str | None = None, *, timeout: float | None = None) -> None:
-        """Hand the mastership over to another voter, and wait until it leads.
+        """Transfer leadership to another voter, and wait until it is master.
 
         Callable on any member. Changes that come meanwhile wait for the new master; none fails. A
         voter with a higher priority takes the mastership back after a while.
 
         Arguments:
-            to: Who shall lead; None for the voter with the highest priority of those that are up to
-                date.
+            to: The id of the new master. None selects the up-to-date voter with the highest
+                priority.
             timeout: Seconds to wait; ``read_timeout_seconds`` by default.
 
         Raises:
-            MembershipError: it was not handed over, with the reason: no such member, not a voter,
-                not heard lately, not up to date, or it did not take over in time. The master leads
-                on.
-            MembershipPendingError: nothing was decided in time.
-            NoMasterError: nobody led in time.
+            MembershipError: the target is unknown, not a voter, unreachable or lagging, or did not
+                take over in time. The current master remains.
+            MembershipPendingError: timed out; the transfer may still complete.
+            NoMasterError: timed out waiting for a master.
 
         **Cancellation** stops the waiting; it may still be handed over.
         """
         seconds = self._settings.read_timeout_seconds if timeout is None else timeout
-        driver = self._taking_part()
+        driver = self._participating()
         before = driver.replica.local.master_ballot
         await self._change(MembershipChange(Action.TRANSFER, Member(to or "", "")), timeout)
         if to is not None:
@@ -968,7 +919,7 @@ class Participant(Generic[StateT]):
             async with asyncio.timeout(seconds):
                 await driver.leadership.wait_for_successor(before)
         except TimeoutError:
-            raise NoMasterError(f"no other master was heard of within {seconds} s") from None
+            raise NoMasterError(f"timed out after {seconds} s waiting for the new master") from None
 
     async def _change(self, change: MembershipChange, timeout: float | None) -> None:
         member = change.member
@@ -976,20 +927,20 @@ class Participant(Generic[StateT]):
             check_member(member, self._transport)
         elif member.id or change.action is not Action.TRANSFER:
             check_name("member id", member.id)
-        await self._taking_part().membership_requests.change(change, timeout)
+        await self._participating().membership_requests.change(change, timeout)
 
     def _check_priority(self, priority: int) -> None:
         if type(priority) is not int or not 0 <= priority <= MAX_PRIORITY:
             raise SettingsError(f"priority {priority!r:.80} is not between 0 and {MAX_PRIORITY}")
 
-    # -- who leads
+    # -- leadership
 
     @property
     def is_master(self) -> bool:
-        """Whether this member leads and its first own entry is committed.
+        """Whether this member is master and has committed the first entry of its ballot.
 
-        Another may lead already without this one knowing: act on it only by ``submit`` and
-        ``read``, which know.
+        The value can be stale: another member may already have been elected. Only ``submit`` and
+        ``read`` confirm leadership with a majority.
 
         Raises:
             ParticipantClosedError: in a forked child, which has no member.
@@ -1019,12 +970,12 @@ class Participant(Generic[StateT]):
 
     @property
     def has_master(self) -> bool:
-        """Whether a master is known here."""
+        """Whether this member knows of a current master."""
         return self.current_master is not None
 
     @property
     def current_master(self) -> Member | None:
-        """Who leads, as far as is known here; None where nobody is known to."""
+        """The master as known to this member, or None."""
         self._check_process()
         driver = self._driver
         return None if driver is None or driver.error is not None else driver.leadership.master()
@@ -1033,14 +984,14 @@ class Participant(Generic[StateT]):
         """Wait until a master is known and return it.
 
         Raises:
-            NoMasterError: none within ``timeout`` seconds (None: for ever).
+            NoMasterError: timed out after ``timeout`` seconds (None waits forever).
         """
-        driver = self._taking_part()
+        driver = self._participating()
         leadership = driver.leadership
         try:
             async with asyncio.timeout(timeout):
                 await leadership.wait_for_master()
-                while (master := leadership.master()) is None:  # lost before this task had a turn
+                while (master := leadership.master()) is None:  # lost before this task resumed
                     await asyncio.sleep(0)
                     await leadership.wait_for_master()
         except TimeoutError:
@@ -1052,10 +1003,10 @@ class Participant(Generic[StateT]):
         return master
 
     async def start_election(self, timeout: float | None = None) -> None:
-        """Stand for election now, and wait until this member leads.
+        """Start an election now, and wait until this member is master.
 
-        A cluster with a healthy master does not change it for this: the others refuse. A member
-        with the priority 0 stands only where nobody has led for several election timeouts.
+        The voters refuse while they have a healthy master. A member with priority 0 becomes a
+        candidate only after several election timeouts without a master.
 
         Raises:
             ElectionError: a majority refused, or nothing was decided in ``timeout`` seconds
@@ -1068,42 +1019,43 @@ class Participant(Generic[StateT]):
                 await leadership.start_election()
                 await leadership.wait_for_master()  # until its first own entry is committed (E8)
         except TimeoutError:
-            raise ElectionError(f"no election was won or lost in {seconds} s") from None
+            raise ElectionError(f"the election timed out after {seconds} s") from None
         if not self.is_master:
-            raise ElectionError("the election was won, and the mastership lost again")
+            raise ElectionError("this member won the election but has already lost leadership")
 
     async def ping_master(self, timeout: float | None = None) -> float:
-        """Prove by a round trip that a master leads a quorum now; returns how many seconds it took.
+        """Confirm that a master has a quorum, and return the round-trip time in seconds.
 
         Raises:
-            ReadFailedError: it was not proven within ``timeout`` seconds (``read_timeout_seconds``
-                by default).
+            ReadFailedError: timed out after ``timeout`` seconds (``read_timeout_seconds`` by
+                default).
         """
         loop = asyncio.get_running_loop()
         began = loop.time()
-        await self._taking_part().reads.read(timeout)
+        await self._participating().reads.read(timeout)
         return loop.time() - began
 
-    # -- being told
+    # -- events and status
 
     def events(self, *, commits: bool = False) -> EventStream:
-        """What happens from this call on, in order, until the participant stops.
+        """Return an ordered stream of the events from now until the participant stops.
 
         ::
 
             async for event in participant.events():
                 ...
 
-        A reader that falls more than ``max_events`` behind loses the oldest and is told how many.
+        A reader that lags by more than ``max_events`` loses the oldest events; a ``Trouble`` event
+        reports how many.
 
         Arguments:
-            commits: Whether ``Committed`` is among them, which costs something for each change.
+            commits: Whether to include ``Committed`` events, which add overhead to each change.
         """
         self._running()
         return self._publisher.open(commits, self._check_loop)
 
     def status(self) -> Status:
-        """A snapshot of everything an operator asks first.
+        """Return this member's current role, log positions, membership and statistics.
 
         Raises:
             ParticipantClosedError: never started, or this is a forked child.
@@ -1114,13 +1066,5 @@ class Participant(Generic[StateT]):
         return report(self._driver, self._opened.directory.identity)
 
 
-def _started_nowhere() -> None:
-    """What belongs to no event loop yet may be called in any."""
-
-
-def _shortened(value: object) -> str:
-    try:
-        text = _names.repr(value)
-    except Exception as error:
-        text = f"a {type(value).__name__} whose repr raises {type(error).__name__}"
-    return text if len(text) <= 200 else text[:200] + "…"
+def _allow_any_caller() -> None:
+    """Allow any caller: a participant that is not started is not bound to an event loop."""

@@ -1,0 +1,104 @@
+"""Validation and encoding of changes before they are submitted."""
+
+from __future__ import annotations
+
+import reprlib
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from clusterconsensus import machine
+from clusterconsensus.codec import MAX_NESTING, MsgpackCodec, NestingError, check_nesting
+from clusterconsensus.consensus.sessions import Request
+from clusterconsensus.errors import (
+    InvalidChangeError,
+)
+from clusterconsensus.state import Codec, State
+
+_repr = reprlib.Repr()
+"""Produces a bounded ``repr`` of a change for error messages."""
+_repr.maxlist = _repr.maxtuple = _repr.maxdict = 20
+_repr.maxstring = _repr.maxother = 150
+
+CHANGE_OVERHEAD_BYTES = 5
+"""The framing overhead that is counted for each change in a batch."""
+
+
+class ChangeEncoder:
+    """An encoder that raises ``InvalidChangeError`` for changes that must not reach the log.
+
+    Arguments:
+        state: The state machine. A store or a ``Machine`` adds its own checks.
+        codec: Encodes and decodes changes.
+        max_bytes: The size limit of one change or batch.
+        feature_level: Returns the feature level that all members support.
+    """
+
+    def __init__(
+        self, state: State, codec: Codec, max_bytes: int, feature_level: Callable[[], int]
+    ) -> None:
+        self._state = state
+        self._codec = codec
+        self._max_bytes = max_bytes
+        self._feature_level = feature_level
+        self._admit: Callable[[Any, int], None] | None = getattr(state, "_admit_at_level", None)
+        """Lets the store refuse changes that members of an older version cannot apply."""
+        # Each MessagePack container takes a byte, so short changes cannot be nested too deeply.
+        self._shallow_bytes = MAX_NESTING if type(self._codec) is MsgpackCodec else 0
+
+    def encode(self, change: Any, what: str) -> bytes:
+        """Validate and encode one change; ``what`` names it in error messages."""
+        try:
+            data = self._codec.encode_change(change)
+        except Exception as error:
+            raise InvalidChangeError(
+                f"{what} cannot be encoded: {error}: {_shortened(change)}"
+            ) from error
+        if len(data) > self._max_bytes:
+            raise InvalidChangeError(
+                f"{what} has {len(data)} bytes encoded; max_change_bytes is "
+                f"{self._max_bytes}: {_shortened(change)}"
+            )
+        try:
+            decoded = self._codec.decode_change(data)
+        except Exception as error:
+            # An undecodable change in the log would stop every member permanently (R8).
+            raise InvalidChangeError(
+                f"{what} can be encoded but not decoded again: {error}: {_shortened(change)}"
+            ) from error
+        if self._admit is not None:
+            self._admit(decoded, self._feature_level())
+        if len(data) > self._shallow_bytes:
+            try:
+                check_nesting(decoded)
+            except NestingError as error:
+                raise InvalidChangeError(f"{what}: {error}: {_shortened(change)}") from error
+        if isinstance(self._state, machine.Machine):
+            limit = self._max_bytes
+            return machine.screen(self._state, self._codec, data, self._feature_level(), limit)
+        return data
+
+    def encode_batch(self, changes: Sequence[Any]) -> tuple[Request, int]:
+        """Validate and encode an atomic batch, and return it with its size in bytes."""
+        data = [
+            self.encode(change, f"change {index} of the batch")
+            for index, change in enumerate(changes)
+        ]
+        # Count the framing too, or many small changes could exceed the message size limit.
+        size = sum(map(len, data)) + CHANGE_OVERHEAD_BYTES * len(data)
+        if size > self._max_bytes and isinstance(self._state, machine.Machine):
+            data = list(map(machine.without_signature, data))  # the limit is for the caller's data
+            size = sum(map(len, data)) + CHANGE_OVERHEAD_BYTES * len(data)
+        if size > self._max_bytes:
+            raise InvalidChangeError(
+                f"the batch of {len(data)} changes has {size} bytes encoded; max_change_bytes is "
+                f"{self._max_bytes}"
+            )
+        return [*data], size
+
+
+def _shortened(value: object) -> str:
+    try:
+        text = _repr.repr(value)
+    except Exception as error:
+        text = f"a {type(value).__name__} whose repr raises {type(error).__name__}"
+    return text if len(text) <= 200 else text[:200] + "…"
