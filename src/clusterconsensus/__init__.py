@@ -1,7 +1,7 @@
-"""One state machine, kept identical on several hosts, for as long as a majority of them lives.
+"""Replicate a state machine across hosts. It stays available while a majority is running.
 
-Bring a state (three methods) and changes (any type); this library brings consensus, a durable log,
-a network, membership and fail-over. Begin with ``Participant``.
+You supply a state (three methods) and changes (any type). The library provides consensus, a durable
+log, networking, membership and failover. Start with ``Participant``.
 """
 
 from clusterconsensus.codec import MsgpackCodec

@@ -1,8 +1,8 @@
-"""What belongs to one event loop, and says so where it is used from another.
+"""Detection of calls from the wrong event loop, thread or process.
 
-Each ``asyncio.run`` and each thread has an event loop of its own. What waits in one for what
-happens in another waits for ever, or fails somewhere deep inside, after the work was done. So
-whoever is opened in a loop remembers it, and is asked before anything begins.
+Each ``asyncio.run`` and each thread has its own event loop. A call across loops hangs, or fails
+obscurely after it took effect. Objects therefore record the loop they were opened in and check it
+at the start of each call.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from clusterconsensus.errors import ParticipantClosedError, WrongLoopError
 
 
 class LoopAffinity:
-    """The event loop that is running when this is made, and who lives there.
+    """The binding of an object to the currently running event loop.
 
     Arguments:
-        what: Who lives there, for errors: ``"participant 'a'"``.
-        remedy: What else serves a program that has no such loop, for errors.
+        what: The object's name in error messages, such as ``"participant 'a'"``.
+        remedy: The alternative API that error messages recommend.
     """
 
     def __init__(self, what: str, remedy: str) -> None:
@@ -35,14 +35,14 @@ class LoopAffinity:
         _made.add(self)
 
     def check(self) -> None:
-        """Refuse a call from elsewhere. Where no loop runs at all, the thread decides.
+        """Reject a call from another event loop. If no loop is running, compare threads.
 
         Raises:
-            WrongLoopError: another event loop runs here, or this is another thread.
+            WrongLoopError: the caller runs in another event loop or thread.
             ParticipantClosedError: this is a forked child.
         """
-        # Before Python 3.12 it takes a system call to ask which loop is running. But only one can
-        # run in a thread.
+        # Before Python 3.12, getting the running loop costs a system call. A thread can run only
+        # one loop, so this check is enough.
         if get_ident() == self._thread_id and self._loop.is_running():
             return
         running = asyncio._get_running_loop()
@@ -50,25 +50,25 @@ class LoopAffinity:
             return
         if os.getpid() != self._process:
             raise ParticipantClosedError(
-                f"{self._what} was started in process {self._process} and lives only there, not in "
-                f"its forked child {os.getpid()}: start one after the fork"
+                f"{self._what} was started in process {self._process} and cannot be used in its "
+                f"forked child {os.getpid()}: start one after the fork"
             )
         if running is None and threading.current_thread() is self._thread:
             return
         if self._loop.is_closed():
             raise WrongLoopError(
-                f"{self._what} was started in an event loop that has ended, and with it everything "
-                "that it does: each asyncio.run has a loop of its own, so start, use and close it "
-                f"in one and the same; or use {self._remedy}"
+                f"{self._what} was started in an event loop that has ended: each asyncio.run "
+                "creates a new loop, so start, use and close it in the same one, or use "
+                f"{self._remedy}"
             )
         raise WrongLoopError(
-            f"{self._what} lives in another event loop, that of thread {self._thread.name!r}; "
-            "nothing was done. Await the call there (asyncio.run_coroutine_threadsafe takes it "
-            f"there from any thread), or use {self._remedy}"
+            f"{self._what} runs in another event loop, that of thread {self._thread.name!r}; the "
+            "call had no effect. Run it in that loop with asyncio.run_coroutine_threadsafe, or "
+            f"use {self._remedy}"
         )
 
     def check_process(self) -> None:
-        """Refuse a call in a forked child, and no other: for what may be asked from any thread.
+        """Reject a call from a forked child, but allow calls from any thread.
 
         Raises:
             ParticipantClosedError: this is a forked child.
@@ -77,7 +77,7 @@ class LoopAffinity:
             self.check()
 
     def on_forked(self) -> None:
-        """This process is a forked child: the task in which it was forked goes on in the parent."""
+        """Mark the object as unusable in this forked child; it still belongs to the parent."""
         self._thread_id = 0
 
 

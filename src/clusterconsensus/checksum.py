@@ -1,10 +1,9 @@
-"""CRC-32, by which everything that is written or sent is checked, several times on its way.
+"""The CRC-32 checksum that protects all stored and transmitted data.
 
-It is a large part of the work where values are large. zlib-ng (the extra ``fast``) computes the
-same many times quicker than the zlib of most systems, so it is used where it is installed, though
-only for what is large: its wide instructions slow a processor down that was idle a moment ago, and
-the heartbeats of many quiet clusters would cost more than before. ``small_crc32`` is for what is
-known to be small.
+Checksums dominate the cost of large values. zlib-ng (the ``fast`` extra) is much faster than most
+system zlibs and is used if installed, but only for large inputs: its vector instructions slow down
+a CPU that was just idle, which would make heartbeats more expensive. Use ``small_crc32`` for inputs
+that are known to be small.
 """
 
 from __future__ import annotations
@@ -22,5 +21,5 @@ LARGE_BYTES = 4096
 
 
 def crc32(data: bytes | bytearray | memoryview, value: int = 0, /) -> int:
-    """The checksum of ``data``, going on from that of what came before it."""
+    """Return the checksum of ``data``, continuing from the running checksum ``value``."""
     return small_crc32(data, value) if len(data) < LARGE_BYTES else _large(data, value)

@@ -1,46 +1,46 @@
-"""Every error that this library raises on purpose.
+"""The library's exception hierarchy.
 
 ::
 
     ConsensusError
-    ├── NotAppliedError            the change did not happen and never will: safe to try again
-    │   ├── NoMasterError          nobody leads within the time given
-    │   ├── OverloadedError        a limit on waiting work is reached
+    ├── NotAppliedError            the change was not applied and never will be: safe to retry
+    │   ├── NoMasterError          timed out waiting for a master
+    │   ├── OverloadedError        too many requests are pending
     │   ├── ParticipantClosedError this participant is closed, or never started
     │   └── RemovedError           this member was removed from its cluster
-    ├── OutcomeUnknownError        it may have happened, or may yet
-    │   └── SessionExpiredError    and asking again can no longer tell
-    ├── DeniedError                who asks may not ask for this
+    ├── OutcomeUnknownError        the change may have been applied, or may be applied later
+    │   └── SessionExpiredError    a retry can no longer determine the outcome
+    ├── DeniedError                the caller lacks a permission
     ├── WrongClusterError          a client reached another cluster than the one it was using
     ├── InvalidChangeError         cannot be encoded, or is larger than a limit; nothing was sent
-    ├── ApplyError                 the state machine's own answer was an exception
-    ├── ReadFailedError            a read could not be proven current in time; reads change nothing
-    │   ├── QueryError             the state's query raised on a client's question
-    │   └── NotReadyError          this member has not heard from a master yet
+    ├── ApplyError                 the state machine raised an exception
+    ├── ReadFailedError            a read timed out or failed
+    │   ├── QueryError             the state's query method raised an exception
+    │   └── NotReadyError          this member has had no contact with a master yet
     ├── ElectionError              this member did not become master
-    ├── MembershipError            a membership change is refused
-    │   └── MembershipPendingError it was not achieved in time, and may still be
-    ├── SettingsError              settings that contradict themselves
-    ├── BlockingCallError          a blocking call where an event loop runs
+    ├── MembershipError            a membership change was rejected
+    │   └── MembershipPendingError it timed out, and may still complete
+    ├── SettingsError              invalid or inconsistent settings
+    ├── BlockingCallError          a blocking call from an event loop's thread
     ├── WrongLoopError             a call from another event loop or thread; nothing was done
-    ├── UnsupportedError           members do not run in such a program, or on this system
+    ├── UnsupportedError           a member cannot run in this program or on this platform
     ├── SnapshotError              a snapshot cannot be taken, read or installed
-    ├── StorageError               the directory or the disk
+    ├── StorageError               a problem with the data directory or the disk
     │   ├── DirectoryInUseError    another process holds the directory
-    │   ├── DirectoryNotEmptyError a new cluster was asked for where one exists
+    │   ├── DirectoryNotEmptyError cannot bootstrap: a cluster already exists
     │   ├── WrongDirectoryError    the directory belongs to another member or cluster
-    │   ├── DiskFullError          no space was left before anything was written
-    │   │   └── OutOfFilesError    no file could be opened: too many are open
-    │   ├── DamagedError           acknowledged data is damaged
-    │   └── StoragePoisonedError   a write or sync failed; the participant has stopped for good
-    ├── TransportError             an address cannot be listened on, or a certificate not be used
+    │   ├── DiskFullError          the disk is full; nothing was written
+    │   │   └── OutOfFilesError    too many open files
+    │   ├── DamagedError           acknowledged data is corrupt
+    │   └── StoragePoisonedError   a write or sync failed; the participant has stopped
+    ├── TransportError             an address or a certificate is unusable
     └── BrokenInvariantError       a defect or a divergence: the participant has stopped
         ├── ReplayError            this version of the program cannot reproduce the history
         └── DivergedError          this member's state differs from the majority's
 
-Three attributes tell a caller what to do without looking at the class: ``code`` is a short stable
-name for logs and metrics; ``retryable`` says whether trying the same call again may help; and
-``outcome`` says what is known of the change.
+Three attributes let a caller handle an error without checking its class: ``code`` is a short stable
+name for logs and metrics, ``retryable`` indicates whether a retry may succeed, and ``outcome``
+indicates whether the change was applied.
 """
 
 from __future__ import annotations
@@ -51,18 +51,18 @@ from typing import Any, ClassVar
 
 
 class Outcome(StrEnum):
-    """What is known of a change when a call ends in an error."""
+    """Whether the change of a failed call was applied."""
 
     NOT_APPLIED = "not applied"
-    """It was not applied and never will be. Safe to try again."""
+    """The change was not applied and never will be. It is safe to retry."""
     UNKNOWN = "unknown"
-    """It may have been applied, or may yet be."""
+    """The change may have been applied, or may be applied later."""
     APPLIED = "applied"
-    """It was applied; the state machine answered with an error."""
+    """The change was applied, and the state machine raised an exception."""
 
 
 class ConsensusError(Exception):
-    """The root of the tree. ``str(error)`` is one sentence that names the input."""
+    """Base class of the library's errors. The message names the offending input."""
 
     code: ClassVar[str] = "consensus"
     retryable: ClassVar[bool] = False
@@ -70,20 +70,20 @@ class ConsensusError(Exception):
 
 
 class NotAppliedError(ConsensusError):
-    """The change did not happen and never will."""
+    """The change was not applied and never will be."""
 
     code = "not_applied"
     retryable = True
 
 
 class NoMasterError(NotAppliedError):
-    """No master was found within the time given."""
+    """The call timed out waiting for a master."""
 
     code = "no_master"
 
 
 class OverloadedError(NotAppliedError):
-    """A limit on waiting work is reached; the message names the limit and its setting."""
+    """Too many requests are pending. The message names the limit and its setting."""
 
     code = "overloaded"
 
@@ -106,13 +106,13 @@ class RemovedError(NotAppliedError):
 
 
 class OutcomeUnknownError(ConsensusError):
-    """The change may have been applied, or may yet be.
+    """The change may have been applied, or may be applied later.
 
-    ``request`` identifies it: ``Participant.retry(error)`` asks for its outcome again inside the
-    same session and cannot apply it twice.
+    ``request`` identifies the change. ``Participant.retry(error)`` resends it in the same session,
+    so it cannot be applied twice.
 
-    If ``refusal`` is set, this call did nothing, and it says why; an earlier call for the same
-    change may still have done it. None: this call may have done it.
+    If ``refusal`` is set, this call was rejected for that reason, but an earlier attempt may have
+    applied the change. If it is None, this call may have applied it.
     """
 
     code = "unknown"
@@ -130,15 +130,15 @@ class OutcomeUnknownError(ConsensusError):
         self.request = request
         self.refusal = refusal
         self.asked: object = None
-        """Whom to ask again: nobody else knows the request by this number."""
+        """Identifies the sender of the request; the request number is valid only there."""
         self.typed: Callable[[Any], Any] | None = None
-        """Gives the result, once ``retry`` has it, the type that the call would have returned."""
+        """Converts the result of ``retry`` to the return type of the original call."""
         self.answer: Any = None
-        """The future of what ``retry`` finds out (``shared_retry``)."""
+        """The future result of ``retry``, shared by all callers (see ``shared_retry``)."""
 
 
 class SessionExpiredError(OutcomeUnknownError):
-    """The session of the change has expired, so whether it was applied can no longer be told."""
+    """The session expired, so the outcome of the change can no longer be determined."""
 
     code = "session_expired"
     retryable = False
@@ -170,7 +170,7 @@ class InvalidChangeError(ConsensusError):
 
 
 class ApplyError(ConsensusError):
-    """``State.apply`` raised, or returned what cannot be encoded: the same on every member.
+    """``State.apply`` raised or returned an unencodable value, identically on every member.
 
     ``kind`` is the name of the exception's class, ``detail`` its text.
     """
@@ -185,40 +185,42 @@ class ApplyError(ConsensusError):
 
 
 class ReadFailedError(ConsensusError):
-    """The read could not be proven current within the time given."""
+    """The read timed out before the local state was confirmed to be up to date."""
 
     code = "read_failed"
     retryable = True
 
 
 class QueryError(ReadFailedError):
-    """The state's ``query`` raised on a client's question: it would again. The code is that of the
-    class above, which clients of earlier versions know."""
+    """The state's ``query`` method raised an exception. A retry would fail too.
+
+    It shares its ``code`` with ``ReadFailedError``, which older clients recognize.
+    """
 
     retryable = False
 
 
 class NotReadyError(ReadFailedError):
-    """This member has not heard from a master since it started: it has nothing to serve yet."""
+    """This member cannot serve reads yet: no master has contacted it since it started."""
 
     code = "not_ready"
 
 
 class ElectionError(ConsensusError):
-    """This member did not become master; the message says who stood against it, and why."""
+    """This member was not elected. The message names the voters that refused, and why."""
 
     code = "election"
     retryable = True
 
 
 class MembershipError(ConsensusError):
-    """A membership change is refused; the message names the member and the reason."""
+    """A membership change was rejected. The message names the member and the reason."""
 
     code = "membership"
 
 
 class MembershipPendingError(MembershipError):
-    """A membership change was not achieved in time, and may still be. Asking again is harmless."""
+    """A membership change timed out and may still complete. It is safe to retry."""
 
     code = "membership_pending"
     retryable = True
@@ -226,22 +228,22 @@ class MembershipPendingError(MembershipError):
 
 
 class SettingsError(ConsensusError, ValueError):
-    """Settings that contradict themselves; the message holds the offending numbers."""
+    """Settings or arguments are invalid or inconsistent. The message includes the values."""
 
     code = "settings"
 
 
 class BlockingCallError(ConsensusError, RuntimeError):
-    """A blocking call in a thread in which an event loop runs.
+    """A blocking method was called from a thread that runs an event loop.
 
-    It would stop that loop, so nothing was done. Use the asynchronous ``Participant`` there.
+    The call would block that loop and was rejected. Use the asynchronous API there.
     """
 
     code = "blocking_call"
 
 
 class WrongLoopError(ConsensusError, RuntimeError):
-    """A call from another event loop or thread than the participant or client was opened in.
+    """A participant or client was called from the wrong event loop or thread.
 
     Nothing was done.
     """
@@ -250,9 +252,9 @@ class WrongLoopError(ConsensusError, RuntimeError):
 
 
 class UnsupportedError(ConsensusError, RuntimeError):
-    """Members do not run in such a program, or on this system.
+    """A member cannot run in this program or on this platform.
 
-    The message names the obstacle, and what to do.
+    The message gives the cause and the remedy.
     """
 
     code = "unsupported"
@@ -269,7 +271,7 @@ class SnapshotError(ConsensusError):
 
 
 class StorageError(ConsensusError):
-    """Something about the directory or its disk."""
+    """Base class of errors of the data directory or its disk."""
 
     code = "storage"
 
@@ -294,26 +296,27 @@ class WrongDirectoryError(StorageError):
 
 
 class DiskFullError(StorageError):
-    """No space was left, found out before anything was written: nothing is lost or half done."""
+    """The disk is full. This was detected before writing, so no data is lost or incomplete."""
 
     code = "disk_full"
     retryable = True
 
 
 class OutOfFilesError(DiskFullError):
-    """No file could be opened, because this process, or the machine, has as many open as it may.
-    Treated as a full disk: nothing is lost or half done, and a member waits until there are fewer.
+    """The process or the system has reached its limit of open files.
+
+    Handled like a full disk: no data is lost, and the member waits until it can open files again.
     """
 
     code = "out_of_files"
 
 
 class DamagedError(StorageError):
-    """Data that was acknowledged is damaged on disk.
+    """Acknowledged data is corrupt on disk.
 
-    The message names the file, the offset and the sequences. A member starts with such a directory
-    only if others can have what is lost, and without a vote until it has it back; otherwise it is
-    refused: serving what is left could lose what others rely on.
+    The message names the file, the offset and the sequences. A member starts on such a directory
+    only if other members may have the lost data, and does not vote until it has recovered.
+    Otherwise it refuses to start, because serving the remainder could lose acknowledged writes.
     """
 
     code = "damaged"
@@ -330,15 +333,15 @@ class StoragePoisonedError(StorageError):
 
 
 class TransportError(ConsensusError):
-    """An address cannot be parsed or listened on, or needs TLS; or its files cannot be used."""
+    """An address is invalid, cannot be bound or requires TLS, or a TLS file is unusable."""
 
     code = "transport"
 
 
 class BrokenInvariantError(ConsensusError):
-    """A defect of this library or of the state machine was noticed.
+    """A bug in this library or in the state machine was detected.
 
-    The participant stopped rather than go on with it.
+    The participant has stopped to protect its data.
     """
 
     code = "broken_invariant"
@@ -355,9 +358,9 @@ class ReplayError(BrokenInvariantError):
 
 
 class DivergedError(BrokenInvariantError):
-    """This member's state machine computed something else than the majority's (R9).
+    """This member's state machine computed different results than the majority (R9).
 
-    Calls on such a member are not done.
+    A diverged member rejects changes and reads.
     """
 
     code = "diverged"

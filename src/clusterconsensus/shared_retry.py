@@ -1,5 +1,4 @@
-"""Asking again for an unknown outcome: one answer for all who were told of the error, whenever they
-want to know."""
+"""Sharing of one retry among all callers that hold the same ``OutcomeUnknownError``."""
 
 from __future__ import annotations
 
@@ -11,7 +10,7 @@ from clusterconsensus.errors import OutcomeUnknownError
 
 
 async def answer_to(error: OutcomeUnknownError, ask: Callable[[], Awaitable[Any]]) -> Any:
-    """What ``ask`` finds out. It is called again only where that came to nothing."""
+    """Return the shared result of ``ask``. Call it again only if the outcome is still unknown."""
     last: asyncio.Future[Any] | None = error.answer
     if (
         last is None
@@ -25,7 +24,7 @@ async def answer_to(error: OutcomeUnknownError, ask: Callable[[], Awaitable[Any]
 async def _ask(error: OutcomeUnknownError, ask: Callable[[], Awaitable[Any]]) -> Any:
     try:
         return await ask()
-    except OutcomeUnknownError as again:  # which can be asked about as well as the first one
+    except OutcomeUnknownError as again:  # make the new error retryable like the first
         again.asked = again.asked or error.asked
         again.typed = again.typed or error.typed
         raise

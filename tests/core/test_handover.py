@@ -223,7 +223,7 @@ def test_who_is_silent_or_recovering_is_not_asked() -> None:
     one.live(1.1, B)
     found = one.ask("c")
     assert targets(found) == []
-    assert "not heard" in done(one.live(1.3, B))[0].refusal
+    assert "has not responded" in done(one.live(1.3, B))[0].refusal
     found = []
     for _ in range(3):
         one.tick(0.1)
@@ -232,7 +232,7 @@ def test_who_is_silent_or_recovering_is_not_asked() -> None:
     for _ in range(13):
         found += one.tick(0.1)
         found += one.hear(B, recovering=True)
-    assert "not whole" in done(found)[0].refusal
+    assert "still recovering" in done(found)[0].refusal
     assert targets(found) == []
 
 

@@ -163,9 +163,11 @@ def test_somebody_who_may_lead_stays() -> None:
     seats = tuple(replace(held, priority=int(held.id == "b")) for held in THREE.seats)
     only_b = Configuration(seats, 1)
     for action in (Action.REMOVE, Action.DEMOTE):
-        assert "nobody could lead" in refused(ask(action, "b", configuration=only_b, force=True))
+        assert "no master could be elected" in refused(
+            ask(action, "b", configuration=only_b, force=True)
+        )
     step = ask(Action.PRIORITY, "b", configuration=only_b, priority=0)
-    assert "nobody could lead" in refused(step)
+    assert "no master could be elected" in refused(step)
     assert isinstance(ask(Action.PRIORITY, "c", configuration=only_b, priority=0), Settled)
 
 

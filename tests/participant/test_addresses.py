@@ -152,7 +152,7 @@ def test_who_does_not_answer_is_told_apart(tmp_path: Path) -> None:
                     await until_told(b, there, "cannot be believed")
                 async with make(tmp_path, "lost", nobody, transport=TcpTransport(there)) as d:
                     await d.init_master()
-                    told = f"member lost ({nobody}) was heard, and is not reached"
+                    told = f"member lost ({nobody}) sent a message but is unreachable"
                     await until_told(b, there, told)
 
     run(main())

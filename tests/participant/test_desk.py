@@ -76,7 +76,7 @@ def test_the_state_is_asked_by_its_query(tmp_path: Path) -> None:
             assert "timeout_seconds" in str(never)
             for seconds in (-1.0, math.nan):
                 stale = calls.Read(consistency="local", max_staleness_seconds=seconds)
-                assert "max_staleness_seconds is 0 or more" in str(
+                assert "max_staleness_seconds must be 0 or more" in str(
                     await error_of(asked.answer(stale))
                 )
 

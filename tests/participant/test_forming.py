@@ -133,9 +133,11 @@ def test_who_is_missing_is_told_with_the_reason(tmp_path: Path, members: Members
             async with make(tmp_path, "a", members) as a:
                 await until(lambda: f"c ({members['c']}): cannot be dialed" in obstacle(a))
                 async with make(tmp_path, "b", members, transport=elsewhere) as b:
-                    there = f"b ({members['b']}): it runs, and is not reached there: cannot be dial"
+                    there = (
+                        f"b ({members['b']}): it is running but unreachable at that address: cannot"
+                    )
                     await until(lambda: there in obstacle(a))
-                    await until(lambda: f"answers go to {members['b']}: is it this" in obstacle(b))
+                    await until(lambda: f"sent to {members['b']}: check that this" in obstacle(b))
                 async with make(tmp_path, "c", members, cluster="bank"):
                     await until(lambda: "none of its clusters is called 'shop'" in obstacle(a))
                     assert "the cluster's name 'shop'" in obstacle(a)
@@ -163,7 +165,7 @@ def test_a_member_that_was_started_with_the_name_of_another(
             make(tmp_path, "c", members) as c,
             make(tmp_path, "a", members, transport=copied) as b,
         ):
-            await until(lambda: "this very process, which was started as 'a'" in obstacle(b))
+            await until(lambda: "this process, which was started as 'a'" in obstacle(b))
             await until(lambda: f"to member 'a' at {members['b']}, not to 'b'" in obstacle(c))
 
     run(main())
@@ -258,11 +260,11 @@ def test_a_newcomer_is_told_how_to_come_in(tmp_path: Path, members: Members) -> 
     ("member", "members", "complaint"),
     [
         ("a", None, "'a' is on none"),
-        ("a", {}, "members is a dict"),
-        ("a", ["a", "b"], "members is a dict"),
+        ("a", {}, "members must be a dict"),
+        ("a", ["a", "b"], "members must be a dict"),
         ("a", {str(number): f"h:{number + 1}" for number in range(101)}, "1 to 100"),
         ("d", {"a": "127.0.0.1:1"}, "'d' is not on the list of members: a"),
-        ("a", {"a": "127.0.0.1:1", "b": "127.0.0.1:1"}, "have one address"),
+        ("a", {"a": "127.0.0.1:1", "b": "127.0.0.1:1"}, "have the same address"),
         ("a", {"a": "127.0.0.1:1", "b": "nonsense"}, "nonsense"),
         ("a", {"a": "127.0.0.1:1", "b": "127.0.0.1:0"}, "port 0"),
         ("a", {"a": "127.0.0.1:1", "b c": "127.0.0.1:2"}, "member id 'b c'"),
@@ -334,9 +336,9 @@ def test_where_most_disks_are_lost_the_way_out_is_told(
             a, b, c = [
                 await stack.enter_async_context(make(tmp_path, name, members)) for name in members
             ]
-            await until(lambda: "b, c came with an empty directory" in a.status().obstacle)
+            await until(lambda: "b, c started with an empty directory" in a.status().obstacle)
             for one, other in ((b, "c"), (c, "b")):
-                told = f"{other} came with an empty directory, too"
+                told = f"{other} also started with an empty directory"
                 await until(lambda one=one, told=told: told in obstacle(one))  # type: ignore[misc]  # bound early
                 assert "clusterconsensus recover" in obstacle(one)
 

@@ -104,7 +104,7 @@ def test_a_member_of_another_cluster_is_not_let_in(tmp_path: Path) -> None:
         async with cluster(tmp_path / "one", "a") as one, cluster(tmp_path / "two", "c") as two:
             error = await error_of(two["c"].join(one.member("a").address, timeout=0.3))
             assert isinstance(error, MembershipPendingError)
-            assert "nobody of its cluster" in str(error)
+            assert "no member of its cluster" in str(error)
             assert two["c"].status().role is Role.MASTER
             assert len(one["a"].status().members) == 1
             assert len(two["c"].status().members) == 1

@@ -79,7 +79,7 @@ def test_a_loop_that_has_ended_is_named(tmp_path: Path) -> None:
         runner.run(a.init_master())
         a.events()  # the loop stands still, and is the one
         for call in CALLS:
-            with pytest.raises(WrongLoopError, match="nothing was done"):
+            with pytest.raises(WrongLoopError, match="had no effect"):
                 asyncio.run(call(a))
         runner.run(a.aclose())
     with pytest.raises(ParticipantClosedError):
@@ -125,7 +125,7 @@ def test_a_forked_child_is_told_where_it_lives(tmp_path: Path) -> None:
             await asyncio.to_thread(os.waitpid, child, 0)
             said = os.read(read, 1000).decode()
             os.close(read)
-            assert "not in its forked child" in said
+            assert "cannot be used in its forked child" in said
             assert "start one after the fork" in said
 
     asyncio.run(main())

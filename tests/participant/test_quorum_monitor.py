@@ -83,9 +83,7 @@ def test_who_waits_to_join_says_for_whom(tmp_path, log):
             a = await held.start("a")
             nobody = held.member("b").address
             joining = asyncio.ensure_future(a.join(nobody, timeout=30))
-            wanted = (
-                f"it has not joined by way of {nobody} yet: it is not reached: cannot be dialed"
-            )
+            wanted = f"it has not joined via {nobody} yet: it is unreachable: cannot be dialed"
             await until(lambda: any(wanted in line for line in log()))
             joining.cancel()
             await asyncio.wait([joining])
@@ -122,7 +120,7 @@ def test_who_is_away_is_named_and_so_is_its_return(tmp_path, log):
             master = await held.has_master()
             b = held.member("b")
             await held.stop("b")
-            await until(lambda: f"{master.member.id}: member {b} has gone" in log(logging.INFO))
+            await until(lambda: f"{master.member.id}: member {b} disconnected" in log(logging.INFO))
             away = f"member {b} has not answered for "
             await until(lambda: any(away in line for line in log()))
             assert "Connection refused" in next(line for line in log() if away in line)
@@ -175,7 +173,7 @@ def test_what_blocks_the_loop_is_named(tmp_path, log):
             assert len([line for line in log() if "State.apply blocked this process" in line]) == 1
             await asyncio.sleep(0.1)
             time.sleep(2)  # noqa: ASYNC251  # which is the point
-            await until(lambda: any("the event loop stood still for" in line for line in log()))
+            await until(lambda: any("the event loop was blocked for" in line for line in log()))
 
     run(main())
 
@@ -186,9 +184,9 @@ def test_a_newcomer_that_was_forgotten_is_to_be_added_again(tmp_path):
     async def main():
         async with cluster(tmp_path) as held:
             a = await held.start("a")
-            await until(lambda: "to found one, call init_master()" in a.status().obstacle)
+            await until(lambda: "to create one, call init_master()" in a.status().obstacle)
             a._driver.parts.envelopes.cluster_id = "c1"
-            assert "was to be added to cluster c1" in a.status().obstacle
+            assert "adding this member to cluster c1" in a.status().obstacle
 
     run(main())
 
@@ -271,7 +269,7 @@ def test_a_full_disk_and_new_addresses_are_the_reason_where_they_are(tmp_path, l
             await until(lambda: "2 are needed" in c.status().obstacle)
             assert "has moved" not in c.status().obstacle
             c._driver.shortage = DiskFullError("no space")
-            assert c.status().obstacle.startswith("no space; this member waits, and goes on")
+            assert c.status().obstacle.startswith("no space; this member is waiting")
             c._driver.shortage = None
             await held.stop("c")
             old, new = held.member("c").address, held.ports.take()

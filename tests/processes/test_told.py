@@ -90,7 +90,7 @@ def start_the_master_twice(served: Served, place: Path, *, has_a_copy: bool = Fa
     if has_a_copy:
         shutil.copytree(served.directories[name], place, ignore=shutil.ignore_patterns("*.new"))
     served.start_stranger(name, directory=place, client=client, listen=served.ports.take())
-    whose = f"nswers go to {served.addresses[name]}: is it this process"
+    whose = f"sent to {served.addresses[name]}: check that this address"
     deadline = time.monotonic() + PATIENCE
     asked = ("status", "--output", "json", "--address", client)
     while whose not in (told := served.command(*asked).stdout):
@@ -240,7 +240,7 @@ def test_the_way_out_where_only_members_are_left_that_never_lead(tmp_path: Path)
         assert served.command("kv", "put", "color", "blue").returncode == 0
 
         lost = ("member", "replace", "a", served.addresses["a"])
-        assert "Give another one a priority first" in served.command(*lost).stderr
+        assert "Raise another voter's priority first" in served.command(*lost).stderr
         assert served.command("member", "priority", told.stdout[0], "1").returncode == 0
         assert served.command(*lost).returncode == 0
         status_until(served, "", code=0)

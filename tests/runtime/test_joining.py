@@ -212,6 +212,6 @@ def test_who_has_a_seat_already_must_hear_that_it_is_of_that_cluster() -> None:
         newcomer.flush(VOTER)
         await future
         newcomer.later(5.0, VOTER)
-        assert "nobody of its cluster" in str(failure(foreign))
+        assert "no member of its cluster" in str(failure(foreign))
 
     run(main())

@@ -80,7 +80,7 @@ def test_one_request_of_each_turn_is_measured_until_its_outcome() -> None:
         assert (latency.read().count, latency.read().total) == (1, 2.0)
         bench.host.now += 2.0
         bench.submits.on_tick(bench.host.now)
-        with pytest.raises(Exception, match="no outcome of request 4"):
+        with pytest.raises(Exception, match="request 4 timed out"):
             await late
         bench.submits.on_outcomes(4, [b"x"])
         assert latency.read().count == 1, "nobody waited for it any more"

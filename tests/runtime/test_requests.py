@@ -181,7 +181,7 @@ def test_without_a_master_a_read_ends_in_time(count: int) -> None:
         for future in futures:
             error = future.error
             assert isinstance(error, ReadFailedError)
-            assert "nobody leads" in str(error)
+            assert "there is no master" in str(error)
 
     run(main())
 

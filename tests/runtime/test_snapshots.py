@@ -259,7 +259,7 @@ def pieces(*content: Any) -> Iterator[Any]:
     [
         (ValueError("no"), "State.snapshot raised ValueError: no"),
         ("text", "returned a str"),
-        (pieces(b"x", "text"), "a piece that is a str and not bytes"),
+        (pieces(b"x", "text"), "a chunk that is a str and not bytes"),
         (pieces(b"x", RuntimeError("changed size")), "raised RuntimeError: changed size"),
         (pieces(SystemExit(3)), "raised SystemExit: 3"),
     ],
@@ -411,7 +411,7 @@ def test_a_request_whose_snapshot_is_given_up_fails(tmp_path: Path) -> None:
         wanted = stand.snapshots.request()
         stand.snapshots.abandon()
         stand.hand.step()
-        with pytest.raises(SnapshotError, match="given up"):
+        with pytest.raises(SnapshotError, match="aborted"):
             await wanted
 
     run(main())

@@ -445,7 +445,7 @@ def test_memory_is_given_back() -> None:
         assert not submits._pending
         assert not submits._attempts
         assert not submits._attempt_of
-        assert not submits._asked_again
+        assert not submits._retried
         assert submits.pending_bytes == 0
         assert submits.deadline == float("inf")
 

@@ -139,7 +139,7 @@ def test_a_piece_of_a_newer_one_ends_the_taking_of_an_own_one(tmp_path: Path) ->
         own = target.snapshots.request()
         told = target.keep(snapshot, 0, source.chunk(snapshot, 0, 500))
         assert told == events.ChunkStored(snapshot, 500)
-        with pytest.raises(SnapshotError, match="given up"):
+        with pytest.raises(SnapshotError, match="aborted"):
             await own
         assert target.store.ids == ()
 

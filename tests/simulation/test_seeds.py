@@ -62,7 +62,7 @@ def test_a_master_at_rest_would_have_done_nothing(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rests = 0
-    is_at_rest = Replica._is_at_rest
+    is_at_rest = Replica._is_idle
 
     def counted(self: Replica) -> bool:
         nonlocal rests
@@ -70,10 +70,10 @@ def test_a_master_at_rest_would_have_done_nothing(
         rests += found
         return found
 
-    monkeypatch.setattr(Replica, "_is_at_rest", counted)
+    monkeypatch.setattr(Replica, "_is_idle", counted)
     trace = sound(draw(seed)).trace
     assert rests > 50
-    monkeypatch.setattr(Replica, "_is_at_rest", lambda self: False)
+    monkeypatch.setattr(Replica, "_is_idle", lambda self: False)
     assert sound(draw(seed)).trace == trace
 
 

@@ -3,24 +3,27 @@
 Theory of operation
 ===================
 
-Members agree on a *log*. A member that wants to lead claims a *ballot*; a majority *promises* it to
-take nothing below that ballot any more, and shows what it holds. The candidate adopts the best log
-among the promises, and from then on only appends to it: it is the *master* of that ballot. An entry
-of its own ballot that a majority holds on disk is *chosen*, together with everything before it.
-Every member applies what is chosen, in order.
+Members agree on a *log*. A candidate claims a *ballot*. A majority *promises* to reject lower
+ballots and reports its logs. The candidate adopts the most up-to-date of these logs and from then
+on only appends to it: it is the *master* of that ballot. An entry of that ballot is *committed* (in
+Paxos terms, chosen), with all earlier entries, once a majority has it on disk. Every member applies
+committed entries in order.
 
-Events go in, effects come out; there is no clock here, no chance, no I/O and no thread. Time and
-chance come in with each step. So the same core runs on real machines and in a simulator, and a
-recorded sequence of events always gives the same effects.
+The core turns events into effects. It has no clock, random generator, I/O or threads; the time and
+a random number are arguments of each step. The same code therefore runs in production and in
+simulation, and the same events always produce the same effects.
+
+A *turn* is one driver iteration: a series of events that ends with ``EndOfTurn``. Labels such as R1
+refer to the rules in ``docs/protocol.md``, where E is the election timeout.
 
 Reading order
 =============
 
-``types``, ``messages``, ``events``, ``effects``: the nouns. ``quorum``: majorities. ``log``: what
-is agreed on. ``local``: what one member knows. ``acceptor``: safety; nothing else may weaken it.
-``election`` and ``master`` (with ``progress``, ``reads``, ``handover``, ``replicated_time``,
-``divergence``): liveness and speed. ``catchup``: snapshots for those who lack what the log has
-forgotten. ``membership`` (with ``membership_changes``, ``promotion``, ``removal_notices``): who
-belongs. ``sessions``: exactly once. ``restart``, ``lost_log`` and ``recovery``: coming back, also
-from damage. ``replica``: the façade.
+``types``, ``messages``, ``events``, ``effects``: data types. ``quorum``: majorities. ``log``: the
+replicated log. ``replica_state``: one member's shared state. ``acceptor``: safety, which no other
+module may weaken. ``election`` and ``master`` (with ``progress``, ``reads``, ``handover``,
+``commit_notices``, ``replicated_time``, ``divergence``): liveness and performance. ``catchup``:
+snapshot transfers. ``membership`` (with ``membership_changes``, ``promotion``,
+``removal_notices``): reconfiguration. ``sessions``: deduplication. ``tokens``: the token counter.
+``restart``, ``lost_log`` and ``recovery``: startup, also after corruption. ``replica``: the facade.
 """

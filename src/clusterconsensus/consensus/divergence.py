@@ -1,9 +1,9 @@
-"""Finding a state machine that is not deterministic, before it does harm (R9).
+"""Early detection of nondeterministic state machines (R9).
 
-Every member chains a checksum over what it applies and what came of it. Followers report theirs
-with each acknowledgement; the master compares at equal sequences. Who differs from the majority is
-told to stop serving; a master that differs from the majority stops itself. Where no majority can
-tell (two voters), the master's word stands, since its answers are those that clients have.
+Every member keeps a rolling checksum of the applied changes and their results. Followers report it
+with each acknowledgement, and the master compares checksums at equal sequences. A follower that
+differs from the majority is quarantined; a master that differs halts. In a tie (two voters) the
+master wins, because clients have seen its results.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ CAUSES = (
 
 
 class DivergenceDetector:
-    """The checksums of one mastership."""
+    """The master's comparison of its own checksums with those of its followers."""
 
     def __init__(self, local: ReplicaState) -> None:
         self._local = local
         self._own: dict[int, int] = {}
         self._order: deque[int] = deque()
         self._agreeing: dict[Incarnation, int] = {}
-        """Up to which sequence a member agreed."""
+        """The last sequence at which each follower's checksum matched."""
         self._differing: dict[Incarnation, Quarantine] = {}
         self.diverged: dict[Incarnation, None] = {}
-        """Who was told to stop serving, and has not agreed since."""
+        """The quarantined members whose checksums have not matched since."""
 
     def clear(self) -> None:
         self._own.clear()
@@ -46,7 +46,7 @@ class DivergenceDetector:
         self.diverged.clear()
 
     def on_applied(self, seq: int, checksum: int) -> None:
-        """The master itself has applied up to ``seq``."""
+        """Record the master's own checksum at ``seq``."""
         if seq not in self._own:
             self._order.append(seq)
         self._own[seq] = checksum
@@ -54,7 +54,7 @@ class DivergenceDetector:
             del self._own[self._order.popleft()]
 
     def on_accepted(self, source: Incarnation, ballot: Ballot, message: Accepted) -> None:
-        """A follower reports."""
+        """Compare a follower's checksum with the master's at the same sequence."""
         own = self._own.get(message.applied)
         if own is None:
             return
@@ -67,7 +67,7 @@ class DivergenceDetector:
             self._differing[source] = Quarantine(ballot, message.applied, own, message.checksum)
 
     def knows(self, source: Incarnation, message: Accepted) -> bool:
-        """Whether a follower reports what it has reported before, and agrees."""
+        """Return whether a follower is repeating a checksum that has already matched."""
         return (
             self._agreeing.get(source) == message.applied
             and self._own.get(message.applied) == message.checksum
@@ -75,14 +75,14 @@ class DivergenceDetector:
 
     @property
     def found_differences(self) -> bool:
-        """Whether somebody reported another checksum, and nothing was decided on it yet."""
+        """Whether a checksum mismatch awaits a decision."""
         return bool(self._differing)
 
     def decide(self, reachable: frozenset[Incarnation]) -> None:
-        """Once every reachable voter has reported, say who is wrong."""
+        """Once all reachable voters have reported, quarantine the differing members or halt."""
         local = self._local
         voters = local.log.voters
-        # The checksum is a chain: who agrees at or behind a sequence agrees at it.
+        # The checksum is cumulative: a match at or after a sequence implies a match at it.
         since = min(finding.seq for finding in self._differing.values())
         agreeing = {name for name, seq in self._agreeing.items() if seq >= since}
         reported = agreeing | self._differing.keys()

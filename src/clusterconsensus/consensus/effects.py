@@ -1,8 +1,7 @@
-"""What the core may ask of the world. ``Replica.step`` returns these; it never acts itself.
+"""Effects: the actions that ``Replica.step`` returns for the runtime to perform.
 
-Effects are performed in the order in which they are returned. None of them needs to wait for
-another: whatever must be durable before it is said (the D-rules) the core holds back by itself
-until ``Persisted`` tells it so.
+Effects are performed in order, and none has to wait for another to complete. The core itself
+withholds messages that depend on durability (the D rules) until it receives ``Persisted``.
 """
 
 from __future__ import annotations
@@ -24,10 +23,10 @@ from clusterconsensus.consensus.types import (
 class Persist(msgspec.Struct, frozen=True, gc=False):
     """Make this durable as one atomic unit, after all earlier ones, and report ``Persisted``.
 
-    The parts take effect in this order: the promise is raised; the log is cut off from
-    ``truncate_from`` on, or given up as a whole and begun anew behind ``base``, which a durable
-    snapshot covers (S4); the entries (contiguous, ascending) are appended; ``recovering`` is noted
-    (W4). ``commit`` is a hint for the next start: the highest sequence known to be chosen.
+    The fields take effect in this order: the promise is raised; the log is truncated at
+    ``truncate_from``, or discarded and restarted after ``base``, which a durable snapshot covers
+    (S4); the contiguous ``entries`` are appended; ``recovering`` is recorded (W4). ``commit`` is a
+    hint for the next start: the highest sequence known to be committed.
     """
 
     ticket: int
@@ -40,22 +39,25 @@ class Persist(msgspec.Struct, frozen=True, gc=False):
 
 
 class Send(msgspec.Struct, frozen=True, gc=False):
-    """Send a message to a member of which the core knows the incarnation."""
+    """Send a message to members identified by their incarnations."""
 
     to: tuple[Incarnation, ...]
     message: Message
 
 
 class Contact(msgspec.Struct, frozen=True, gc=False):
-    """Send a message to whoever answers at a member's address: its disk is not known yet (I2)."""
+    """Send a message to a member's address before its disk id is known (I2)."""
 
     to: Member
     message: Message
 
 
 class Load(msgspec.Struct, frozen=True, gc=False):
-    """Read entries that left the memory, from ``first`` up to at most ``last``, about ``max_bytes``
-    of payload but at least one, and report ``Loaded`` with the same ``purpose``."""
+    """Read evicted entries from the journal, and report ``Loaded`` with the same ``purpose``.
+
+    Reads from ``first`` to at most ``last``: about ``max_bytes`` of payload, but at least one
+    entry.
+    """
 
     purpose: Incarnation
     first: int
@@ -64,15 +66,13 @@ class Load(msgspec.Struct, frozen=True, gc=False):
 
 
 class Apply(msgspec.Struct, frozen=True, gc=False):
-    """Everything up to ``seq`` is chosen and durable here: apply it, in order, and report
-    ``Applied``."""
+    """Apply the committed, durable entries up to ``seq`` in order, and report ``Applied``."""
 
     seq: int
 
 
 class LoadChunk(msgspec.Struct, frozen=True, gc=False):
-    """Read a piece of an own snapshot file for a member that is being caught up, and report
-    ``ChunkLoaded``."""
+    """Read a chunk of a local snapshot for a lagging member, and report ``ChunkLoaded``."""
 
     to: Incarnation
     snapshot: SnapshotId
@@ -81,10 +81,11 @@ class LoadChunk(msgspec.Struct, frozen=True, gc=False):
 
 
 class StoreChunk(msgspec.Struct, frozen=True, gc=False):
-    """Keep a piece of a snapshot that a master sends, and report ``ChunkStored`` with what is
-    wanted next. When the last piece is there the whole file is checked, made durable and given its
-    name (D7); then report ``SnapshotStored``. A piece of another snapshot drops what came of the
-    one before."""
+    """Store a received snapshot chunk, and report ``ChunkStored`` with the next offset.
+
+    After the last chunk, verify, sync and rename the file (D7), and report ``SnapshotStored``. A
+    chunk of a different snapshot discards the partial file.
+    """
 
     snapshot: SnapshotId
     offset: int
@@ -99,8 +100,7 @@ class Install(msgspec.Struct, frozen=True, gc=False):
 
 
 class Compact(msgspec.Struct, frozen=True, gc=False):
-    """The journal may forget the entries up to ``seq``. Snapshots other than the newest two and
-    those in ``keep`` may go too (S6)."""
+    """Delete entries up to ``seq``, and all snapshots but the newest two and ``keep`` (S6)."""
 
     seq: int
     keep: tuple[SnapshotId, ...] = ()
@@ -114,7 +114,7 @@ class ReadReady(msgspec.Struct, frozen=True, gc=False):
 
 
 class ReadRefused(msgspec.Struct, frozen=True, gc=False):
-    """Local reads up to ``nonce`` could not be proven: this member does not lead (any more)."""
+    """Local reads up to ``nonce`` were rejected because this member is not master."""
 
     nonce: int
 
@@ -127,7 +127,7 @@ class SubmitRefused(msgspec.Struct, frozen=True, gc=False):
 
 
 class MembershipDone(msgspec.Struct, frozen=True, gc=False):
-    """A local membership request has ended: ``refusal`` is empty when it is achieved."""
+    """A local membership request has ended. ``refusal`` is empty on success."""
 
     nonce: int
     refusal: str
@@ -135,7 +135,7 @@ class MembershipDone(msgspec.Struct, frozen=True, gc=False):
 
 
 class RoleChanged(msgspec.Struct, frozen=True, gc=False):
-    """This member's role or its view of the master has changed. ``reason`` is for people."""
+    """This member's role or known master has changed. ``reason`` is human-readable."""
 
     role: Role
     ballot: Ballot
@@ -144,7 +144,7 @@ class RoleChanged(msgspec.Struct, frozen=True, gc=False):
 
 
 class ConfigurationChanged(msgspec.Struct, frozen=True, gc=False):
-    """The configuration in force has changed; ``committed`` tells whether for good."""
+    """A new configuration took effect, or the current one was committed."""
 
     seq: int
     committed: bool
@@ -157,14 +157,13 @@ class ElectionEnded(msgspec.Struct, frozen=True, gc=False):
 
 
 class FoundRegressed(msgspec.Struct, frozen=True, gc=False):
-    """This member acknowledged up to ``seq``, and its disk knows nothing of it: it has no vote
-    until it is whole again (W4)."""
+    """The disk silently lost entries acknowledged up to ``seq``; recovery has started (W4)."""
 
     seq: int
 
 
 class Recovered(msgspec.Struct, frozen=True, gc=False):
-    """This member is whole again and has its vote back (W5)."""
+    """This member has recovered its lost entries and may vote again (W5)."""
 
     seq: int
 
@@ -176,7 +175,7 @@ class Diverged(msgspec.Struct, frozen=True, gc=False):
 
 
 class Halt(msgspec.Struct, frozen=True, gc=False):
-    """Stop this participant for good, loudly. ``diverged``: its state is not the majority's."""
+    """Stop the participant with a fatal error; ``diverged`` if its state has diverged."""
 
     reason: str
     diverged: bool = False

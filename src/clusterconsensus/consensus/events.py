@@ -1,7 +1,7 @@
-"""What can happen to the core. The runtime hands these to ``Replica.step``, one after another.
+"""Events: the inputs that the runtime passes to ``Replica.step``.
 
-Everything that came in during one turn of the loop is stepped first; ``EndOfTurn`` then lets the
-core act on it as a whole: one batch, one acknowledgement, one message per member.
+The runtime first passes all events of one driver iteration. ``EndOfTurn`` then lets the core handle
+them together, with one batch, one acknowledgement and one message per member.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from clusterconsensus.consensus.types import (
 
 
 class Received(msgspec.Struct, frozen=True, gc=False):
-    """A message of a member of this cluster; the envelope was checked."""
+    """A peer's message arrived and passed envelope validation."""
 
     source: Incarnation
     message: Message
@@ -34,7 +34,7 @@ class Persisted(msgspec.Struct, frozen=True, gc=False):
 
 
 class Loaded(msgspec.Struct, frozen=True, gc=False):
-    """Answer to ``Load``: consecutive entries from ``first`` on, or none if they are gone."""
+    """The result of ``Load``: consecutive entries from ``first``, or none if compacted."""
 
     purpose: Incarnation
     first: int
@@ -42,8 +42,11 @@ class Loaded(msgspec.Struct, frozen=True, gc=False):
 
 
 class Applied(msgspec.Struct, frozen=True, gc=False):
-    """Everything up to ``seq`` is applied; ``checksum`` is the rolling checksum there (R9), and
-    ``level`` the feature level by whose rules the newest changes were applied (R8)."""
+    """The entries up to ``seq`` have been applied.
+
+    ``checksum`` is the rolling checksum at that point (R9), and ``level`` the feature level of the
+    newest applied changes (R8).
+    """
 
     seq: int
     checksum: int
@@ -51,10 +54,12 @@ class Applied(msgspec.Struct, frozen=True, gc=False):
 
 
 class SnapshotTaken(msgspec.Struct, frozen=True, gc=False):
-    """A snapshot of this member's own state is durable (S5). ``older_seq`` is what the newest
-    snapshot before it covers, 0 if there is none: should this file be damaged, that one and the
-    log behind it still hold everything. ``discard``: the log up to this snapshot is damaged and of
-    no use any more (W8)."""
+    """A snapshot of the local state is durable (S5).
+
+    ``older_seq`` is the previous snapshot's sequence, or 0. That snapshot and the log after it are
+    the fallback if this one becomes corrupt. ``discard`` means that the log up to this snapshot is
+    corrupt and must be dropped (W8).
+    """
 
     snapshot: SnapshotId
     older_seq: int
@@ -62,7 +67,7 @@ class SnapshotTaken(msgspec.Struct, frozen=True, gc=False):
 
 
 class SnapshotStored(msgspec.Struct, frozen=True, gc=False):
-    """A snapshot that a master sent is durable, whole and checked (D7); what stands in its head."""
+    """A received snapshot is complete, verified and durable (D7). Carries its header fields."""
 
     snapshot: SnapshotId
     configuration_seq: int
@@ -71,15 +76,14 @@ class SnapshotStored(msgspec.Struct, frozen=True, gc=False):
 
 
 class ChunkStored(msgspec.Struct, frozen=True, gc=False):
-    """A piece was kept, or was not the one that is wanted next: that one begins at
-    ``next_offset``."""
+    """The result of ``StoreChunk``: the next chunk must start at ``next_offset``."""
 
     snapshot: SnapshotId
     next_offset: int
 
 
 class ChunkLoaded(msgspec.Struct, frozen=True, gc=False):
-    """Answer to ``LoadChunk``; without a ``chunk`` the file is gone or damaged."""
+    """The result of ``LoadChunk``. An empty ``chunk`` means the file is missing or corrupt."""
 
     to: Incarnation
     snapshot: SnapshotId
@@ -98,21 +102,23 @@ class Tick(msgspec.Struct, frozen=True, gc=False):
 
 
 class EndOfTurn(msgspec.Struct, frozen=True, gc=False):
-    """No more events for now. ``wall_seconds`` is the wall clock, for replicated time (R10)."""
+    """The end of a driver iteration. ``wall_seconds`` feeds replicated time (R10)."""
 
     wall_seconds: float
 
 
 class SubmitLocal(msgspec.Struct, frozen=True, gc=False):
-    """This member's own application submits a group."""
+    """A group of requests is submitted on this member."""
 
     attempt: int
     group: Group
 
 
 class OpenSessionLocal(msgspec.Struct, frozen=True, gc=False):
-    """This member's own application wants a session; or a client that asked it does, which is named
-    then. ``secret`` is as in ``messages.OpenClientSession``."""
+    """A request to open a session for this member or, if ``client`` is set, for that client.
+
+    ``secret`` is as in ``messages.OpenClientSession``.
+    """
 
     nonce: int
     client: str = ""
@@ -126,15 +132,17 @@ class CloseSessionsLocal(msgspec.Struct, frozen=True, gc=False):
 
 
 class ReadLocal(msgspec.Struct, frozen=True, gc=False):
-    """This member's own application wants to read; one nonce may stand for many reads. ``lease``:
-    the master's lease is proof enough (L2)."""
+    """A local request for a read index, which may serve many reads.
+
+    ``lease`` allows the master to rely on its lease (L2).
+    """
 
     nonce: int
     lease: bool = False
 
 
 class ChangeMemberLocal(msgspec.Struct, frozen=True, gc=False):
-    """This member's own application wants the membership changed, or the mastership handed over."""
+    """A local request for a membership change or a leadership transfer."""
 
     nonce: int
     action: Action
@@ -144,17 +152,17 @@ class ChangeMemberLocal(msgspec.Struct, frozen=True, gc=False):
 
 
 class Moved(msgspec.Struct, frozen=True, gc=False):
-    """Members are reached at other addresses than the configuration says (I5): their new ones."""
+    """Members were found at new addresses that are not in the configuration yet (I5)."""
 
     addresses: dict[Incarnation, str]
 
 
 class StartElection(msgspec.Struct, frozen=True, gc=False):
-    """This member's own application wants it to stand for election now."""
+    """A local request to start an election now."""
 
 
 class Bootstrap(msgspec.Struct, frozen=True, gc=False):
-    """Found a new cluster, of which this member and ``others`` are the voters (I1, I6)."""
+    """A request to create a cluster with this member and ``others`` as voters (I1, I6)."""
 
     wall_seconds: float
     address: str

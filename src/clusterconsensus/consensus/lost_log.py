@@ -1,13 +1,13 @@
 """What a recovering member still knows of the log that it has lost (W4).
 
-A promise lets a candidate lead without anything that this member alone could show it. So whoever
-has lost its log must not promise, *unless* it would have shown nothing, or can still show all that
-it would have. Both can be known from what is left of the damaged journal: its last trailer tells
-where the log ended, and often the entries at its end are whole. Then the answer is the very one
-that this member would have given undamaged, and nothing else has to be proven.
+A promise must reveal any entries that the candidate lacks. A member that lost its log may therefore
+promise only if the candidate lacks none of them, or if all that it lacks are still readable. The
+corrupt journal can show both: its last trailer records where the log ended, and the final entries
+are often intact. The promise is then identical to the one that an intact member would have sent, so
+it is equally safe.
 
-Without this rule two voters of which one is damaged never had a master again once the other one was
-restarted: each majority needs both.
+Without this rule, a two-voter cluster with one corrupt member could never elect a master after the
+other member restarted, because every majority needs both.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from clusterconsensus.consensus.types import Entry, Position
 
 
 class LostLog(msgspec.Struct, frozen=True):
-    """Where a log ended, and its end as far as that can be read.
+    """The last position of a corrupt log, and its readable final entries.
 
     Arguments:
-        last: Its last entry, or a place beyond that where the entry itself cannot be read.
+        last: The position of the last entry, or an upper bound if that entry is unreadable.
         tail: Consecutive entries, up to ``last``; empty if that one cannot be read.
     """
 
@@ -29,7 +29,7 @@ class LostLog(msgspec.Struct, frozen=True):
     tail: tuple[Entry, ...] = ()
 
     def behind(self, base: int) -> tuple[Entry, ...]:
-        """All that the log held behind a sequence; nothing if a part of that is lost."""
+        """Return all entries after ``base``, or none if any of them is lost."""
         if not self.tail or self.tail[0].seq > base + 1:
             return ()
         return self.tail[base + 1 - self.tail[0].seq :]

@@ -1,11 +1,11 @@
-"""What a change of the membership means for a configuration: the next one, or why not.
+"""Planning of membership changes: the next configuration, or the reason for a rejection.
 
-``plan`` is a pure function of the change and of what is known; ``membership`` acts on its answer,
-asks again each turn, and so needs to remember nothing but the question. All changes are worded as
-what shall be, so that asking for what is so already is achieved at once (M6).
+``plan`` is a pure function of the change and the cluster's state. ``membership`` calls it in every
+turn, and so stores only the request. Changes describe a desired state, so a request that is already
+satisfied succeeds immediately (M6).
 
-No answer takes more than one vote away or gives more than one (M2): whoever is replaced leaves in
-the same entry in which its successor comes, but as a learner.
+No step adds or removes more than one vote (M2). A replacement removes the old member and adds its
+successor in one entry, but as a learner.
 """
 
 from __future__ import annotations
@@ -32,19 +32,18 @@ from clusterconsensus.consensus.types import (
 MAX_PRIORITY = 1_000_000
 
 WITH_ADDRESS = frozenset({Action.ADD, Action.ADD_LEARNER, Action.REPLACE, Action.MOVE})
-"""Changes that tell where a member is reached."""
+"""The actions that include a member's address."""
 
 
 class MembershipChange(msgspec.Struct, frozen=True, gc=False):
-    """What somebody wants.
+    """A requested membership change or leadership transfer.
 
     Arguments:
-        action: What is to be done.
-        member: With whom; the address counts where a member comes in or moves, and an empty id
-            leaves to the master who leads.
-        priority: Who should lead; counts for a member that comes in, and for ``PRIORITY``.
-        force: Do it although too few living voters are left (M9), or although the member that is
-            replaced is alive.
+        action: The kind of change.
+        member: The affected member. The address matters only for adding, replacing and moving. For
+            a transfer, an empty id lets the master choose.
+        priority: The election priority, for a new member or for ``PRIORITY``.
+        force: Proceed even if too few live voters remain (M9), or if the replaced member is alive.
     """
 
     action: Action
@@ -53,7 +52,7 @@ class MembershipChange(msgspec.Struct, frozen=True, gc=False):
     force: bool = False
 
     def __str__(self) -> str:
-        """What is to be done, as a sentence would name it: "add member c (10.0.0.3:7100)"."""
+        """Describe the change, as in "add member c (10.0.0.3:7100)"."""
         name = f"member {self.member.id!r}"
         match self.action:
             case Action.ADD | Action.REPLACE:
@@ -71,16 +70,16 @@ class MembershipChange(msgspec.Struct, frozen=True, gc=False):
 
 
 class PlanInput(msgspec.Struct, frozen=True, gc=False):
-    """What a plan depends on.
+    """The cluster state that ``plan`` bases its decision on.
 
     Arguments:
         own: The master.
         seq: The sequence of the configuration in force.
         configuration: The configuration in force.
-        alive: Who was heard within E and is connected, the master among them.
-        disk_id: The disk of who answers at the member's address, empty while that is not known.
-        silent: Whether it was asked for long enough, and nobody answered.
-        recovering: Who has lost something and has no vote until it is whole again (W4).
+        alive: The master and the connected members that responded within an election timeout.
+        disk_id: The disk id of the process at the member's address; empty while unknown.
+        silent: Whether the identity request has timed out.
+        recovering: The members that cannot vote until they have recovered lost entries (W4).
     """
 
     own: Incarnation
@@ -93,24 +92,24 @@ class PlanInput(msgspec.Struct, frozen=True, gc=False):
 
 
 class Settled(msgspec.Struct, frozen=True):
-    """It is so in the configuration in force; achieved when that is committed."""
+    """The current configuration satisfies the change, which completes once that is committed."""
 
 
 class Refuse(msgspec.Struct, frozen=True):
-    """It cannot be. ``passing``: it may be in a moment, when more was heard."""
+    """The change is rejected. If ``passing``, newer liveness information may allow it soon."""
 
     reason: str
     passing: bool = False
 
 
 class Wait(msgspec.Struct, frozen=True):
-    """It will be by itself; ``until`` says what is missing."""
+    """The change will complete without further action. ``until`` describes what it awaits."""
 
     until: str
 
 
 class Ask(msgspec.Struct, frozen=True):
-    """Find out first who answers at the member's address (I2)."""
+    """The identity of the process at the member's address must be requested first (I2)."""
 
 
 class Adopt(msgspec.Struct, frozen=True):
@@ -127,7 +126,7 @@ Plan = Settled | Refuse | Wait | Ask | Adopt | HandOver
 
 
 def plan(change: MembershipChange, facts: PlanInput) -> Plan:
-    """The next step towards a change (all but ``TRANSFER``)."""
+    """Return the next step of any change other than ``TRANSFER``."""
     seat = facts.configuration.seat_of_id(change.member.id)
     if change.action in WITH_ADDRESS:
         refusal = _unusable_address(change, facts)
@@ -148,11 +147,11 @@ def plan(change: MembershipChange, facts: PlanInput) -> Plan:
             return _demote(change, facts, seat)
         case Action.PRIORITY:
             return _prefer(change, facts, seat)
-    raise ValueError(f"{change}: a handover is no change of the configuration")
+    raise ValueError(f"{change}: a handover is not a configuration change")
 
 
 def _unusable_address(change: MembershipChange, facts: PlanInput) -> Refuse | None:
-    """One address leads to one member (I5)."""
+    """Reject an address that is invalid or belongs to another member (I5)."""
     member = change.member
     objection = objection_to_address(member.address)
     if objection:
@@ -200,13 +199,13 @@ def _was_removed(change: MembershipChange, facts: PlanInput) -> Refuse | None:
     if incarnation(change.member.id, facts.disk_id) not in facts.configuration.removed:
         return None
     return Refuse(
-        f"member {change.member.id!r} with the disk it has was removed from this cluster, for good "
-        "(I3): it needs an empty directory to come back"
+        f"member {change.member.id!r} with its current disk was removed from this cluster "
+        "permanently (I3): it needs an empty directory to come back"
     )
 
 
 def _come_in(change: MembershipChange, facts: PlanInput, *, promoting: bool) -> Plan:
-    """A member comes as a learner, whatever it shall be (M4)."""
+    """Plan the addition of a new member, which always starts as a learner (M4)."""
     if not facts.disk_id:
         return Ask()
     member = change.member
@@ -262,7 +261,7 @@ def _replace(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> P
         return _unknown(change)
     if not facts.disk_id:
         return Ask()
-    if seat.disk_id == facts.disk_id:  # nothing to replace, any more
+    if seat.disk_id == facts.disk_id:  # already replaced
         refusal = _same_disk_and_address(change, facts, seat)
         if refusal is not None:
             return refusal
@@ -272,7 +271,7 @@ def _replace(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> P
         return removed
     if seat.incarnation in facts.alive and not change.force:
         return Refuse(
-            f"member {seat.id!r} is alive with its old disk; force replaces it all the same",
+            f"member {seat.id!r} is alive with its old disk; use force to replace it anyway",
             passing=True,
         )
     newcomer = replace(
@@ -289,7 +288,7 @@ def _replace(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> P
 def _leave(
     change: MembershipChange, facts: PlanInput, seat: Seat, successor: Configuration
 ) -> Plan:
-    """A seat, or its vote, goes: is what is left able to live?"""
+    """Plan a removal or demotion, provided that the remaining cluster can make progress."""
     if seat.is_voter:
         refusal = _cannot_live(successor, seat, facts, force=change.force)
         if refusal is not None:
@@ -307,23 +306,24 @@ def _cannot_live(
         return Refuse(f"member {leaving.id!r} is the last voter")
     if nobody_to_lead(successor):
         return Refuse(
-            f"without member {leaving.id!r} no voter has a priority above 0: nobody could lead. "
-            "Give another one a priority first"
+            f"without member {leaving.id!r} no voter has a priority above 0: no master could be "
+            "elected. Raise another voter's priority first"
         )
-    # Who recovers acknowledges, but helps nobody to lead: if the master went too, all would stand.
+    # Recovering members acknowledge entries but cannot vote, so losing the master would stall the
+    # cluster.
     living = len(facts.alive.difference(facts.recovering).intersection(voters))
     if living < majority_size(len(voters)) and not force:
         return Refuse(
             f"without member {leaving.id!r} only {living} of {len(voters)} voters would be alive "
-            f"and whole, and it takes {majority_size(len(voters))} to decide anything (M9); force "
-            "does it all the same",
+            f"and able to vote, and a majority is {majority_size(len(voters))} (M9); use force to "
+            "proceed anyway",
             passing=True,
         )
     return None
 
 
 def nobody_to_lead(configuration: Configuration) -> bool:
-    """Whether no voter ever stands for election."""
+    """Return whether no voter has a priority above 0."""
     return not any(seat.is_voter and seat.priority > 0 for seat in configuration.seats)
 
 
@@ -336,7 +336,7 @@ def _move(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan
     if facts.disk_id and facts.disk_id != seat.disk_id:
         return Refuse(f"member {seat.id!r} has another disk at {address}: it is another member")
     if not facts.disk_id and not facts.silent and seat.incarnation != facts.own:
-        return Ask()  # a member may move before it is there, but not to where somebody else is
+        return Ask()  # the new address may be unused, but must not belong to another member
     moved = replace(seat, address=address)
     return Adopt(facts.configuration.with_seat(moved, facts.seq))
 
@@ -344,9 +344,11 @@ def _move(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan
 def moved(
     configuration: Configuration, seq: int, addresses: Mapping[Incarnation, str]
 ) -> Configuration | None:
-    """The configuration in which members are reached at the addresses where they were found; None
-    if that says nothing new. All change in one entry, since one may have another's former address;
-    nobody takes that of a member that was not found."""
+    """Return the configuration with updated addresses, or None if nothing changes.
+
+    All addresses change in one entry, because members may have swapped them. An update that would
+    duplicate another member's address is skipped.
+    """
     found = {
         seat.incarnation: replace(seat, address=addresses.get(seat.incarnation, seat.address))
         for seat in configuration.seats
@@ -378,6 +380,7 @@ def _prefer(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Pl
     successor = facts.configuration.with_seat(replace(seat, priority=change.priority), facts.seq)
     if seat.is_voter and nobody_to_lead(successor):
         return Refuse(
-            f"member {seat.id!r} is the last voter with a priority above 0: nobody could lead"
+            f"member {seat.id!r} is the last voter with a priority above 0: no master could be "
+            "elected"
         )
     return Adopt(successor)

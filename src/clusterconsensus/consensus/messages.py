@@ -4,8 +4,8 @@ A message is a frozen struct that msgspec encodes as a MessagePack array headed 
 (its tag). Tags and the order of fields are the wire format: new fields go to the end, with a
 default. ``D1`` and the like are the rules of ``docs/protocol.md``.
 
-The envelope around each message (cluster, source, destination) is not the core's business: by the
-time a message gets here, its source is known.
+The runtime handles the envelope (cluster, source, destination), so the core receives each message
+with a validated source.
 """
 
 from __future__ import annotations
@@ -32,46 +32,46 @@ class Refusal(IntEnum):
     LOWER = 1
     """A ballot at least as high is promised."""
     STICKY = 2
-    """A master was heard lately."""
+    """The receiver has had recent contact with a master."""
     NOT_MEMBER = 3
-    """The committed configuration, newer than the asker's, has no seat for it."""
+    """A committed configuration, newer than the sender's, does not include the sender."""
     GAP = 4
-    """The entry before the first one sent is missing here, or is another one."""
+    """The entry that precedes the sent entries is missing or has a different ballot."""
     NOT_APPENDED = 5
     """Not the master, or not serving yet: nothing was done."""
     OVERLOADED = 6
     """The master's limit on staged entries is reached: nothing was done."""
     COMPACTED = 7
-    """The asker would have to adopt entries that are no longer here (E2)."""
+    """The candidate would have to adopt entries that the receiver has compacted (E2)."""
     RECOVERING = 8
-    """Something that was acknowledged here is lost: no vote until it is whole again (W4)."""
+    """The receiver lost acknowledged entries and cannot vote until it has recovered (W4)."""
     REMOVED = 9
-    """The asker was removed from the cluster, for good (M8)."""
+    """The sender was permanently removed from the cluster (M8)."""
     LOST = 10
-    """A gap, at a member that has lost what it acknowledged: only ``hint`` is to be believed."""
+    """Like GAP, but the receiver lost entries: trust ``hint``, not earlier acknowledgements."""
 
 
 class Action(IntEnum):
-    """What is asked for in a ``ChangeMember``."""
+    """The kind of change that a ``ChangeMember`` requests."""
 
     ADD = 0
-    """Be a voter, after catching up as a learner (M4)."""
+    """Add a voter, which first catches up as a learner (M4)."""
     ADD_LEARNER = 1
-    """Be a learner for good."""
+    """Add a permanent learner."""
     REMOVE = 2
     REPLACE = 3
-    """Whoever answers at the address takes the place of the disk that had this id (I2)."""
+    """Replace the member's old disk with that of the process at the address (I2)."""
     MOVE = 4
-    """Be reached at another address (I5)."""
+    """Change the member's address (I5)."""
     PROMOTE = 5
     DEMOTE = 6
     PRIORITY = 7
     TRANSFER = 8
-    """Lead (E11); an empty id leaves the choice to the master."""
+    """Transfer leadership to the member (E11); an empty id lets the master choose."""
 
 
 class Group(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Consecutive requests of one session, as the submitting member encoded them, once.
+    """Consecutive requests of one session, encoded once by the submitting member.
 
     ``body`` holds ``count`` requests numbered from ``first``. The owner of the session has the
     outcome of every request below ``acked_below`` and will never ask for it again.
@@ -85,7 +85,7 @@ class Group(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Probe(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """Would-be candidate to all voters: would you promise this ballot? (E1)
+    """Candidate to all voters: a pre-vote that tests whether they would promise a ballot (E1).
 
     The ballot ``ZERO``, which is never granted, asks only whether the sender was removed (M8).
     Changes nothing durable on either side. ``configuration_seq`` is that of the sender's newest
@@ -99,7 +99,7 @@ class Probe(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class ProbeReply(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """Answer to a probe, a pure function of the answerer's state (E2)."""
+    """Response to a probe. Computing it does not change the responder's state (E2)."""
 
     ballot: Ballot
     refusal: Refusal
@@ -108,11 +108,10 @@ class ProbeReply(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class Prepare(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """Candidate to everyone it knows: promise this ballot and show your log behind ``base`` (E3).
+    """Candidate to all known members: promise this ballot and send the log after ``base`` (E3).
 
-    Durable first at the sender: its own promise of the ballot (D1). ``transfer_from`` is the ballot
-    whose master asked the candidate to take over; for whoever follows that one, it does not count
-    as a master that must not be disturbed (E11).
+    The candidate's own promise must be durable first (D1). ``transfer_from`` is the ballot of the
+    master that requested a transfer; its followers do not reject the prepare as STICKY (E11).
     """
 
     ballot: Ballot
@@ -122,10 +121,10 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 
 
 class Promise(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """Answer to a prepare (E4). Durable first, when granted: the promise (D2).
+    """Response to a prepare (E4). A granted promise must be durable before it is sent (D2).
 
-    ``suffix`` holds entries from ``base + 1`` on, and only if the answerer's log is better than the
-    candidate's; ``more`` says that the rest, or all of it, is to be pulled.
+    ``suffix`` holds entries from ``base + 1`` on if the responder's log is more up to date than the
+    candidate's. ``more`` means that further entries must be fetched with ``PromisePull``.
     """
 
     ballot: Ballot
@@ -137,14 +136,14 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
 
 class PromisePull(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """Candidate to the member whose log it adopts: entries from ``first`` on, please (E5)."""
+    """Candidate to the member whose log it adopts: send the entries from ``first`` on (E5)."""
 
     ballot: Ballot
     first: int
 
 
 class PromisePart(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """Answer to a pull, given only while this ballot is still the highest promised."""
+    """Response to ``PromisePull``, sent only while this ballot is the highest promised."""
 
     ballot: Ballot
     first: int
@@ -153,7 +152,7 @@ class PromisePart(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False)
 
 
 class Accept(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """Master to everyone in its configuration: append these behind ``previous`` (R1).
+    """Master to followers: append these entries after ``previous`` (R1).
 
     Without entries it is the heartbeat (R7). ``commit`` is the master's commit sequence; ``round``
     numbers the master's broadcasts, so that an answer proves when the master was still followed.
@@ -169,15 +168,14 @@ class Accept(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
 
 
 class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """Follower to its master. Durable first: the promise of the ballot, and every entry up to
-    ``match`` (D3).
+    """Follower to master: the ballot's promise and all entries up to ``match`` are durable (D3).
 
-    ``match`` is the end of what the master's messages of this ballot verified *and* the disk
-    holds; a heartbeat is answered at once with whatever that is now. ``checksum`` is the rolling
-    checksum of what was applied up to ``applied`` (R9). ``level`` is the sender's feature level.
-    ``recovering`` says that the sender has lost something (W4). For ``lease_seconds`` from this
-    answer on, by its own clock, it helps nobody else to lead, restarted or not (L2). ``leases`` was
-    said in the place of that before members told for how long: nobody can rely on it.
+    ``match`` is the last sequence that is both verified in this ballot *and* synced; a heartbeat is
+    acknowledged immediately with its current value. ``checksum`` is the rolling checksum at
+    ``applied`` (R9). ``level`` is the sender's feature level. ``recovering`` means that the sender
+    has lost entries (W4). The sender votes for no other candidate for ``lease_seconds`` on its own
+    clock, even across a restart (L2). ``leases`` is an obsolete flag without a duration and must
+    not be relied on.
     """
 
     ballot: Ballot
@@ -192,7 +190,7 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
 
 
 class Reject(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """Answer to an accept that was not taken (R1a, R1e).
+    """Response to a rejected accept (R1a, R1e).
 
     ``previous_seq`` is that of the refused message. On a gap ``hint`` is a sequence up to which the
     logs may agree.
@@ -209,8 +207,8 @@ class Reject(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
 class Submit(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
     """Any member to the master: append this group (X3).
 
-    ``attempt`` grows with every sending of one running participant, so that a repeated message is
-    recognised.
+    ``attempt`` increases with every transmission of a running participant, so that duplicates are
+    detected.
     """
 
     attempt: int
@@ -238,16 +236,19 @@ class OpenSession(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False
 
 
 class SessionOpened(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
-    """Master to the asker, once the session entry is applied."""
+    """Master to the requester, once the session entry is applied."""
 
     nonce: int
     session: int
 
 
 class ReadAsk(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
-    """Follower to the master: up to where must I have applied to read everything that was
-    acknowledged before now? (L3) ``lease``: the master's lease is proof enough (L2). ``promised``
-    is what a round would ask for (ZERO: no proof), ``commit`` what the follower knows of."""
+    """Follower to master: a request for the read index of a linearizable read (L3).
+
+    ``lease`` allows the master to rely on its lease (L2). ``promised`` is the follower's promise,
+    which counts towards the confirming majority unless it is ZERO. ``commit`` is the follower's
+    commit sequence.
+    """
 
     nonce: int
     lease: bool = False
@@ -256,8 +257,11 @@ class ReadAsk(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
 
 
 class ReadTell(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=False):
-    """Master to the follower, after a majority confirmed it in a round that began later than the
-    question arrived (L1). Not ``granted``: this member does not lead."""
+    """Master to follower: the read index, sent after a majority confirmed the leadership (L1).
+
+    The confirming round must begin after the request arrived. ``granted`` is false if the sender is
+    not master.
+    """
 
     nonce: int
     granted: bool
@@ -274,7 +278,7 @@ class AddMember(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
 
 
 class MembershipReply(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
-    """Master to the asker: achieved (``refusal`` is empty) or refused, and why."""
+    """The result of a membership request. ``refusal`` is the reason, or empty on success."""
 
     nonce: int
     refusal: str
@@ -282,15 +286,15 @@ class MembershipReply(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=F
 
 
 class Identify(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
-    """Master to an address: who are you? Sent before a member is added (I2)."""
+    """Master to an address: an identity request, sent before a member is added (I2)."""
 
     nonce: int
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
-    """Answer of the member at that address; ``cluster_id`` is empty while it belongs to none.
+    """Response to ``Identify``. ``cluster_id`` is empty if the sender has no cluster.
 
-    Durable first: the identity itself (D9).
+    The identity must be durable before it is sent (D9).
     """
 
     nonce: int
@@ -308,11 +312,10 @@ class Quarantine(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False)
 
 
 class StartParticipation(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
-    """Master to a member that lacks entries which are no longer in the master's log: a piece of a
-    snapshot file (S1, S2).
+    """Master to a member that needs compacted entries: one chunk of a snapshot file (S1, S2).
 
-    ``offset`` is where ``chunk`` belongs in the file, ``crc`` its crc32. Never changes who the
-    receiver is.
+    ``offset`` is the chunk's position in the file, and ``crc`` its CRC-32. The message never
+    changes the receiver's identity.
     """
 
     ballot: Ballot
@@ -323,10 +326,10 @@ class StartParticipation(msgspec.Struct, frozen=True, array_like=True, tag=21, g
 
 
 class SnapshotAck(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
-    """Answer to a piece. Durable first, when ``installed`` covers the snapshot: its file (D7).
+    """Response to a chunk. If ``installed`` covers the snapshot, its file must be durable (D7).
 
-    ``next_offset`` is what is wanted next; ``installed`` the receiver's commit: a snapshot at or
-    below it is not needed (S3).
+    ``next_offset`` is the next expected offset. ``installed`` is the receiver's commit sequence; it
+    needs no snapshot at or below that (S3).
     """
 
     ballot: Ballot
@@ -336,7 +339,7 @@ class SnapshotAck(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False
 
 
 class RecoverAsk(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
-    """Recovering member to its master: up to where must I be whole to have a vote again? (W5)
+    """Recovering member to master: a request for the sequence it must reach to vote again (W5).
 
     The nonce is fresh in each run: an old answer would end the recovery too early.
     """
@@ -345,7 +348,7 @@ class RecoverAsk(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False)
 
 
 class RecoverTell(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
-    """Master, after its NOOP is committed, to the asker: up to ``last_seq``, in this ballot."""
+    """Response to ``RecoverAsk`` with the log's end, sent once the master's NOOP is committed."""
 
     ballot: Ballot
     nonce: int
@@ -353,8 +356,7 @@ class RecoverTell(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False
 
 
 class TransferMaster(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
-    """Master to the member that shall lead: you hold everything up to ``last_seq``, stand for
-    election at once (E11)."""
+    """Master to a transfer target that has the log up to ``last_seq``: start an election (E11)."""
 
     ballot: Ballot
     last_seq: int
@@ -363,7 +365,7 @@ class TransferMaster(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=Fa
 class ChangeMember(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
     """Any member to the master: change the membership, or hand over.
 
-    ``force`` waives the refusal of what leaves too few living voters (M9).
+    ``force`` allows a change that leaves too few live voters (M9).
     """
 
     nonce: int
@@ -375,8 +377,10 @@ class ChangeMember(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=Fals
 
 
 class JoinAsk(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
-    """A member of no cluster to whoever answers at an address: have me added. Answered with a
-    ``MembershipReply`` by the member asked, once its master has answered it."""
+    """New member to any existing member: a request to be added to the cluster.
+
+    The receiver forwards it to the master and relays the ``MembershipReply``.
+    """
 
     nonce: int
     id: str
@@ -386,17 +390,21 @@ class JoinAsk(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
 
 
 class Regressed(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False):
-    """Master to a member that acknowledged up to ``position`` in this ballot, and now says that it
-    lacks what is before that: an old image of its disk was restored, or its disk lied (W5)."""
+    """Master to a member that now lacks entries that it acknowledged up to ``position``.
+
+    Either an old disk image was restored, or the disk lost synced writes (W5).
+    """
 
     ballot: Ballot
     position: Position
 
 
 class OpenClientSession(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=False):
-    """Any member to the master: open a session for a client that is no member (X6). Not answered:
-    the member hears of it when it applies the entry. ``secret`` is to make the number that the
-    client is given; a master keeps it if every member knows of such."""
+    """Any member to the master: open a session for an external client (X6).
+
+    There is no response; the member sees the session when it applies the entry. The client's
+    session number is derived from ``secret``, which the master keeps if all members support it.
+    """
 
     client: str
     nonce: int
@@ -404,17 +412,21 @@ class OpenClientSession(msgspec.Struct, frozen=True, array_like=True, tag=29, gc
 
 
 class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag=30, gc=False):
-    """Any member to the master: the client of this session has gone (X2). Not answered, and not
-    repeated: without it the session ends when it was idle for long."""
+    """Any member to the master: close a client's session (X2).
+
+    It is neither acknowledged nor resent. If it is lost, the session expires later.
+    """
 
     session: int
 
 
 class FormAsk(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
-    """Who are you, and what do you know? From a member of no cluster to each address on its list of
-    members (I6), and to where a member may be that is not heard (I5).
+    """A discovery probe for the receiver's identity and its view of the cluster.
 
-    ``found``: this address is the right one, and not that of the configuration.
+    Sent to each listed address during bootstrap (I6), and to the possible addresses of an
+    unreachable member (I5).
+
+    ``found`` notifies the receiver that it was reached at an address other than the configured one.
     """
 
     nonce: int
@@ -422,15 +434,14 @@ class FormAsk(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
 
 
 class FormTell(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
-    """Answer of the member at that address (I6).
+    """Response to the discovery probe ``FormAsk`` (I6).
 
-    ``cluster_id`` is that of its cluster, empty while it belongs to none; ``configuration_seq`` the
-    sequence of the configuration it knows, 0 for none. ``seat_disk`` is the disk with which that
-    one knows the asker's id, empty if it has no seat; ``removed`` says that a member of this id was
-    removed. ``members`` says where the answering member reaches everybody in that configuration; if
-    it knows none, it is the list that it was given, sorted by id.
+    ``cluster_id`` and ``configuration_seq`` are the responder's, or empty and 0. ``seat_disk`` is
+    the disk id that its configuration records for the requester, if any. ``removed`` means that a
+    member with the requester's id was removed. ``members`` lists the addresses that the responder
+    uses or, without a configuration, its initial member list sorted by id.
 
-    Durable first: the identity (D9).
+    The identity must be durable before it is sent (D9).
     """
 
     nonce: int

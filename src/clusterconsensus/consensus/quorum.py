@@ -15,12 +15,12 @@ ValueT = TypeVar("ValueT", int, float)
 
 
 def majority_size(voters: int) -> int:
-    """How many of this many voters are a majority: 1 of 1, 2 of 2, 2 of 3, 3 of 4."""
+    """Return the size of a majority: 1 of 1, 2 of 2, 2 of 3, 3 of 4."""
     return voters // 2 + 1
 
 
 def is_majority(voters: Sequence[Incarnation], granted: Collection[Incarnation]) -> bool:
-    """Whether ``granted`` holds a majority of ``voters``; whoever is no voter never counts (M5)."""
+    """Return whether ``granted`` contains a majority of ``voters``, ignoring non-voters (M5)."""
     if not voters:
         return False
     return sum(voter in granted for voter in voters) >= majority_size(len(voters))
@@ -29,9 +29,10 @@ def is_majority(voters: Sequence[Incarnation], granted: Collection[Incarnation])
 def majority_value(
     voters: Sequence[Incarnation], values: Mapping[Incarnation, ValueT], missing: ValueT
 ) -> ValueT:
-    """The highest value that a majority of the voters has reached.
+    """Return the highest value that a majority of the voters has reached.
 
-    A voter that ``values`` does not name counts as ``missing``; without voters nothing is reached.
+    A voter that is absent from ``values`` counts as ``missing``, which is also the result if there
+    are no voters.
     """
     if not voters:
         return missing

@@ -1,23 +1,22 @@
-"""Recovering: a member that has lost what it acknowledged gets its vote back only when it is whole.
+"""Recovery of a member that lost acknowledged entries and must not vote until it has them.
 
-A damaged journal means that this member once said "I hold this" of entries that it holds no more.
-Until it holds them again it must not stand for election, nor let anybody lead who could lack them:
-a candidate that counts its promise would believe that nothing else was chosen (W4, ``lost_log``).
-It may accept and acknowledge all the same, since what it says of its log *now* is true.
+A member with a corrupt journal has acknowledged entries that it no longer has. Until it has them
+again, it must not be a candidate or support one that may lack them, because its promise would hide
+committed entries (W4, ``lost_log``). It may still accept and acknowledge entries, since those
+acknowledgements are true.
 
-It is whole again when it holds everything it can ever have acknowledged. Whatever that was, it
-belonged to ballots up to its promise, which is not lost. So it asks the master of a ballot at or
-above that promise, once that one's first own entry is committed, where its log ends *now*: all that
-was chosen in lower ballots is in that log, and so is all that this member can have acknowledged in
-this one. When its own durable log equals the master's up to there, it has its vote again (W5).
+Recovery ends when the member has everything that it can ever have acknowledged. All of that belongs
+to ballots up to its promise, which survives. It therefore requests the *current* end of the log
+from a master at or above that ballot whose first entry is committed. That log contains every
+committed entry of lower ballots, and everything acknowledged in this ballot. Once the local durable
+log matches up to there, the member votes again (W5).
 
-The question carries a number drawn in this run of the process. An answer to an earlier run, or any
-older message of the master's, could name an end that lies before what was lost.
+The request carries a nonce that is unique to this run. A response to an earlier run, or any older
+message, could name an end that precedes the lost entries.
 
-A member can also have lost something without knowing: its disk was set back to an old image, or
-said that it had synced what it had not. The master notices if it still is the one to whom this was
-acknowledged, and says so; the member looks into its log and, if it is true, gives up its vote in
-the same way. If the master has changed meanwhile nobody can notice.
+Entries can also be lost silently, if an old disk image is restored or the disk loses synced writes.
+The master that received the acknowledgement detects this and notifies the member, which checks its
+log and starts recovery. After a change of master, the loss is undetectable.
 
 Source: Alagappan et al., *Protocol-Aware Recovery for Consensus-Based Storage*, FAST 2018; Michael
 et al., *Recovering Shared Objects Without Stable Storage*, DISC 2017, on what goes wrong otherwise.
@@ -35,7 +34,7 @@ from clusterconsensus.consensus.types import NOBODY, ZERO, Incarnation
 
 
 class Recovery:
-    """Getting the vote back, and helping others to."""
+    """Both sides of the protocol by which a member regains its vote after data loss."""
 
     def __init__(self, local: ReplicaState, acceptor: Acceptor) -> None:
         self._local = local
@@ -44,21 +43,21 @@ class Recovery:
         self._ask_at = -math.inf
         self._ballot = ZERO
         self.target_seq = 0
-        """Up to where this member must be whole; 0 while nobody has said."""
+        """The sequence that recovery must reach; 0 until a master has supplied it."""
         self._ticket = 0
 
     def start(self) -> None:
-        """Draw the number of this run's question."""
+        """Choose the random nonce for this run's recovery requests."""
         self._nonce = int(self._local.chance * 2**53)
 
     def on_ask(self, source: Incarnation, message: RecoverAsk) -> None:
-        """Another member asks: only a master whose first own entry is committed may tell."""
+        """Send the recovery target, if this member is a master with a committed entry."""
         local = self._local
         if local.is_established:
             local.send(source, RecoverTell(local.master_ballot, message.nonce, local.log.last_seq))
 
     def on_tell(self, source: Incarnation, message: RecoverTell) -> None:
-        """The master says where its log ended when it was asked."""
+        """Record the recovery target that the current master sent."""
         local = self._local
         if not local.recovering or self._ticket or message.nonce != self._nonce:
             return
@@ -67,22 +66,22 @@ class Recovery:
             self.target_seq = message.last_seq
 
     def on_regressed(self, source: Incarnation, message: Regressed) -> None:
-        """The master has an acknowledgement of this member for what the member says it lacks."""
+        """Start recovery if an entry that the master saw acknowledged is really missing."""
         local = self._local
         if source != local.master or message.ballot != local.promised or local.recovering:
             return
         position = message.position
         if position.seq <= local.commit or local.log.ballot_at(position.seq) == position.ballot:
-            return  # messages had overtaken each other
+            return  # a false alarm caused by reordered messages
         local.recovering = True
-        local.lost = None  # where its log ended, nothing tells any more
+        local.lost = None  # the end of the lost log is unknown
         self._ticket = 0
         self._ballot, self.target_seq = ZERO, 0
         local.persist(recovering=True)
         local.effects.append(FoundRegressed(position.seq))
 
     def end_of_turn(self) -> None:
-        """Ask, compare, and note durably that this member is whole."""
+        """Request the recovery target, and persist the end of recovery once it is reached."""
         local = self._local
         if not local.recovering:
             return
@@ -93,12 +92,12 @@ class Recovery:
                 local.effects.append(Recovered(self.target_seq))
             return
         if self._ballot != local.promised:
-            self._ballot, self.target_seq = ZERO, 0  # another master: it must be asked anew
+            self._ballot, self.target_seq = ZERO, 0  # a new master must supply a new target
         if not self.target_seq:
             if local.master != NOBODY and not local.leads and local.now >= self._ask_at:
                 self._ask_at = local.now + local.settings.heartbeat_seconds
                 local.send(local.master, RecoverAsk(self._nonce))
             return
-        whole = min(self._acceptor.verified(self._ballot), local.log.durable_seq)
-        if whole >= self.target_seq and local.promised_durable >= self._ballot:
+        recovered_seq = min(self._acceptor.verified(self._ballot), local.log.durable_seq)
+        if recovered_seq >= self.target_seq and local.promised_durable >= self._ballot:
             self._ticket = local.persist(recovering=False)

@@ -1,9 +1,8 @@
-"""Removed members that are still told of it (M8).
+"""Notification of removed members (M8).
 
-Who is removed counts for nothing from that moment on, and yet should hear that it was: so the
-master keeps sending to it until it holds the entry and has been told in a later round that the
-entry is committed, or until a while has passed. Best effort: who never hears it so learns it from
-those it asks for a vote.
+A removed member no longer counts towards a quorum, but should learn of its removal. The master
+keeps replicating to it until it has the entry and has acknowledged a round sent after the commit,
+or until a timeout. This is best effort: otherwise the member finds out when it probes its peers.
 """
 
 from __future__ import annotations
@@ -15,12 +14,11 @@ from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import Incarnation
 
 KEEP_TELLING_SECONDS = 10.0
-"""How long a removed member is still told of it."""
+"""How long the master tries to notify a removed member."""
 
 
 class Departure:
-    """One removed member: the sequence of the entry that removes it, and since when it is known
-    here that this is committed."""
+    """The sequence of the entry that removes a member, and when it was committed."""
 
     def __init__(self, seq: int) -> None:
         self.seq = seq
@@ -39,16 +37,16 @@ class RemovalNotices:
         return bool(self._leaving)
 
     def add(self, name: Incarnation, seq: int) -> None:
-        """A member is about to be removed by the entry at ``seq``."""
+        """Start notifying a member that the entry at ``seq`` will remove."""
         self._leaving[name] = Departure(seq)
         self._master.keep_sending[name] = self._local.now + KEEP_TELLING_SECONDS
 
     def step_down(self) -> None:
-        """This member leads no more."""
+        """Drop all notifications when this member steps down."""
         self._leaving.clear()
 
     def end_of_turn(self) -> None:
-        """Leave alone who knows it, and who was told for long enough."""
+        """Stop sending to removed members that have been notified or have timed out."""
         if not self._leaving:
             return
         local, master = self._local, self._master

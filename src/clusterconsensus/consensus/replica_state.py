@@ -1,8 +1,8 @@
-"""What one member knows, shared by the parts of the core.
+"""The state of one member, shared by the components of the core.
 
-The parts (acceptor, election, master, membership, reads) each hold rules; this holds the facts they
-speak of, and the few acts that several of them need: sending, persisting, raising the promise,
-moving the commit. Safety rests on three of them:
+The components (acceptor, election, master, membership, reads) implement the rules. This module
+holds their shared data and operations: sending, persisting, raising the promise and advancing the
+commit. Safety depends on three properties:
 
 * ``raise_promise`` only ever raises, and every higher ballot ends whatever this member was doing
   under a lower one (I-5).
@@ -50,17 +50,17 @@ Level 3 added the level to each entry, and secret session numbers for clients. L
 token counter (R11), and the store's atomic operations and limits.
 """
 OLDEST_LEVEL = 2
-"""What every version knows, and so every member that was not heard yet."""
+"""The feature level of the oldest version, assumed for members that have not reported theirs."""
 
 RECENT_SYNCS = 16
-"""Of how many finished syncs the durations are kept."""
+"""The number of recent sync durations that are kept."""
 
 MAX_INSTANCE_JUMP = 2**32
-"""A ballot further above everything seen is refused: it could exhaust the instances."""
+"""The largest accepted jump in ballot numbers; larger jumps could exhaust the number range."""
 
 
 class PendingWrite(msgspec.Struct):
-    """One ``Persist`` on its way to the disk."""
+    """A ``Persist`` effect that has not been synced yet."""
 
     number: int
     since: float
@@ -69,23 +69,23 @@ class PendingWrite(msgspec.Struct):
 
 
 class ReplicaState:
-    """The facts about this member.
+    """One member's log, promise, commit sequence and role.
 
     Arguments:
         name: This member's incarnation.
-        settings: Times and sizes.
-        log: What the journal holds.
+        settings: Limits and timeouts.
+        log: The log recovered from the journal.
         promised: The highest ballot promised, from the journal.
-        commit: The highest sequence known to be chosen, from the journal; everything up to it is
-            applied before the first step.
+        commit: The highest sequence known to be committed. All entries up to it must be applied
+            before the first step.
         checksum: The rolling checksum at ``commit``.
         cluster_id: The cluster this member belongs to, empty while it belongs to none.
-        snapshot: The newest snapshot of this member that is durable and whole, if there is one.
-        recovering: Whether something that was acknowledged here is lost (W4).
-        acquaintances: Who had a seat by what can still be read of a damaged log; the log that took
-            its place may name nobody yet.
-        lost: What is known of that log while this member is recovering; None if nothing is.
-        lease_seconds: For how long an acknowledgement that it gave before this start may bind it.
+        snapshot: The newest durable and valid local snapshot, if any.
+        recovering: Whether this member has lost acknowledged entries (W4).
+        acquaintances: The members named in the readable parts of a corrupt log; its replacement may
+            have no configuration yet.
+        lost: What is known of the corrupt log during recovery, or None.
+        lease_seconds: The maximum duration of a lease granted before this start.
     """
 
     def __init__(
@@ -119,21 +119,22 @@ class ReplicaState:
         self.lost = lost
         self.lease_seconds = lease_seconds
         self.bound_until = -math.inf
-        """Until when it may be a part of a lease by what it said before this start (L2)."""
+        """Until when a lease granted before this start may still be valid (L2)."""
         self.told_removed = False
         """Whether another member said that this one was removed (M8)."""
         self.cluster_level = OLDEST_LEVEL
-        """The feature level of the cluster, as the master last told it."""
+        """The cluster's feature level, as last announced by the master."""
         self.rules_level = 0
-        """The feature level by whose rules changes are applied, as far as this member knows from
-        what it applied, or from a time in which it heard everybody (R8)."""
+        """The feature level under which changes are applied, as learned from applied entries or
+        from the reports of all members (R8).
+        """
         self.role = self.passive_role()
         self.leads = False
-        """Whether this member is master, serving or not yet."""
+        """Whether this member is master or pending master."""
         self.master: Incarnation = NOBODY
-        """Who is heard as master, NOBODY if none."""
+        """The current known master, or NOBODY."""
         self.master_ballot = ZERO
-        """The ballot under which it is heard."""
+        """The ballot of the latest known master."""
         self.is_established = False
         """Whether this member leads and an entry of its own ballot is committed (E8)."""
         self.heard_at = -math.inf
@@ -151,11 +152,11 @@ class ReplicaState:
         self._next_ticket = 1
         self._announced_configuration = (log.configuration_seq, log.configuration_seq <= commit)
 
-    # -- who this member is
+    # -- role and membership
 
     @property
     def standing(self) -> Standing | None:
-        """This member's standing in the configuration in force, None without a seat."""
+        """Voter or learner in the current configuration; None if this member is not in it."""
         seat = self.log.seats.get(self.name)
         return None if seat is None else seat.standing
 
@@ -165,28 +166,29 @@ class ReplicaState:
 
     @property
     def removed(self) -> bool:
-        """Whether this member was removed from its cluster: a committed configuration says so, or
-        somebody who has one (M8)."""
+        """Whether a committed configuration, local or a peer's, has removed this member (M8)."""
         if self.told_removed:
             return True
         return self.name in self.log.committed_configuration(self.commit)[1].removed
 
     def hears_master(self) -> bool:
-        """Whether a master was heard within E; a master hears itself (E2), and who restarts counts
-        as having heard one for as long as that may have a lease (L2)."""
+        """Return whether this member is master or had contact with one within the timeout (E2).
+
+        Also true after a restart, until any lease granted before it has expired (L2).
+        """
         if self.leads or self.now < self.bound_until:
             return True
         return self.now - self.heard_at < self.settings.election_timeout_seconds
 
     def keeps_lease(self) -> bool:
-        """Whether somebody may hold a lease of which this member is a part (L2)."""
+        """Return whether a master may hold a lease granted by this member (L2)."""
         return self.now < self.bound_until or (self.settings.lease_reads and self.hears_master())
 
     def election_delay(self) -> float:
-        """A random time in [E, 2 E) (E1)."""
+        """Return a random delay of one to two election timeouts (E1)."""
         return self.settings.election_timeout_seconds * (1.0 + self.chance)
 
-    # -- acts
+    # -- operations
 
     def send(self, to: Incarnation, message: Message) -> None:
         self.effects.append(Send((to,), message))
@@ -196,7 +198,7 @@ class ReplicaState:
             self.effects.append(Send(to, message))
 
     def halt(self, reason: str, *, diverged: bool = False) -> None:
-        """Ask the runtime to stop this participant for good."""
+        """Make the runtime stop this participant permanently."""
         self.effects.append(Halt(reason, diverged))
 
     def persist(
@@ -208,7 +210,7 @@ class ReplicaState:
         base: Position | None = None,
         recovering: bool | None = None,
     ) -> int:
-        """Ask for a durable batch and return its ticket."""
+        """Emit a ``Persist`` effect and return its ticket number."""
         number = self._next_ticket
         self._next_ticket += 1
         if truncate_from is not None:
@@ -216,7 +218,7 @@ class ReplicaState:
                 ticket.last_seq = min(ticket.last_seq, truncate_from - 1)
         if base is not None:
             for ticket in self.tickets:
-                ticket.last_seq = 0  # what they bring is given up with the rest of the old log
+                ticket.last_seq = 0  # their entries are discarded with the old log
         self.tickets.append(PendingWrite(number, self.now, self.log.last_seq, self.promised))
         self.effects.append(
             Persist(number, promised, truncate_from, entries, self.commit, base, recovering)
@@ -224,7 +226,7 @@ class ReplicaState:
         return number
 
     def on_persisted(self, number: int) -> None:
-        """The journal has synced everything up to a ticket."""
+        """Advance the durable sequence and promise after a sync up to ticket ``number``."""
         while self.tickets and self.tickets[0].number <= number:
             ticket = self.tickets.popleft()
             self.recent_syncs.append(self.now - ticket.since)
@@ -232,11 +234,11 @@ class ReplicaState:
             self.promised_durable = max(self.promised_durable, ticket.promised)
 
     def disk_waits_seconds(self) -> float:
-        """How long the oldest unfinished sync has taken so far."""
+        """Return how long the oldest unfinished sync has been pending."""
         return self.now - self.tickets[0].since if self.tickets else 0.0
 
     def see_ballot(self, ballot: Ballot) -> bool:
-        """Note a ballot seen somewhere; False if it is absurdly high and must be ignored."""
+        """Record an observed ballot; return False if it is implausibly high and must be ignored."""
         if ballot.instance > self.max_seen_instance:
             if ballot.instance > self.max_seen_instance + MAX_INSTANCE_JUMP:
                 return False
@@ -251,15 +253,15 @@ class ReplicaState:
         self.see_ballot(ballot)
 
     def advance_commit(self, seq: int) -> None:
-        """Everything up to ``seq`` is chosen (R5, R6). Never goes back."""
+        """Raise the commit sequence to ``seq``; never lower it (R5, R6)."""
         if seq > self.log.last_seq:
             raise AssertionError(f"commit {seq} beyond the log's end {self.log.last_seq} (R6)")
         self.commit = max(self.commit, seq)
 
     def change_role(self, role: Role, ballot: Ballot, master: Incarnation, reason: str) -> None:
-        """Take a role and tell the world, if anything in it is new.
+        """Set the role and the master, and emit ``RoleChanged`` if anything changed.
 
-        ``ballot`` is the master's, or the one this member stands for.
+        ``ballot`` is the master's, or this member's as a candidate.
         """
         changed = role is not self.role or master != self.master
         if master:
@@ -271,7 +273,7 @@ class ReplicaState:
             self.effects.append(RoleChanged(role, ballot, master, reason))
 
     def passive_role(self) -> Role:
-        """What this member is while it neither leads nor stands for election."""
+        """Return the role that this member has when it is neither master nor candidate."""
         standing = self.standing
         if self.removed:
             return Role.REMOVED
@@ -281,7 +283,7 @@ class ReplicaState:
         return Role.FOLLOWER if standing is Standing.VOTER else Role.LEARNER
 
     def finish_turn(self) -> None:
-        """What every role does at the end of a turn: apply, announce, forget."""
+        """Request applies, announce configuration changes and trim the cache, in any role."""
         if not self.leads:
             self.time.follow(self.log.last_time, self.now)
         ready = min(self.commit, self.log.durable_seq)  # D5

@@ -1,7 +1,7 @@
-"""How a core starts from what its disk holds.
+"""Construction of the core from a member's durable state.
 
-Everything that is known to be chosen is applied first; what stands behind that in the log stays,
-and the next master will say whether it is chosen (W7).
+All entries known to be committed are applied first. Later entries stay in the log, and the next
+master decides whether they are committed (W7).
 """
 
 from __future__ import annotations
@@ -28,25 +28,26 @@ from clusterconsensus.settings import Settings
 
 
 def known_commit(commit_hint: int, last_seq: int, snapshot: SnapshotId | None) -> int:
-    """Up to where a disk knows its log to be chosen: by the hint in it, or by its snapshot."""
+    """Return the last sequence known to be committed, from the journal's hint or the snapshot."""
     known = min(commit_hint, last_seq)
     return known if snapshot is None else max(known, snapshot.seq)
 
 
 class DurableState(msgspec.Struct, frozen=True, kw_only=True):
-    """What a disk holds of a core.
+    """The part of the core's state that is recovered from disk.
 
     Attributes:
         promised: The highest ballot promised.
-        base: The entry that the log begins behind.
+        base: The position just before the first entry of the log.
         runs: ``(first sequence, ballot)`` wherever the ballot changes along the log.
         configurations: The CONFIG entries of the log.
-        snapshot: The newest whole snapshot; the log leads to it or begins behind it.
-        configuration: The newest configuration in that, with its sequence.
-        recovering: Whether something that was acknowledged is lost (W4).
-        acquaintances: Who had a seat by what can still be read of a damaged log.
-        lost: What is known of that log.
-        lease_seconds: For how long an acknowledgement of an earlier run may bind it.
+        snapshot: The newest valid snapshot. The log contains its last entry or starts right after
+            it.
+        configuration: The snapshot's configuration, with its sequence.
+        recovering: Whether acknowledged entries were lost (W4).
+        acquaintances: The members named in the readable parts of a corrupt log.
+        lost: What is known of the corrupt log.
+        lease_seconds: The maximum duration of a lease granted in an earlier run.
     """
 
     promised: Ballot = ZERO
@@ -72,17 +73,17 @@ def restart(
     time: float = 0.0,
     checksum: int = 0,
 ) -> Replica:
-    """The core of a member whose state has applied everything up to ``commit``.
+    """Build the core of a member that has applied all entries up to ``commit``.
 
     Arguments:
-        name: Of the member, with its disk.
-        cluster_id: Empty while it belongs to none.
-        settings: Times and sizes.
-        durable: What the disk holds.
+        name: The member's incarnation.
+        cluster_id: The cluster id, or "" if the member has no cluster.
+        settings: Limits and timeouts.
+        durable: The state recovered from disk.
         commit: See ``known_commit``.
-        rest: The entries of the log behind it.
+        rest: The log entries after ``commit``.
         time: The replicated time of the last entry that was applied.
-        checksum: The rolling checksum there.
+        checksum: The rolling checksum at ``commit``.
 
     Raises:
         LogError: the rest does not continue the log.

@@ -1,5 +1,4 @@
-"""The public face of a member: ``Participant``. ``client_handler`` answers clients that are no
-members."""
+"""``Participant``, the public API of a member, and its handler for external clients."""
 
 from clusterconsensus.participant.participant import Participant
 

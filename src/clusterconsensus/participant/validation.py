@@ -1,4 +1,4 @@
-"""Who is called what and reached where: checked at every way in, before anybody is asked."""
+"""Validation of names, addresses and member lists, before any request is sent."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ from clusterconsensus.transport import base
 from clusterconsensus.transport.base import Transport
 
 MAX_MEMBERS = 100
-"""Members that a list may name."""
+"""Maximum length of the initial member list."""
 
 NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
-"""What clusters, members and clients may be called."""
+"""The pattern of valid cluster, member and client names."""
 
 
 def check_name(what: str, name: object) -> None:
-    """Refuse what clusters and members are not called.
+    """Validate the name of a cluster, member or client.
 
     Raises:
-        SettingsError: naming it.
+        SettingsError: the name is invalid.
     """
     if not isinstance(name, str) or not NAME.fullmatch(name):
         raise SettingsError(f"{what} {name!r:.80} is not 1 to 64 letters, digits, '.', '_' or '-'")
 
 
 def check_address(address: object, transport: Transport | None, *, own: bool = False) -> None:
-    """Refuse what is no address at which others reach a member.
+    """Validate a member's advertised address.
 
     Raises:
-        SettingsError: naming it, and what is wrong with it.
+        SettingsError: the address is invalid.
     """
     try:
         base.check_address(transport, address, own=own)
@@ -40,34 +40,34 @@ def check_address(address: object, transport: Transport | None, *, own: bool = F
 
 
 def check_member(member: Member, transport: Transport | None, *, own: bool = False) -> None:
-    """Refuse a member that nobody could name or reach; raises ``SettingsError``."""
+    """Validate a member's id and address; raise ``SettingsError`` if either is invalid."""
     if not isinstance(member, Member):
-        raise SettingsError(f"a member is a Member('a', '10.0.0.1:7001'), not {member!r:.80}")
+        raise SettingsError(f"member must be a Member('a', '10.0.0.1:7001'), not {member!r:.80}")
     check_name("member id", member.id)
     check_address(member.address, transport, own=own)
 
 
 def listed(member: Member | str, members: object) -> tuple[Member, tuple[Member, ...]]:
-    """This member, and the list of all that form the cluster, sorted by id (I6).
+    """Return this member and the validated initial member list, sorted by id (I6).
 
     Arguments:
         member: This member, or its id on the list.
         members: The address of each member, by id; None without a list.
 
     Raises:
-        SettingsError: the two do not fit together, or one address is given to two members.
+        SettingsError: ``member`` does not match ``members``, or two members share an address.
     """
     if members is None:
         if isinstance(member, str):
             raise SettingsError(
-                f"a member is a Member('a', '10.0.0.1:7001'), or an id on the list `members`; "
-                f"{member!r:.80} is on none"
+                "member must be a Member('a', '10.0.0.1:7001'), or an id in `members`; got "
+                f"{member!r:.80} without `members`"
             )
         return member, ()
     if not isinstance(members, Mapping) or not 0 < len(members) <= MAX_MEMBERS:
         raise SettingsError(
-            f"members is a dict of 1 to {MAX_MEMBERS} addresses by id, such as "
-            f"{{'a': '10.0.0.1:7001'}}, not {members!r:.200}"
+            f"members must be a dict of 1 to {MAX_MEMBERS} addresses by id, such as {{'a': "
+            f"'10.0.0.1:7001'}}, not {members!r:.200}"
         )
     for name in members:
         check_name("member id", name)
@@ -82,7 +82,7 @@ def listed(member: Member | str, members: object) -> tuple[Member, tuple[Member,
         other = taken.setdefault(each.address, each.id)
         if other != each.id:
             raise SettingsError(
-                f"members {other!r} and {each.id!r} have one address: {each.address}"
+                f"members {other!r} and {each.id!r} have the same address: {each.address}"
             )
     own = Member(own_id, members[own_id])
     if isinstance(member, Member) and member != own:

@@ -1,15 +1,15 @@
-"""Drives the core on a real machine, or in a simulator.
+"""The runtime that connects the consensus core to real or simulated I/O.
 
-**One change, from call to result**: ``requests.submits`` gives it a number and sends it to whoever
-leads; ``driver`` takes its turns: it steps the core with all that has arrived, and performs the
-effects; ``journal_writer`` makes entries durable; ``apply_loop`` has the ``applier`` apply what is
-chosen, and tells ``submits`` the outcome.
+**The path of a change**: ``requests.submits`` numbers it and sends it to the master. ``driver``
+feeds events to the core and performs the resulting effects. ``journal_writer`` makes entries
+durable. ``apply_loop`` passes committed entries to ``applier`` and reports the outcome to
+``submits``.
 
-**Packages**: ``requests`` are what the application and clients wait for, ``membership`` is who
-belongs to the cluster and who leads it, ``snapshots`` are taken, sent and restored, and
-``monitors`` look for what a member should be told of.
+**Packages**: ``requests`` tracks pending requests, ``membership`` tracks the members and the
+master, ``snapshots`` takes, transfers and restores snapshots, ``replay`` guards against
+incompatible state machines, and ``monitors`` detects operational problems.
 
-**Around it**: ``startup`` makes a running member from a directory, ``host`` is how its parts see
-it, ``messenger`` and ``envelope`` are its way to the others, ``environment`` and ``worker`` its way
-to the machine, ``events``, ``logger`` and ``status`` what it tells.
+**Support**: ``startup`` opens a directory, ``host`` is the driver's interface for its components,
+``messenger`` and ``envelope`` handle peer messages, ``environment`` and ``worker`` abstract the
+operating system, and ``events``, ``logger`` and ``status`` report to the application.
 """

@@ -1,9 +1,8 @@
-"""The envelope around every message: which cluster, from whom, to whom (I4).
+"""Creation and validation of message headers: cluster, sender and recipient (I4).
 
-``transport.envelope`` has its bytes. A header seldom changes, so both sides keep the ones they have
-seen. ``EnvelopeValidator`` decides, for every transport alike, what gets through to the core:
-anything of another cluster, for another member or disk, or that does not decode, is counted, logged
-once and dropped (section 9).
+``transport.envelope`` defines the encoding. Headers rarely change, so both sides cache them.
+``EnvelopeValidator`` filters the messages of every transport: one that is undecodable or meant for
+another cluster, member or disk is counted, logged once and dropped.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ encode_message = envelope.encode
 
 
 class ValidatedMessage(msgspec.Struct, frozen=True, gc=False):
-    """A message that got through. ``cluster_id`` is the sender's."""
+    """A message that passed validation. ``cluster_id`` is the sender's."""
 
     source: Incarnation
     address: Member
@@ -52,12 +51,12 @@ class ValidatedMessage(msgspec.Struct, frozen=True, gc=False):
 
 
 class EnvelopeValidator:
-    """Packs what leaves and checks what arrives, for one member.
+    """Builder of one member's outgoing headers and validator of its incoming messages.
 
     Arguments:
         member: This member.
-        disk_id: Its disk.
-        cluster_id: Its cluster, empty while it belongs to none; set ``cluster_id`` when it joins.
+        disk_id: The member's disk id.
+        cluster_id: The cluster id, or "" before the member joins a cluster.
     """
 
     def __init__(self, member: Member, disk_id: str, cluster_id: str) -> None:
@@ -68,13 +67,13 @@ class EnvelopeValidator:
         self._cluster_id = cluster_id
         self._packed: dict[tuple[str, str], bytes] = {}
         self._trusted: dict[bytes, tuple[Incarnation, Member]] = {}
-        """Headers that were found good for any message, and whom they name."""
+        """Cache of the headers that are valid for every message type, with their senders."""
         self._logged: set[str] = set()
         self._addresses: dict[Incarnation, Member] = {}
         self.sought = asyncio.Event()
-        """Set when a member of another cluster looks for this id with another disk."""
+        """Set when another cluster addresses this member's id with a different disk id."""
         self.sought_by: tuple[Member, str] | None = None
-        """That member, and its cluster's id."""
+        """The sender that set ``sought``, and its cluster id."""
         self.on_sought: Callable[[Member, str, Message], None] = lambda *_: None
         """Called with the sender, its cluster id and the message, for each such message."""
         self._rivals: dict[str, tuple[Member, str]] = {}
@@ -90,29 +89,31 @@ class EnvelopeValidator:
         self._trusted.clear()
 
     def address_of(self, name: Incarnation) -> Member | None:
-        """Where a member outside the configuration was last heard from."""
+        """Return the last known address of a member outside the configuration."""
         return self._addresses.get(name)
 
     def take_rivals(self) -> tuple[tuple[Member, str], ...]:
-        """Members of other clusters with this one's name that were heard since the last call, and
-        those that have just come into this one, each with its cluster's id."""
+        """Return and clear the recently seen senders, each with its cluster id.
+
+        They are members of another cluster with the same name, or have just joined this one.
+        """
         rivals, self._rivals = tuple(self._rivals.values()), {}
         return rivals
 
     @property
     def heard(self) -> list[Member]:
-        """Everybody who was heard from, where he says that he is reached."""
+        """All known senders, with their advertised addresses."""
         return list(self._addresses.values())
 
     def know(self, name: Incarnation, address: Member) -> None:
-        """Note where a member can be reached."""
+        """Record a member's address."""
         if self._addresses.get(name) != address:
             if len(self._addresses) >= MAX_KNOWN_ADDRESSES:
                 self._addresses.clear()
             self._addresses[name] = address
 
     def header(self, to_id: str, to_disk: str) -> bytes:
-        """The packed header for a destination; ``to_disk`` may be empty."""
+        """Return the encoded header for a destination; ``to_disk`` may be empty."""
         packed = self._packed.get((to_id, to_disk))
         if packed is None:
             header = Header(
@@ -135,7 +136,7 @@ class EnvelopeValidator:
 
         Arguments:
             data: The message.
-            sender: The id of the member that the transport has proven it to come from, if it has.
+            sender: The sender's member id, if the transport has authenticated it.
         """
         size = int.from_bytes(data[:2], "big")
         packed = data[2 : 2 + size]
@@ -144,33 +145,35 @@ class EnvelopeValidator:
             header = _decode_header(packed) if trusted is None else None
             message = _decode_message(memoryview(data)[2 + size :])
         except envelope.UNDECODABLE as error:
-            self._drop("garbled", f"a message does not decode: {error}")
+            self._drop("garbled", f"failed to decode a message: {error}")
             return None
         if sender is not None:
             claimed = trusted[1].id if trusted is not None else header.source_id if header else ""
             if claimed != sender:
-                self._drop("impostor", f"{sender!r} speaks as {claimed!r}")
+                self._drop(
+                    "impostor", f"the peer authenticated as {sender!r} claims to be {claimed!r}"
+                )
                 return None
         if trusted is not None:
             return ValidatedMessage(trusted[0], trusted[1], self._cluster_id, message)
         return None if header is None else self._check(packed, header, message)
 
     def _check(self, packed: bytes, header: Header, message: Message) -> ValidatedMessage | None:
-        """Judge a header that was not seen before, or that does not speak for every message."""
+        """Validate a header that is new, or is valid only for certain message types."""
         sender = f"{header.source_id!r} at {header.source_address}"
         if header.version != VERSION:
-            self._drop("version", f"{sender} speaks version {header.version}, not {VERSION}")
+            self._drop("version", f"{sender} uses protocol version {header.version}, not {VERSION}")
             return None
         has_room = header.source_id in self._rivals or len(self._rivals) < MAX_RIVALS
         are_clusters = self._cluster_id and header.cluster_id
         if are_clusters and has_room and not isinstance(message, Identify):
             by = Member(header.source_id, header.source_address)
             self._rivals[header.source_id] = (by, header.cluster_id)
-        # Whoever is here answers for itself (I2).
-        asked_who = isinstance(message, Identify | FormAsk)
-        # A member that wants to join knows an address, and not yet whose it is.
-        asked_who = asked_who or (isinstance(message, JoinAsk) and not header.to_id)
-        known = header.to_id == self.member.id or asked_who
+        # Respond to identity requests whichever member they are addressed to (I2).
+        is_discovery = isinstance(message, Identify | FormAsk)
+        # A joining member knows an address, but not yet the id of the member there.
+        is_discovery = is_discovery or (isinstance(message, JoinAsk) and not header.to_id)
+        known = header.to_id == self.member.id or is_discovery
         if not known or header.to_disk not in ("", self.disk_id):
             if known and header.cluster_id not in ("", self._cluster_id):
                 by = Member(header.source_id, header.source_address)
@@ -185,14 +188,14 @@ class EnvelopeValidator:
             return None
         if not self._same_cluster(header, message):
             if not self._cluster_id and header.to_disk == self.disk_id:
-                self.dropped["cluster"] += 1  # it is about to be taken in; this is sent again
+                self.dropped["cluster"] += 1  # this member is about to join; the sender retries
                 return None
             self._drop(
                 "cluster", f"{sender} belongs to cluster {header.cluster_id}, not {self.cluster_id}"
             )
             return None
         source = incarnation(header.source_id, header.source_disk)
-        if source == self.name and not asked_who:  # who asks at its own address is told so
+        if source == self.name and not is_discovery:  # lets a member discover it contacted itself
             self._drop("self", f"{sender} claims to be this member")
             return None
         address = Member(header.source_id, header.source_address)
@@ -208,8 +211,11 @@ class EnvelopeValidator:
         return ValidatedMessage(source, address, header.cluster_id, message)
 
     def _same_cluster(self, header: Header, message: Message) -> bool:
-        """Members of one cluster speak; others may only ask and tell who they are. A member that
-        belongs to none may ask to be taken in, hear what became of that, and be taken in (I1)."""
+        """Return whether the sender's cluster id permits this type of message.
+
+        Members of the same cluster may send anything; others may only exchange identities. A member
+        without a cluster may also request to join, receive the response, and be added (I1).
+        """
         if isinstance(message, Identify | Identity | FormAsk | FormTell):
             return True
         if isinstance(message, JoinAsk):

@@ -1,7 +1,7 @@
-"""What a participant needs from the machine besides its transport, in one place.
+"""The operating system services that a participant needs, apart from the network.
 
-Production uses the defaults; a simulator brings its own files, worker, clock and chance, and runs
-the very same participant on them.
+Production uses the defaults. A simulator runs the same participant with its own files, workers,
+clocks and random generator.
 """
 
 from __future__ import annotations
@@ -21,26 +21,25 @@ boot_seconds: Callable[[], float] = (
     if hasattr(time, "clock_gettime")
     else time.monotonic  # Windows, where no member runs
 )
-"""A clock that only goes forward, and goes on while the machine is suspended: leases depend on that
-(L2). Where the system has none such, the ordinary monotonic clock."""
+"""A monotonic clock that keeps running while the host is suspended, as leases require (L2). Falls
+back to the ordinary monotonic clock if the system has none.
+"""
 
 
 @dataclass(frozen=True)
 class Environment:
-    """The ports of a participant.
+    """The file system, worker threads, clocks and randomness that a participant uses.
 
     Arguments:
         files: The file system.
         make_worker: Makes a named worker for blocking calls, in the running loop.
-        clock: A monotonic clock in seconds, with which everything is measured: elections, leases,
-            time-outs.
+        clock: A monotonic clock in seconds, used for elections, leases and timeouts.
         wall_seconds: The wall clock, in seconds since the Unix epoch; used for replicated time
             only, never to measure.
         chance: The one source of randomness: election timers, disk ids, cluster ids.
-        watch: Is given the core of each participant that starts, before its first step. For
-            simulators, which compare the members with each other; production watches nothing.
-        pause: Keeps a worker's thread waiting for some seconds, so that the event loop has the
-            interpreter meanwhile.
+        watch: Called with the core of each starting participant, before its first step. Simulators
+            use it to compare members.
+        pause: Sleeps in a worker thread, which releases the GIL for the event loop.
     """
 
     files: Files = field(default_factory=RealFiles)
@@ -52,5 +51,5 @@ class Environment:
     pause: Callable[[float], None] = time.sleep
 
     def new_id(self) -> str:
-        """A fresh identifier of 32 hexadecimal digits."""
+        """Return a random identifier of 32 hexadecimal digits."""
         return f"{self.chance.getrandbits(128):032x}"

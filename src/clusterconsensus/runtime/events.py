@@ -1,4 +1,4 @@
-"""Telling the application what happens: the event handler, and the readers of ``events()``."""
+"""Delivery of events to the application's event handler and to ``events()`` streams."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from clusterconsensus.runtime.status import (
 
 
 class EventStream:
-    """What happened since ``events()`` was called, in order; ends when the participant stops.
+    """An asynchronous iterator over a participant's events, in order.
 
-    An asynchronous iterator. A reader that falls too far behind loses the oldest events and is
-    told how many. It ends by ``aclose``, and when nobody refers to it any more, as behind a
-    ``break`` out of an ``async for``.
+    A reader that lags too far loses the oldest events; a ``Trouble`` event reports how many. The
+    stream ends when the participant stops, on ``aclose``, or when its last reference is dropped, as
+    after a ``break`` from ``async for``.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class EventStream:
         self._check = check
         self._events: deque[ParticipantEvent] = deque(maxlen=limit)
         self.arrived = asyncio.Event()
-        """What its reader waits for."""
+        """Set to wake the reader when an event arrives or the stream ends."""
         self._on_close = on_close
         self._ended = False
         self._dropped = 0
@@ -51,7 +51,7 @@ class EventStream:
         self.arrived.set()
 
     def end(self) -> None:
-        """Nothing more will come."""
+        """End the stream after the buffered events."""
         self._ended = True
         self.arrived.set()
 
@@ -72,18 +72,18 @@ class EventStream:
         return self._events.popleft()
 
     async def aclose(self) -> None:
-        """Hear no more. Safe to repeat."""
+        """Unsubscribe from further events. Idempotent."""
         self.end()
         self._on_close(self)
 
 
 class EventPublisher:
-    """Tells the event handler and every stream.
+    """Dispatcher of events to the event handler and all open streams.
 
     Arguments:
-        handler: The application's, called first come first served, in the event loop.
-        decode_result: The codec's.
-        max_events: How many events wait for one reader.
+        handler: The application's handler, called in event order on the event loop.
+        decode_result: The codec's function for decoding results.
+        max_events: The buffer size of each stream.
     """
 
     def __init__(
@@ -93,23 +93,24 @@ class EventPublisher:
         self._decode_result = decode_result
         self._max_events = max_events
         self._streams: WeakKeyDictionary[EventStream, asyncio.Event] = WeakKeyDictionary()
-        """Each ends with its last reference. The event refers to the task that waits for it, and so
-        to its stream: a reader that waits stays, even where nobody else holds its task."""
+        """The open streams, held weakly. Each value references the waiting task and thus its
+        stream, so a waiting reader stays alive even if nothing else references its task.
+        """
         self._handles_commits = type(handler).on_commit is not EventHandler.on_commit
         self.collect: Callable[[bool], None] = lambda wanted: None
-        """Is told whether changes and results are to be collected; set by the participant."""
+        """Turns the collection of changes and results on or off; set by the participant."""
 
     @property
     def wants_commits(self) -> bool:
-        """Whether anybody wants to be told of commits."""
+        """Whether the handler or any stream subscribes to commits."""
         return self._handles_commits or any(stream.commits for stream in self._streams)
 
     def open(self, commits: bool, check: Callable[[], None]) -> EventStream:
-        """A new stream, which hears everything from now on.
+        """Return a new stream that receives all future events.
 
         Arguments:
-            commits: Whether it wants to be told of commits.
-            check: Raises where nobody may wait for an event.
+            commits: Whether to include ``Committed`` events.
+            check: Raises if the reader waits in the wrong event loop or process.
         """
         stream = EventStream(self._max_events, commits, self._forget, check)
         self._streams[stream] = stream.arrived
@@ -121,16 +122,16 @@ class EventPublisher:
             self.collect(self.wants_commits)
 
     def publish(self, event: ParticipantEvent) -> None:
-        """Tell of one event. What the handler raises is the caller's to deal with."""
+        """Deliver one event. Exceptions from the handler propagate to the caller."""
         for stream in self._streams:
             stream.put(event)
         if isinstance(event, BecameMaster):
-            self._tell(self._handler.on_become_master)
+            self._call_handler(self._handler.on_become_master)
         elif isinstance(event, LostMaster):
-            self._tell(self._handler.on_lose_master)
+            self._call_handler(self._handler.on_lose_master)
 
-    def _tell(self, call: Callable[..., None], *arguments: Any) -> None:
-        """Call a method of the handler. What it raises stops the member, by its right name."""
+    def _call_handler(self, call: Callable[..., None], *arguments: Any) -> None:
+        """Call a handler method, turning its exceptions into a fatal error that names the cause."""
         try:
             call(*arguments)
         except Exception as error:
@@ -139,7 +140,7 @@ class EventPublisher:
             ) from error
 
     def publish_commit(self, sequence: int, changes: list[Any], encoded: list[bytes]) -> None:
-        """Tell of the changes of one entry."""
+        """Deliver the changes and results of one committed entry."""
         results: list[Any] = []
         for outcome in encoded:
             try:
@@ -149,11 +150,11 @@ class EventPublisher:
         readers = [stream for stream in self._streams if stream.commits]
         for stream in readers:
             stream.put(Committed(sequence, changes, results))
-        self._tell(self._handler.on_commit, sequence, changes, results)
+        self._call_handler(self._handler.on_commit, sequence, changes, results)
         if not readers:
-            self.collect(self._handles_commits)  # whoever else wanted them has left
+            self.collect(self._handles_commits)  # no stream subscribes to commits any more
 
     def end(self) -> None:
-        """The participant has stopped."""
+        """End all streams because the participant has stopped."""
         for stream in self._streams:
             stream.end()

@@ -1,4 +1,4 @@
-"""What a running member consists of, and how its parts reach each other."""
+"""The components of a running member, and the interface through which they use the driver."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from clusterconsensus.transport.base import Transport
 
 @dataclass(frozen=True)
 class MemberComponents:
-    """What ``startup`` makes from a directory, and a driver ties together."""
+    """The components that ``startup`` builds from a directory and passes to the driver."""
 
     cluster: str
     member: Member
@@ -40,71 +40,72 @@ class MemberComponents:
     directory: str
     store: SnapshotStore
     older_seq: int
-    """What the snapshot before the newest one covers, 0 if there is none."""
+    """The sequence of the second-newest snapshot, or 0 if there is none."""
     damage: tuple[str, ...]
-    """What the start found damaged."""
+    """Descriptions of the corruption found at startup."""
     writer: Worker
     reader: Worker
     archiver: Worker
     """Writes snapshots."""
     logger: MemberLog
     expected: tuple[Member, ...]
-    """The list of members that this one was given, sorted by id; empty if there is none."""
+    """The initial member list, sorted by id; empty if none was given."""
     join: Callable[[str], None]
-    """Makes the id of the cluster that took this member in durable; blocks."""
+    """Persists the id of the cluster that this member joins; blocking."""
     found: Callable[[str], None]
-    """Makes the id of the cluster that is founded here durable; blocks."""
+    """Persists the id of the cluster that this member bootstraps; blocking."""
     note_alone: Callable[[bool], None]
-    """Makes durable whether this member is the only voter; blocks."""
+    """Persists whether this member is the only voter; blocking."""
     founding: Callable[[], bool]
-    """Whether this member's cluster, if it has one, was founded here."""
+    """Returns whether this member bootstrapped its cluster."""
     recorder: Recorder | None = None
     """Records checkpoints for the replay check; None for the library's own states."""
 
 
 class Host(Protocol):
-    """The running member, as its parts see it: the ``Driver``."""
+    """The interface that the ``Driver`` offers to the runtime components."""
 
     parts: MemberComponents
     settings: Settings
     messenger: Messenger
     leader: Incarnation | None
-    """Whom requests are sent to: ITSELF if this member leads, None if nobody does."""
+    """The destination of requests: the master, ITSELF on the master, or None without one."""
     shortage: DiskFullError | None
-    """What a write is waiting for: space, or open files."""
+    """The lack of disk space or file descriptors that is blocking a write, if any."""
     first_number: int
-    """From where requests are numbered: another one in each run of a member, so that a late answer
-    to an earlier run fits no request of this one (C-25)."""
+    """The first request number. It differs in each run, so that a late response from an earlier run
+    matches no current request (C-25).
+    """
 
     def clock(self) -> float:
-        """Monotonic seconds."""
+        """Return the monotonic time in seconds."""
 
     def enter(self, event: events.Event, /) -> None:
-        """Put an event into the core's inbox, for whichever turn is next."""
+        """Queue an event for the core without scheduling a driver iteration."""
 
     def post(self, event: events.Event) -> None:
-        """The same, and ask for a turn."""
+        """Queue an event for the core and schedule a driver iteration."""
 
     def wake(self) -> None:
-        """Ask for a turn."""
+        """Schedule a driver iteration."""
 
     def publish(self, event: ParticipantEvent) -> None:
-        """Tell the application."""
+        """Deliver an event to the application."""
 
     def fail(self, error: Exception) -> None:
-        """Stop for good: the member cannot go on with this."""
+        """Stop the member permanently after a fatal error."""
 
     def note_shortage(self, error: DiskFullError | None) -> None:
-        """Something waits for space, or for open files; or (None) nothing does any more."""
+        """Record a lack of disk space or file descriptors; None means that it has ended."""
 
     def why_no_master(self) -> str:
-        """Why nobody leads, as far as it is known; empty otherwise."""
+        """Return why there is no master, or "" if the reason is unknown."""
 
     def follow(self, leader: Incarnation | None) -> None:
-        """Requests are sent to this one from now on."""
+        """Send requests to ``leader`` from now on."""
 
     def on_installed(self) -> None:
-        """The state is that of a snapshot now."""
+        """Notify pending requests that a snapshot has replaced the state."""
 
     def on_removed(self, error: RemovedError) -> None:
-        """This member belongs to its cluster no more: whoever waits here is told."""
+        """Fail all pending requests because this member was removed from its cluster."""

@@ -1,12 +1,11 @@
-"""The way to the journal: one writer, group commit, and what happens while there is no space.
+"""The journal's single writer, with group commit and retries when the disk is full.
 
-While one write is being synced, the next gathers; when it is done, everything that has gathered is
-one write and one sync. Group commit needs no timer for this.
+Writes accumulate while a sync is in progress and then share one write and one sync, so group commit
+needs no timer.
 
-A small write is encoded here, and a thread has only to write and sync it: the compiled one, where
-there is one (``disk_thread``). The journal's own thread does the rest: it compacts the journal
-between two writes, and makes the next file beside them, in parts, so that no write has to wait for
-the whole of it.
+Small writes are encoded in the event loop, and a thread only writes and syncs them: the native
+``disk_thread`` if available. The journal's worker thread does the rest. It compacts between writes,
+and preallocates the next segment in steps so that no write waits for the entire allocation.
 """
 
 from __future__ import annotations
@@ -26,15 +25,15 @@ from clusterconsensus.storage.files import RealFile
 from clusterconsensus.storage.group_commit import Write
 
 DISK_FULL_PAUSE_SECONDS = 0.5
-"""How long after a refusal for lack of space, or of open files, the same write is tried again."""
+"""Delay before retrying a write that failed for lack of disk space or file descriptors."""
 
 
 class JournalWriter:
     """Hands the core's ``Persist`` effects to the journal.
 
     Arguments:
-        host: The running member; after any trouble but a shortage nothing is written (W2).
-        on_durable: Is told the last ticket of each write that is durable.
+        host: The running member. Any error other than a resource shortage stops all writes (W2).
+        on_durable: Called with the last ticket of each batch once it is durable.
     """
 
     def __init__(self, host: Host, on_durable: Callable[[int], None]) -> None:
@@ -43,61 +42,66 @@ class JournalWriter:
         self._worker = host.parts.writer
         self._on_durable = on_durable
         self._loop = asyncio.get_running_loop()
-        self._gathered: list[Persist] = []
-        self._errands: deque[Callable[[], None]] = deque()
+        self._queued: list[Persist] = []
+        self._maintenance: deque[Callable[[], None]] = deque()
         self._busy = False
         self._preparing = False
         self._batch: tuple[Persist, ...] = ()
-        """What is being written."""
+        """The batch that is being written."""
         self._staged: Write | None = None
-        """The same, if it was encoded here."""
+        """The encoded form of the current batch, if it was encoded in the event loop."""
         self._compiled = disk_thread.library()
         self._disk: DiskThread | None = None
         self._wrote_at = 0.0
-        self._rest: asyncio.Future[None] | None = None
+        self._idle: asyncio.Future[None] | None = None
         self._stopped = False
         self._prepare_at = 0.0
         self._noted_commit = 0
         self.sync_seconds = Histogram()
         """How long each write and its sync took, in its thread."""
-        self.add = self._gathered.append
+        self.add = self._queued.append
 
     def stop(self) -> None:
-        """Write nothing more, and say nothing of what is under way."""
+        """Stop writing, and do not report the completion of writes in progress."""
         self._stopped = True
-        self._errands.clear()
+        self._maintenance.clear()
 
     async def aclose(self) -> None:
-        """Wait until nothing is under way. Then the journal may be closed."""
+        """Wait for the operations in progress, so that the journal can be closed."""
         if self._busy or self._preparing:
-            self._rest = self._loop.create_future()
-            await self._rest
-        self._let_go()
+            self._idle = self._loop.create_future()
+            await self._idle
+        self._release_thread()
 
-    def _let_go(self) -> None:
-        """A process may hold members of hundreds of quiet clusters: they need no thread."""
+    def _release_thread(self) -> None:
+        """Release the native disk thread, so that hundreds of idle members need no threads."""
         if self._disk is not None:
             self._disk.close()
             self._disk = None
 
     def note(self, commit: int) -> None:
-        """While there is nothing else to write: note what is known to be chosen, so that a start,
-        or a backup of the directory, knows it too. Otherwise the next write would tell."""
-        if self._busy or self._stopped or self._gathered:
+        """Persist the commit sequence if the writer is idle, so that restarts and backups see it.
+
+        A busy writer includes it in the next write anyway.
+        """
+        if self._busy or self._stopped or self._queued:
             return
         if commit > self._noted_commit:
-            self._gathered.append(Persist(0, commit=commit))
+            self._queued.append(Persist(0, commit=commit))
             self.flush()
         elif self._disk is not None and self._loop.time() >= self._wrote_at + IDLE_SECONDS:
-            self._let_go()
+            self._release_thread()
 
     def call(
         self,
         function: Callable[[], ResultT],
         done: Callable[[ResultT | None, Exception | None], None],
     ) -> None:
-        """Change the journal otherwise, in its own thread and not beside a write; then, in the
-        event loop, call ``done`` with the result or the error. Neither happens after ``stop``."""
+        """Run ``function`` on the journal's thread, between two writes.
+
+        ``done`` is then called in the event loop with the result or the error. Neither runs after
+        ``stop``.
+        """
 
         def ended(result: ResultT | None, error: Exception | None) -> None:
             self._busy = False
@@ -105,30 +109,30 @@ class JournalWriter:
                 done(result, error)
             self.flush()
 
-        self._errands.append(lambda: self._worker.call(function, ended))
+        self._maintenance.append(lambda: self._worker.call(function, ended))
         self.flush()
 
     # -- writing
 
     def flush(self) -> None:
-        """Begin to write what has gathered, unless something is under way."""
+        """Start writing the accumulated batch, unless another operation is in progress."""
         if self._busy:
             return
         if self._stopped:
-            if self._rest is not None and not self._preparing and not self._rest.done():
-                self._rest.set_result(None)
+            if self._idle is not None and not self._preparing and not self._idle.done():
+                self._idle.set_result(None)
             return
-        if self._errands and not self._preparing:
+        if self._maintenance and not self._preparing:
             self._busy = True
-            self._errands.popleft()()
-        elif self._gathered:
-            staged = self._journal.stage(self._gathered)
+            self._maintenance.popleft()()
+        elif self._queued:
+            staged = self._journal.stage(self._queued)
             if staged is None and self._preparing:
-                return  # it may need the very file that is being made
+                return  # the write may need the segment that is being preallocated
             self._busy = True
             self._staged = staged
-            self._batch = tuple(self._gathered)
-            self._gathered.clear()
+            self._batch = tuple(self._queued)
+            self._queued.clear()
             self._begin()
 
     def _begin(self) -> None:
@@ -142,7 +146,7 @@ class JournalWriter:
                     self._disk.write(file, b"".join(staged.pieces), staged.offset)
                     self._wrote_at = clock()
                 except OSError:
-                    pass  # no thread or no descriptor is left for it: the other one does it
+                    pass  # out of threads or file descriptors: fall back to the worker
                 else:
                     return
 
@@ -179,27 +183,27 @@ class JournalWriter:
             self._on_durable(batch[-1].ticket)
             self.flush()
         elif isinstance(error, DiskFullError):
-            # Wait, and begin with the same again. The disk timeout ends a mastership (E9).
+            # Retry the same batch after a pause. The disk timeout makes a master step down (E9).
             self._host.note_shortage(error)
-            self._gathered[:0] = batch
+            self._queued[:0] = batch
             self._busy = True
-            self._loop.call_later(DISK_FULL_PAUSE_SECONDS, self._go_on)
+            self._loop.call_later(DISK_FULL_PAUSE_SECONDS, self._resume)
         elif error is not None:
             self._host.fail(error)
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         self._busy = False
         self.flush()
 
     def _prepare(self) -> None:
-        """Make a part of the next file, beside small writes to the current one."""
+        """Preallocate part of the next segment, concurrently with small writes."""
         if self._loop.time() < self._prepare_at:
             return
 
         def done(_: bool | None, error: Exception | None) -> None:
             self._preparing = False
             if isinstance(error, DiskFullError):
-                # Not yet anybody's trouble: the current file has room, and may outlast the need.
+                # Not an error yet: space may be freed before the current segment is full.
                 self._prepare_at = self._loop.time() + DISK_FULL_PAUSE_SECONDS
             elif error is not None and not self._stopped:
                 self._host.fail(error)

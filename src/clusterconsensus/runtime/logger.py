@@ -1,5 +1,4 @@
-"""The log of a running member: whose record each is, and how often and in which words it tells of
-what lasts."""
+"""Logging helpers: a per-member logger, backoff for repeated warnings, and formatting."""
 
 from __future__ import annotations
 
@@ -11,15 +10,16 @@ from clusterconsensus.consensus.replica_state import ReplicaState
 
 
 class MemberLog(logging.LoggerAdapter[logging.Logger]):
-    """Logs for one member. The text of each record begins with the member's id, and the record has
-    the attributes ``cluster``, ``member`` and ``ballot``, the highest ballot that this member has
-    promised (``instance:member``), for whoever keeps records as data.
+    """A logger that prefixes each message with the member's id.
+
+    For structured logging, records have the attributes ``cluster``, ``member`` and ``ballot``, the
+    highest ballot that this member has promised (``instance:member``).
 
     Arguments:
         name: The logger.
         cluster: The cluster's name.
         member_id: The member's id.
-        local: Knows the ballot.
+        local: The replica state that supplies the ballot.
     """
 
     def __init__(self, name: str, cluster: str, member_id: str, local: ReplicaState) -> None:
@@ -44,11 +44,10 @@ LONGEST_SECONDS = 3600.0
 
 
 class LogBackoff:
-    """Says when to tell of something again: first after a while, then at growing intervals, and
-    every hour in the end.
+    """A schedule for logging a persistent condition at growing intervals, up to one hour.
 
     Arguments:
-        first_seconds: How long it must have lasted to be told at all.
+        first_seconds: How long the condition must last before it is first logged.
     """
 
     __slots__ = ("_next_seconds", "told")
@@ -56,10 +55,10 @@ class LogBackoff:
     def __init__(self, first_seconds: float) -> None:
         self._next_seconds = first_seconds
         self.told = False
-        """Whether anything was told."""
+        """Whether the condition has been logged at least once."""
 
     def is_due(self, seconds: float) -> bool:
-        """Whether to tell now of what has lasted for so long; if so, the next time is later."""
+        """Return whether to log a condition that has lasted ``seconds``; if so, back off."""
         if seconds < self._next_seconds:
             return False
         self._next_seconds = seconds + min(seconds * (GROWTH - 1), LONGEST_SECONDS)
@@ -68,12 +67,12 @@ class LogBackoff:
 
 
 def because(told: str, why: str) -> str:
-    """What is told, with its reason behind it where there is one."""
+    """Return the message with the reason appended, if there is one."""
     return f"{told}: {why}" if why else told
 
 
 def duration(seconds: float) -> str:
-    """A time as a person says it."""
+    """Format a duration for humans, such as ``3 min 20 s``."""
     if seconds < 0.9995:
         return f"{1000 * seconds:.0f} ms"
     if seconds < 10:

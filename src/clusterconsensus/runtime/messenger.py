@@ -1,4 +1,4 @@
-"""What leaves: the address and the envelope of every message.
+"""Addressing, encoding and sending of outgoing messages.
 
 A message for several members is encoded once. Address and header of each member of the
 configuration are kept until the configuration changes.
@@ -17,14 +17,14 @@ from clusterconsensus.transport.base import AddressedTransport, QueueingTranspor
 
 
 class Messenger:
-    """Sends for one member.
+    """The sender of one member's messages to its peers.
 
     Arguments:
         cluster: The cluster's name.
-        transport: What carries the messages.
-        envelopes: Makes the headers; knows where members outside the configuration were heard from.
+        transport: The network transport.
+        envelopes: Builds headers and knows the addresses of senders outside the configuration.
         log: Holds the configuration in force.
-        max_reply_bytes: About how much of outcomes one reply carries.
+        max_reply_bytes: Approximate limit on the size of the outcomes in one reply.
     """
 
     def __init__(
@@ -42,10 +42,10 @@ class Messenger:
         self._max_reply_bytes = max_reply_bytes
         self._routes: dict[Incarnation, tuple[Member, bytes]] = {}
         self._redirected: dict[Incarnation, tuple[Member, Member]] = {}
-        """Who was found elsewhere: where it is by the configuration, and where it is reached."""
+        """The configured address and the actual address of each member that has moved."""
 
     def forget_routes(self) -> None:
-        """The configuration or the own cluster has changed."""
+        """Clear the cached routes after a change of the configuration or the cluster id."""
         self._routes.clear()
         if self._redirected:
             self._redirected = {
@@ -55,13 +55,15 @@ class Messenger:
             }
 
     def address(self, seat: Seat) -> Member:
-        """Where a member of the configuration is reached."""
+        """Return a member's effective address, taking redirects into account."""
         found = self._redirected.get(seat.incarnation)
         return seat.member if found is None else found[1]
 
     def redirect(self, seat: Seat, at: Member) -> bool:
-        """Send to a member at another address than the configuration says, until that says
-        something else. Returns whether this is new."""
+        """Override a member's address until its configured address changes.
+
+        Returns whether the effective address changed.
+        """
         if self.address(seat) == at:
             return False
         self._redirected[seat.incarnation] = (seat.member, at)
@@ -69,52 +71,52 @@ class Messenger:
         return True
 
     def redirected(self) -> dict[Incarnation, str]:
-        """The addresses of those who were found elsewhere."""
+        """Return the new addresses of the members that have moved."""
         return {name: at.address for name, (_, at) in self._redirected.items()}
 
     def on_send(self, effect: Send) -> None:
-        """Send as the core asks."""
+        """Perform a ``Send`` effect."""
         body = encode_message(effect.message)
         for name in effect.to:
             self._send(name, body)
 
     def on_contact(self, effect: Contact) -> None:
-        """Contact as the core asks."""
+        """Perform a ``Contact`` effect."""
         self.contact(effect.to, effect.message)
 
     def contact(self, to: Member, message: Message) -> None:
-        """Send to whoever answers at an address (I2)."""
+        """Send a message to an address without specifying the recipient's disk id (I2)."""
         header = self._envelopes.header(to.id, "")
         self._transport.send(self._cluster, to, (header, encode_message(message)))
 
     def obstacle(self, to: Member) -> str:
-        """Why what was sent to a member last does not arrive, as far as the transport knows."""
+        """Describe why ``to``, or another known peer, is unreachable; return "" if unknown."""
         if reason := self.reason(to):
-            return f"it is not reached: {reason}"
+            return f"it is unreachable: {reason}"
         for heard in self._envelopes.heard:
             if obstacle := self.reason(heard):
                 return (
-                    f"member {heard} was heard, and is not reached where it says it is: {obstacle}"
+                    f"member {heard} sent a message but is unreachable at its advertised address: "
+                    f"{obstacle}"
                 )
         return ""
 
     def reason(self, to: Member) -> str:
-        """The same in the transport's words, of one member alone."""
+        """Return the transport's connection error for one member, or "" if there is none."""
         transport = self._transport
         if not isinstance(transport, AddressedTransport):
             return ""
         return transport.obstacle(self._cluster, to)
 
     def backlog_seconds(self, name: Incarnation) -> float:
-        """For how long the oldest message to a member has been waiting to leave; 0 where nothing
-        waits, or the transport does not tell."""
+        """Return the age of the oldest unsent message to a member; 0 if none or unknown."""
         route, transport = self._routes.get(name), self._transport
         if route is None or not isinstance(transport, QueueingTransport):
             return 0.0
         return transport.backlog_seconds(self._cluster, route[0])
 
     def answer(self, name: Incarnation, at: Member, message: Message) -> None:
-        """Send one message to one member where it says itself that it is reached."""
+        """Send a response to the address that the member itself advertised."""
         member_id, _, disk_id = name.partition("@")
         header = self._envelopes.header(member_id, disk_id)
         self._transport.send(self._cluster, at, (header, encode_message(message)))
@@ -124,14 +126,14 @@ class Messenger:
         self._send(name, encode_message(message))
 
     def reply(self, name: Incarnation, attempt: int, found: Sequence[bytes | None]) -> None:
-        """Tell another member the outcomes of its group, in messages of bounded size."""
+        """Send a member the outcomes of its requests, split into messages of bounded size."""
         start = size = 0
-        for place, outcome in enumerate((*found, None)):
-            full = place > start and size + len(outcome or b"") > self._max_reply_bytes
-            if full or place == len(found):
-                part = tuple(found[start:place])
+        for index, outcome in enumerate((*found, None)):
+            full = index > start and size + len(outcome or b"") > self._max_reply_bytes
+            if full or index == len(found):
+                part = tuple(found[start:index])
                 self.send(name, SubmitReply(attempt, Refusal.NONE, part, start))
-                start, size = place, 0
+                start, size = index, 0
             size += len(outcome or b"")
 
     def _send(self, name: Incarnation, body: bytes) -> None:

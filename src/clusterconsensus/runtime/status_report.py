@@ -1,4 +1,4 @@
-"""Asks everybody in a running member what they know of it, for those who ask from outside."""
+"""Assembly of a ``Status`` from the components of a member."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from clusterconsensus.storage.identity import Identity
 
 
 def report(driver: Driver, identity: Identity) -> Status:
-    """What an operator asks first.
+    """Return the current status of a member.
 
     Arguments:
-        driver: What runs the member, or ran it.
-        identity: Who its directory is.
+        driver: The member's driver, running or stopped.
+        identity: The identity stored in the member's directory.
     """
     parts, snapshots = driver.parts, driver.snapshots
     replica, applier = parts.replica, parts.applier
     local, log, master = replica.local, replica.local.log, replica.master
     now = parts.environment.clock()
-    heard: float | None = None
+    master_seconds: float | None = None
     if local.leads:
-        heard = 0.0
+        master_seconds = 0.0
     elif local.heard_at > 0:
-        heard = now - local.heard_at
-    elif driver.leadership.heard_master:  # the core has forgotten it, to elect another one
-        heard = now - driver.leadership.changed_at
+        master_seconds = now - local.heard_at
+    elif driver.leadership.heard_master:  # the core reset heard_at to allow an election
+        master_seconds = now - driver.leadership.changed_at
     staleness = driver.reads.staleness_seconds()
     followers = _followers(driver)
     out_of_files = isinstance(driver.shortage, OutOfFilesError)
@@ -43,7 +43,7 @@ def report(driver: Driver, identity: Identity) -> Status:
         ballot=local.master_ballot,
         promised=local.promised,
         master=driver.leadership.master(),
-        master_seconds=heard,
+        master_seconds=master_seconds,
         master_unchanged_seconds=now - driver.leadership.changed_at,
         running_seconds=now - driver.started_at,
         stopped="" if driver.error is None else str(driver.error),
@@ -73,9 +73,9 @@ def report(driver: Driver, identity: Identity) -> Status:
         staleness_seconds=staleness if staleness < math.inf else None,
         snapshots=snapshots.statistics(),
         scrubbing=snapshots.scrubber.statistics(),
-        followers={member_id: held.match for member_id, held in followers.items()},
+        followers={member_id: follower.match for member_id, follower in followers.items()},
         followers_seconds={
-            member_id: now - held.contact_at for member_id, held in followers.items()
+            member_id: now - follower.contact_at for member_id, follower in followers.items()
         },
         elections=dict(driver.leadership.elections),
         failed_changes=driver.submits.failed + driver.client_requests.failed,
@@ -96,20 +96,23 @@ def report(driver: Driver, identity: Identity) -> Status:
 
 
 def _followers(driver: Driver) -> dict[str, Progress]:
-    """Everybody whom a master sends to, by id. One that was replaced is still told of that for a
-    while, and must not hide who has its place."""
+    """Return the replication progress of each follower, by id.
+
+    A replaced incarnation still receives removal notices for a while, and must not hide its
+    successor.
+    """
     progress = driver.replica.master.progress
     configuration = driver.replica.local.log.configuration
     seated = {seat.id: seat.incarnation for seat in configuration.seats}
     return {
-        member_id: held
-        for name, held in progress.items()
+        member_id: follower
+        for name, follower in progress.items()
         if seated.get(member_id := member_id_of(name), name) == name
     }
 
 
 def _measures(driver: Driver) -> dict[str, Distribution]:
-    """What was measured since the start, each by who does the work."""
+    """Return a reading of each component's histogram."""
     histograms = {
         "sync_seconds": driver.journal_writer.sync_seconds,
         "commit_seconds": driver.leadership.commit_times.seconds,

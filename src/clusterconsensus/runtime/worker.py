@@ -1,4 +1,4 @@
-"""The port for blocking calls: one thread in production, none in a simulator."""
+"""Workers for blocking calls. Production uses threads; simulators supply their own."""
 
 from __future__ import annotations
 
@@ -21,23 +21,22 @@ _GREEN = (
     ("gevent", "gevent.monkey", "is_module_patched", "threading"),
     ("eventlet", "eventlet.patcher", "is_monkey_patched", "thread"),
 )
-"""Who puts something else in the place of threads, and how to ask whether it was done."""
+"""Libraries that monkey-patch threads, and the function in each that detects it."""
 
 
 def check_threads() -> None:
-    """Refuse to run where threads are none, but take turns in one: while the disk works, nothing
-    else would.
+    """Reject green threads, with which disk I/O would block the event loop.
 
     Raises:
-        UnsupportedError: gevent or eventlet has replaced them.
+        UnsupportedError: gevent or eventlet has monkey-patched threads.
     """
-    for name, module, question, subject in _GREEN:
+    for name, module, predicate, subject in _GREEN:
         found = sys.modules.get(module)
-        if found is not None and getattr(found, question)(subject):
+        if found is not None and getattr(found, predicate)(subject):
             raise UnsupportedError(
                 f"{name} has replaced the threads of this program (monkey patching), and a member "
                 "needs real ones. Run the web server with threads (gunicorn -k gthread), or run "
-                "the member in a program of its own and ask it over HTTP"
+                "the member in a separate process and connect to it over HTTP"
             )
 
 
@@ -53,13 +52,12 @@ class Worker(Protocol):
         ...
 
     async def aclose(self) -> None:
-        """Finish what was called and stop."""
+        """Finish the queued calls and stop."""
         ...
 
 
 class ThreadWorker:
-    """A worker with one thread while there is work for it: a process may hold members of hundreds
-    of clusters, most of them quiet.
+    """A worker whose thread exits when idle, so that hundreds of idle members need no threads.
 
     Arguments:
         name: The thread's name.
@@ -76,7 +74,7 @@ class ThreadWorker:
         self._loop = asyncio.get_running_loop()
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._lock = threading.Lock()
-        """Held while a job is put in, and while the thread decides that there is none."""
+        """Makes queueing a job atomic with respect to the thread's decision to exit."""
         self._thread: threading.Thread | None = None
 
     def call(
@@ -96,7 +94,7 @@ class ThreadWorker:
             try:
                 loop.call_soon_threadsafe(done, *outcome)
             except RuntimeError:
-                # The loop was closed under a running participant: nobody is left to tell.
+                # The loop was closed while the participant ran; the result has no receiver.
                 return
 
         with self._lock:
@@ -112,7 +110,7 @@ class ThreadWorker:
             if self._thread is not None:
                 self._jobs.put(job)
                 return
-        job()  # called by ``atexit``, where Python 3.12 lets no thread begin
+        job()  # during ``atexit``, Python 3.12 cannot start threads
 
     def _run(self) -> None:
         while True:

@@ -1,7 +1,6 @@
-"""Who belongs to the cluster, and who leads it, as far as this member knows.
+"""This member's view of the cluster's membership and leadership.
 
-``tracker`` and ``leadership`` follow the core. The others are for a member that was given a list of
-members: ``initial_members`` asks at the addresses on it, ``bootstrap`` forms the cluster, and
-``relocation``
-finds members that have moved.
+``tracker`` and ``leadership`` follow the core. With an initial member list, ``initial_members``
+probes the listed addresses, ``bootstrap`` forms the cluster, and ``relocation`` finds members that
+have moved. ``split_guard`` protects against an accidentally bootstrapped second cluster.
 """

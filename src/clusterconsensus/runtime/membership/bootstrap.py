@@ -1,11 +1,10 @@
-"""Forming a cluster from the list of members that each of them was given (I6).
+"""Bootstrap of a cluster from the initial member list (I6).
 
-Nobody is the first. A member of no cluster asks every address on its list, again and again, who is
-there and what it knows, until a master takes it in. The one with the smallest id founds the cluster
-as soon as *all* others have answered lately, none of them knows a cluster, and all were given the
-same list. All are voters of it from its first entry on, so that nothing is acknowledged before a
-majority of the list holds it. Whoever is told of a cluster that exists founds none, and says what
-is to be done.
+Members may start in any order. A member without a cluster probes every listed address until a
+master adds it. The member with the smallest id creates the cluster once *all* others have responded
+recently, none of them belongs to a cluster, and all have the same list. All are voters from the
+first entry on, so nothing is acknowledged before a majority of the list has it. A member that
+discovers an existing cluster does not bootstrap, and logs the remedy.
 """
 
 from __future__ import annotations
@@ -33,43 +32,43 @@ from clusterconsensus.transport.peer import MAX_BACKOFF_SECONDS
 LOOK_SECONDS = MAX_BACKOFF_SECONDS + 0.2
 """The longest time that a cluster takes to reconnect to a member that has restarted."""
 MAX_DIFFERENCES = 5
-"""Between two lists, so many are named."""
+"""Maximum number of differences between two member lists that a message shows."""
 LOST_BEGINNING = (
-    "if no member holds anything of it, its founder has lost its disk before anything was "
+    "if no member has any log entries, its founder has lost its disk before anything was "
     "acknowledged: start all members on empty directories"
 )
-MAX_TOLD = 100
-"""So many obstacles are remembered, so as not to be logged again."""
+MAX_LOGGED = 100
+"""Maximum number of logged messages that are remembered to suppress duplicates."""
 
 
 class ExpectedMember:
-    """An address, and who should be there."""
+    """A member expected at an address, and the results of probing that address."""
 
-    __slots__ = ("asked_at", "heard_at", "member", "source", "told", "true_at")
+    __slots__ = ("asked_at", "heard_at", "member", "response", "source", "true_at")
 
     def __init__(self, member: Member) -> None:
         self.member = member
         self.source = NOBODY
-        """Who answered last."""
-        self.told: FormTell | None = None
+        """The sender of the latest response."""
+        self.response: FormTell | None = None
         self.true_at = -math.inf
-        """When that was asked for: it was true at this instant or later."""
+        """When the last answered probe was sent; its response is at least this recent."""
         self.asked_at = math.inf
-        """Since when nothing that was asked there was answered."""
+        """When the oldest unanswered probe was sent."""
         self.heard_at = -math.inf
-        """When whoever should be there has last asked here, saying that it is there."""
+        """When a probe last arrived from the expected member, advertising this address."""
 
-    def answers(self, source: Incarnation, told: FormTell, true_at: float) -> None:
-        """Somebody has answered there."""
-        self.source, self.told, self.true_at = source, told, true_at
+    def on_response(self, source: Incarnation, response: FormTell, true_at: float) -> None:
+        """Record a response from this address."""
+        self.source, self.response, self.true_at = source, response, true_at
         self.asked_at = math.inf
 
     def unanswered_seconds(self, now: float) -> float:
-        """For how many seconds no answer has come from there, though it was asked."""
+        """Return how long probes to this address have gone unanswered."""
         return now - self.asked_at
 
     def is_fresh(self, now: float, seconds: float) -> bool:
-        """Whether what was told was still true this long ago, or later."""
+        """Return whether the latest response is at most ``seconds`` old."""
         return now - self.true_at <= seconds
 
 
@@ -83,18 +82,18 @@ def look_seconds(parts: MemberComponents) -> float:
 
 
 def replacement_of(own: Member, other: Member, cluster_id: str, directory: str) -> str:
-    """What to do where another member says that a cluster knows this one with another disk."""
+    """Return the advice for a member that an existing cluster knows with a different disk."""
     return (
         f"member {other} belongs to cluster {cluster_id} already, which knows member {own.id!r} "
-        f"with another disk. So directory {directory} is new, empty or not the right one. Start "
-        "with the old one; or, if that is lost, have this one take its place: "
-        f"replace_participant(Member({own.id!r}, {own.address!r})) on a running member, or "
-        f"`clusterconsensus member replace {own.id} {own.address}`"
+        f"with another disk. Directory {directory} is new, empty or the wrong one. Start with the "
+        f"original directory or, if it is lost, call replace_participant(Member({own.id!r}, "
+        f"{own.address!r})) on a running member, or run `clusterconsensus member replace {own.id} "
+        f"{own.address}`"
     )
 
 
 def difference(theirs: tuple[Member, ...], ours: tuple[Member, ...]) -> str:
-    """How another member's list differs from the own one, in words."""
+    """Describe how another member's initial member list differs from the local one."""
     there = {each.id: each.address for each in theirs}
     here = {each.id: each.address for each in ours}
     found = []
@@ -112,13 +111,13 @@ def difference(theirs: tuple[Member, ...], ours: tuple[Member, ...]) -> str:
 
 
 class Bootstrap:
-    """The part that one running member takes in the forming of its cluster.
+    """One member's part in bootstrapping its cluster.
 
     Arguments:
         host: The running member.
-        membership: Founds the cluster.
-        others: All others on its list.
-        patience: How old an answer may be, in seconds.
+        membership: Creates the cluster.
+        others: The other members on the initial list.
+        patience: Maximum age of a usable response, in seconds.
     """
 
     def __init__(
@@ -126,22 +125,22 @@ class Bootstrap:
         host: Host,
         membership: MembershipTracker,
         others: tuple[ExpectedMember, ...],
-        patience: float,
+        max_age: float,
     ) -> None:
         self._parts = host.parts
         self._messenger = host.messenger
         self._membership = membership
         self._others = others
-        self._patience = patience
+        self._max_age = max_age
         self._listen_until = host.clock() + look_seconds(host.parts)
         self.obstacle = ""
-        """Why there is no cluster yet, or none for this member."""
-        self._told: set[str] = set()
-        """What the log has said of that."""
+        """Why this member has no cluster yet."""
+        self._logged: set[str] = set()
+        """The messages that have already been logged."""
 
     @property
     def is_open(self) -> bool:
-        """Whether this member has a list, and no cluster that has begun."""
+        """Whether bootstrap is still pending: there is a member list, but no cluster yet."""
         parts = self._parts
         return (
             bool(parts.expected)
@@ -150,22 +149,22 @@ class Bootstrap:
         )
 
     def close(self) -> None:
-        """This member belongs to a cluster."""
+        """End the bootstrap phase because this member now belongs to a cluster."""
         self.obstacle = ""
         if not self._parts.replica.local.log.last_seq:
-            self.obstacle = f"it holds nothing of its cluster yet; {LOST_BEGINNING}"
+            self.obstacle = f"this member has no log entries of its cluster yet; {LOST_BEGINNING}"
 
-    def judge(self, now: float) -> None:
-        """Found the cluster, or note why not."""
+    def evaluate(self, now: float) -> None:
+        """Create the cluster if all conditions are met; otherwise record the reason."""
         if not self._others and not self._may_begin_alone(now):
             return
-        silent = [other for other in self._others if not other.is_fresh(now, self._patience)]
-        heard = [other for other in self._others if other not in silent]
-        existing = list(filter(None, map(self._existing, heard)))
+        silent = [other for other in self._others if not other.is_fresh(now, self._max_age)]
+        responding = [other for other in self._others if other not in silent]
+        existing = list(filter(None, map(self._existing, responding)))
         level, obstacle = max(existing, key=itemgetter(0), default=(0, ""))
         if not obstacle:
             level = logging.WARNING
-            obstacle = next(filter(None, map(self._contradiction, heard)), "")
+            obstacle = next(filter(None, map(self._contradiction, responding)), "")
         if not obstacle and silent:
             level = logging.INFO
             missing = "; ".join(self._described(other, now) for other in silent)
@@ -202,36 +201,43 @@ class Bootstrap:
         return True
 
     def _described(self, other: ExpectedMember, now: float) -> str:
-        """Who is missing, and why, as far as that shows."""
+        """Describe a missing member and, if known, why it is missing."""
         reason = printable(self._messenger.reason(other.member))
-        if reason and now - other.heard_at <= self._patience:
-            reason = f"it runs, and is not reached there: {reason}"
-        elif not reason and other.unanswered_seconds(now) > self._patience:
+        if reason and now - other.heard_at <= self._max_age:
+            reason = f"it is running but unreachable at that address: {reason}"
+        elif not reason and other.unanswered_seconds(now) > self._max_age:
             own = self._parts.member.address
-            reason = f"no answer comes back; answers go to {own}: is it this process that is there?"
+            reason = (
+                f"no response; responses are sent to {own}: check that this address reaches "
+                "this process"
+            )
         return f"{other.member}" + (f": {reason}" if reason else "")
 
     def _note(self, obstacle: str, level: int) -> None:
         self.obstacle = obstacle
-        if obstacle and obstacle not in self._told and len(self._told) < MAX_TOLD:
-            self._told.add(obstacle)
+        if obstacle and obstacle not in self._logged and len(self._logged) < MAX_LOGGED:
+            self._logged.add(obstacle)
             self._parts.logger.log(level, "%s", obstacle)
 
     def _existing(self, other: ExpectedMember) -> tuple[int, str] | None:
-        """What to say if another member knows a cluster, and how loudly."""
-        told, own = other.told, self._parts.member
-        if told is None or not told.cluster_id:
+        """Return a log level and a message if ``other`` already belongs to a cluster."""
+        response, own = other.response, self._parts.member
+        if response is None or not response.cluster_id:
             return None
-        known = f"member {other.member} belongs to cluster {told.cluster_id} already"
-        if not told.configuration_seq:
-            return logging.INFO, f"{known}, and holds nothing of it yet; {LOST_BEGINNING}"
-        if told.seat_disk == self._parts.envelopes.disk_id:
-            return logging.INFO, f"{known}, and will take this member in"
-        if told.seat_disk:
-            text = replacement_of(own, other.member, told.cluster_id, self._parts.directory)
-            return logging.ERROR, text + self._lost_by_others(told)
-        why = "from which a member of this id was removed" if told.removed else "which has no seat"
-        why += "" if told.removed else f" for member {own.id!r}"
+        known = f"member {other.member} belongs to cluster {response.cluster_id} already"
+        if not response.configuration_seq:
+            return logging.INFO, f"{known}, but has no log entries yet; {LOST_BEGINNING}"
+        if response.seat_disk == self._parts.envelopes.disk_id:
+            return logging.INFO, f"{known}, which will add this member"
+        if response.seat_disk:
+            text = replacement_of(own, other.member, response.cluster_id, self._parts.directory)
+            return logging.ERROR, text + self._lost_by_others(response)
+        why = (
+            "from which a member of this id was removed"
+            if response.removed
+            else "which has no entry"
+        )
+        why += "" if response.removed else f" for member {own.id!r}"
         return (
             logging.ERROR,
             f"{known}, {why}. To have it added, call join({other.member.address!r}) here, or "
@@ -239,29 +245,32 @@ class Bootstrap:
             f"`clusterconsensus member add {own.id} {own.address}`",
         )
 
-    def _lost_by_others(self, told: FormTell) -> str:
-        """What to do where more members of a cluster have lost their disks."""
-        known = {each.id for each in told.members}
+    def _lost_by_others(self, response: FormTell) -> str:
+        """Return additional advice if other members have lost their disks too."""
+        known = {each.id for each in response.members}
         lost = [
             other.member.id
             for other in self._others
-            if other.member.id in known and other.told is not None and not other.told.cluster_id
+            if other.member.id in known
+            and other.response is not None
+            and not other.response.cluster_id
         ]
         if not lost:
             return ""
         return (
-            f". That needs a majority of the voters, and {', '.join(lost)} came with an empty "
-            "directory, too: if too few are left, nothing but `clusterconsensus recover` on the "
-            "directory of one that has its data helps"
+            f". That needs a majority of the voters, and {', '.join(lost)} also started with an "
+            "empty directory: if too few are left, run `clusterconsensus recover` on the "
+            "directory of a member that still has its data"
         )
 
     def _contradiction(self, other: ExpectedMember) -> str:
-        """How what another member says contradicts the own list."""
-        found, told = member_id_of(other.source), other.told
+        """Describe how a peer's response conflicts with the local member list, if it does."""
+        found, response = member_id_of(other.source), other.response
         if other.source == self._parts.envelopes.name:
             return (
-                f"by the list of members, {other.member.id!r} is at {other.member.address}; that "
-                f"leads to this very process, which was started as {found!r}: correct one of them"
+                f"the list of members says {other.member.id!r} is at {other.member.address}, but "
+                f"that is this process, which was started as {found!r}: correct the list or the "
+                "name"
             )
         if found != other.member.id:
             return (
@@ -269,14 +278,14 @@ class Bootstrap:
                 f"{other.member.id!r}: correct the list, or the name with which that one is started"
             )
         expected = self._parts.expected
-        if told is None or told.members == expected:
+        if response is None or response.members == expected:
             return ""
-        if not told.members:
+        if not response.members:
             return (
                 f"member {other.member} was started without a list of members; start it with the "
-                "same as this one"
+                "same list as this member"
             )
         return (
             f"member {other.member} was given another list of members: "
-            f"{difference(told.members, expected)}. Start all of them with the same"
+            f"{difference(response.members, expected)}. Start all of them with the same list"
         )

@@ -1,8 +1,8 @@
-"""Who leads, as far as this member knows, and who waits for that.
+"""Tracking of the current master, and of the callers that wait for one.
 
-The core tells of each change of role. Requests then go to the new master. The application hears
-when this member becomes the master and when it no longer is, always in turn, and operators see how
-often and how long ago that changed.
+When the core reports a role change, requests are redirected to the new master. The application
+receives strictly alternating ``BecameMaster`` and ``LostMaster`` events, and the election
+statistics are updated.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ from clusterconsensus.runtime.requests.membership_requests import MembershipRequ
 from clusterconsensus.runtime.status import BecameMaster, LostMaster, MasterChanged
 
 _MASTER = Role.MASTER
-"""An enum takes as long to look into as the clock, and a lease read does little more than that."""
+"""Cached because an enum lookup is a noticeable part of the cost of a lease read."""
 
 
 class Leadership:
-    """What one running member knows of masters, itself among them.
+    """One member's view of which member is master.
 
     Arguments:
         host: The running member.
-        requests: Changes of the membership: a master that ends hands over by one.
+        requests: Used to request a leadership transfer at shutdown.
     """
 
     def __init__(self, host: Host, requests: MembershipRequests) -> None:
@@ -50,25 +50,25 @@ class Leadership:
         self._clock = host.clock
         self._requests = requests
         self._elections: list[asyncio.Future[None]] = []
-        """Who waits until this member leads."""
+        """Callers waiting for this member to be elected."""
         self._masters: list[asyncio.Future[None]] = []
-        """Who waits until anybody does."""
+        """Callers waiting for any master."""
         self._successors: list[tuple[Ballot, asyncio.Future[None]]] = []
-        """Who waits for a master of a higher ballot than this."""
-        self._told_master = False
-        """Whether the application was told last that this member leads."""
-        self._told_ballot: Ballot | None = None
-        """Of the master that the log named last as followed."""
+        """Callers waiting for a master with a ballot above the given one."""
+        self._announced_master = False
+        """Whether the last leadership event published was ``BecameMaster``."""
+        self._logged_ballot: Ballot | None = None
+        """The ballot of the master that was most recently logged as followed."""
         self.heard_master = False
-        """Whether any master was heard, or this member was one, since the start."""
+        """Whether this member has known a master, possibly itself, since it started."""
         self.changed_at = self._clock()
-        """Since when the master has been who it is, or there has been none."""
+        """When the known master last changed or was lost."""
         self.elections = {"stood": 0, "won": 0, "masters_seen": 0}
         """See ``Status.elections``."""
         self.commit_times = CommitTimes()
 
     def master(self) -> Member | None:
-        """Who leads, as far as is known here."""
+        """Return the master as known to this member, or None."""
         local = self._local
         if local.role is Role.MASTER:
             return self._parts.member
@@ -78,13 +78,14 @@ class Leadership:
         return seat.member if seat is not None else self._parts.envelopes.address_of(local.master)
 
     def leaderless_since(self) -> float | None:
-        """Since when nobody leads, as far as is known here; None if somebody does."""
+        """Return since when no master has been known, or None if there is one."""
         return self.changed_at if self._host.leader is None else None
 
     def holds_lease(self) -> bool:
-        """Whether this member may serve a read of its own state at this very instant, without
-        asking anybody: it leads, its lease has not run out, and what it committed is applied
-        (L2)."""
+        """Return whether this member may serve a read now without a round trip (L2).
+
+        It must be master, hold an unexpired lease, and have applied all committed entries.
+        """
         now, local = self._clock(), self._local
         return (
             local.now <= now < self._core_reads.lease_ends
@@ -92,31 +93,30 @@ class Leadership:
             and self._applier.applied >= local.commit
         )
 
-    # -- who waits for a master
+    # -- waiting for a master
 
     def start_election(self) -> asyncio.Future[None]:
-        """A future that is done when this member leads."""
+        """Start an election and return a future that completes when it is won or lost."""
         future: asyncio.Future[None] = self._loop.create_future()
-        self._elections = [held for held in self._elections if not held.done()]
+        self._elections = [waiter for waiter in self._elections if not waiter.done()]
         self._elections.append(future)
         self._host.post(events.StartElection())
         return future
 
     def wait_for_master(self) -> asyncio.Future[None]:
-        """A future that is done when a master is known that serves, as far as can be seen here."""
+        """Return a future that completes when an active master is known."""
         future: asyncio.Future[None] = self._loop.create_future()
         if self._is_known():
             future.set_result(None)
         else:
-            self._masters = [held for held in self._masters if not held.done()]
+            self._masters = [waiter for waiter in self._masters if not waiter.done()]
             self._masters.append(future)
         return future
 
     def wait_for_successor(self, ballot: Ballot) -> asyncio.Future[None]:
-        """A future that is done when a master of a higher ballot than this is known that serves, as
-        far as can be seen here."""
+        """Return a future that completes when a master with a higher ballot is known."""
         future: asyncio.Future[None] = self._loop.create_future()
-        self._successors = [held for held in self._successors if not held[1].done()]
+        self._successors = [waiter for waiter in self._successors if not waiter[1].done()]
         self._successors.append((ballot, future))
         self._release()
         return future
@@ -126,7 +126,7 @@ class Leadership:
         return local.role is Role.MASTER or (not local.leads and local.master != NOBODY)
 
     def _release(self) -> None:
-        """End the waiting of those who have what they wait for."""
+        """Wake the callers whose awaited master is now known."""
         if not self._is_known():
             return
         waiting, self._masters = self._masters, []
@@ -138,7 +138,7 @@ class Leadership:
                 future.set_result(None)
 
     def on_election_ended(self, effect: effects.ElectionEnded) -> None:
-        """The election that was asked for is won or lost."""
+        """Report the result of an election to the callers of ``start_election``."""
         waiting, self._elections = self._elections, []
         for future in waiting:
             if future.done():
@@ -149,16 +149,16 @@ class Leadership:
                 future.set_result(None)
 
     def close(self, error: Exception) -> None:
-        """Nobody here will ever hear of a mastership."""
+        """Fail all callers that wait for a master or an election."""
         successors = [future for _, future in self._successors]
         for future in (*self._elections, *self._masters, *successors):
             if not future.done():
                 future.set_exception(error)
 
-    # -- what the core tells
+    # -- effects of the core
 
     def on_role_changed(self, effect: effects.RoleChanged) -> None:
-        """This member has another role, or another master."""
+        """Handle a change of this member's role or of its master."""
         role = effect.role
         self._parts.logger.debug(
             "%s, ballot %s, master %s: %s",
@@ -179,28 +179,30 @@ class Leadership:
             self.heard_master = True
             self._host.wake()
         if role is Role.MASTER:
-            self._told_master = True
+            self._announced_master = True
             self._host.publish(BecameMaster(effect.ballot))
-        elif before == ITSELF and leader != ITSELF and self._told_master:
-            self._told_master = False
+        elif before == ITSELF and leader != ITSELF and self._announced_master:
+            self._announced_master = False
             self._host.publish(LostMaster(effect.reason))
         if changed and leader != ITSELF:
             self._host.publish(MasterChanged(self.master()))
         self._release()
-        self._tell(effect, led=before == ITSELF, changed=changed)
+        self._log_change(effect, led=before == ITSELF, changed=changed)
 
-    def _tell(self, effect: effects.RoleChanged, *, led: bool, changed: bool) -> None:
-        """Tell the log what people want to know of it: who leads."""
+    def _log_change(self, effect: effects.RoleChanged, *, led: bool, changed: bool) -> None:
+        """Log a change of leadership."""
         logger = self._parts.logger
         if effect.role is Role.MASTER:
-            logger.info("leads, by ballot %s", effect.ballot)
+            logger.info("became master with ballot %s", effect.ballot)
         elif changed and led:
-            logger.info("leads no more: %s", effect.reason)
+            logger.info("stepped down as master: %s", effect.reason)
         follows = changed and effect.master and effect.role is not Role.PENDING_MASTER
-        # Who hears a master and is not heard itself loses it again and again.
-        if follows and effect.ballot != self._told_ballot:
-            self._told_ballot = effect.ballot
-            logger.info("follows %s, by ballot %s", member_id_of(effect.master), effect.ballot)
+        # Log once per ballot: with a one-way link, a follower loses its master repeatedly.
+        if follows and effect.ballot != self._logged_ballot:
+            self._logged_ballot = effect.ballot
+            logger.info(
+                "following master %s with ballot %s", member_id_of(effect.master), effect.ballot
+            )
 
     def _count(self, role: Role, leader: Incarnation | None, changed: bool) -> None:
         counts = self.elections
@@ -212,31 +214,34 @@ class Leadership:
             self.commit_times.on_lead(self._local.log.last_seq)
 
     async def hand_over(self) -> None:
-        """Before an orderly end: if this member leads and another could, let it, and wait for that,
-        at most E."""
+        """Transfer leadership before a clean shutdown, if this member is master and has a
+        successor.
+
+        Waits for at most one election timeout.
+        """
         replica = self._parts.replica
         if self._local.role is not Role.MASTER or replica.membership.handover.best() == NOBODY:
             return
-        anybody = MembershipChange(messages.Action.TRANSFER, Member("", ""))
+        transfer = MembershipChange(messages.Action.TRANSFER, Member("", ""))
         seconds = self._parts.settings.election_timeout_seconds
         try:
             async with asyncio.timeout(seconds):
-                await self._requests.change(anybody, seconds)
+                await self._requests.change(transfer, seconds)
                 await self.wait_for_master()
         except (ConsensusError, TimeoutError) as error:
-            why = str(error) or f"it took longer than {seconds} s"
+            why = str(error) or f"timed out after {seconds} s"
             heard = replica.master.heard_within
             voters = replica.local.log.voters
             left = sum(heard(name, seconds) for name in voters if name != replica.local.name)
-            # Where too few are left to elect anybody, nobody could have taken over.
+            # Do not warn if the remaining voters are too few to elect a master.
             level = logging.WARNING if left >= majority_size(len(voters)) else logging.INFO
-            self._parts.logger.log(level, "closes without handing over: %s", why)
+            self._parts.logger.log(level, "closing without handing over: %s", why)
 
     def resign(self, reason: str) -> None:
-        """This member leads no more, for it ends. What the event handler raises changes nothing."""
-        if self._told_master:
-            self._told_master = False
+        """Publish ``LostMaster`` at shutdown. Exceptions from the handler are only logged."""
+        if self._announced_master:
+            self._announced_master = False
             try:
                 self._host.publish(LostMaster(reason))
             except Exception:
-                self._parts.logger.exception("the event handler failed at the end")
+                self._parts.logger.exception("the event handler failed during shutdown")

@@ -1,16 +1,15 @@
-"""Finding members that are not reached where the configuration says.
+"""Discovery of members whose addresses differ from those in the configuration.
 
-When hosts come back with other addresses, nobody is reached at the old ones, and no master can be
-elected to change them. The list that a member is started with may have the new ones, and whoever
-has moved knows its own. So who is not heard is looked for in both places. If the right disk answers
-at the new address, and none at the old one, that is where the member is (I5): it is sent to there
-from then on, and the next master writes all new addresses into the configuration, in one entry.
+If hosts restart with new addresses, no master can be elected to update the configuration. The new
+address may be on the initial member list, or the moved member may advertise it. An unreachable
+member is therefore probed at both addresses. If the expected disk responds at the new address and
+not at the old one (I5), messages are redirected, and the next master records all new addresses in
+one configuration entry.
 
-Who was away while others moved may know neither place: it looks where one with a newer
-configuration reaches them.
+A member that was down during the move may know neither address. It tries those reported by a peer
+with a newer configuration.
 
-As long as a member answers where the configuration says, no list moves it: the list may be older
-than what the cluster decided since.
+The list never overrides a configured address that still responds, because the list may be outdated.
 """
 
 from __future__ import annotations
@@ -27,43 +26,45 @@ from clusterconsensus.transport.base import check_address
 
 
 class Search:
-    """One member that is looked for."""
+    """The state of the search for one unreachable member."""
 
     def __init__(self, here: Member, now: float) -> None:
         self.here = ExpectedMember(here)
-        """Where it is by what is known."""
+        """The member's currently known address."""
         self.there: ExpectedMember | None = None
-        """Where it may be."""
+        """A candidate for the member's new address."""
         self.began_at = now
         self.claimed = False
-        """Whether it says itself that it is there."""
+        """Whether the member itself advertised the candidate address."""
 
 
 class Relocation:
-    """Who is looked for, by one running member.
+    """One member's searches for peers that may have changed their address.
 
     Arguments:
         host: The running member.
-        patience: How long nobody must answer at the old address, in seconds.
-        ask: Asks who is at a place.
+        patience: How long the old address must stay silent, in seconds.
+        ask: Sends a probe to an address.
     """
 
-    def __init__(self, host: Host, patience: float, ask: Callable[[ExpectedMember], None]) -> None:
+    def __init__(
+        self, host: Host, patience: float, probe: Callable[[ExpectedMember], None]
+    ) -> None:
         self._host = host
         self._parts = host.parts
         self._local = host.parts.replica.local
         self._messenger = host.messenger
         self._patience = patience
-        self._ask = ask
+        self._probe = probe
         self._listed = {each.id: each for each in host.parts.expected}
         self._searches: dict[Incarnation, Search] = {}
         self.double: Member | None = None
-        """Where others reach this member, if that is not here."""
+        """The address that peers use for this member, if it differs from the local one."""
         self.emptied: set[str] = set()
-        """Members that answer, and belong to no cluster any more."""
+        """The ids of members that respond but have restarted with an empty directory."""
 
-    def _is_heard(self, name: Incarnation) -> bool:
-        """Whether a member is in touch, or need not be, since the master is."""
+    def _is_in_contact(self, name: Incarnation) -> bool:
+        """Return whether ``name`` responded recently or, on a follower, whether the master did."""
         local = self._local
         if not local.leads:
             return local.hears_master()
@@ -71,34 +72,37 @@ class Relocation:
         return self._parts.replica.master.heard_within(name, seconds)
 
     def on_tick(self, now: float) -> None:
-        """Ask for everybody who is not heard."""
+        """Probe every unreachable member."""
         searches, self._searches = self._searches, {}
         for seat in self._local.log.configuration.seats:
             name = seat.incarnation
             search = searches.get(name)
             if name == self._local.name or (
-                self._is_heard(name) and not (search and search.claimed)
+                self._is_in_contact(name) and not (search and search.claimed)
             ):
                 continue
             search = self._searches[name] = search or Search(self._messenger.address(seat), now)
             if search.there is None and seat.id in self._listed:
-                self._may_be(search, self._listed[seat.id])
-            self._look(search)
+                self._set_candidate(search, self._listed[seat.id])
+            self._probe_addresses(search)
         self.emptied &= {member_id_of(name) for name in self._searches}
-        self.tell()
+        self.report_moves()
 
-    def _may_be(self, search: Search, member: Member) -> None:
+    def _set_candidate(self, search: Search, member: Member) -> None:
         if member != search.here.member:
             search.there = ExpectedMember(member)
 
-    def _look(self, search: Search) -> None:
-        self._ask(search.here)
+    def _probe_addresses(self, search: Search) -> None:
+        self._probe(search.here)
         if search.there is not None:
-            self._ask(search.there)
+            self._probe(search.there)
 
     def on_asked(self, source: Incarnation, at: Member, now: float, *, found: bool) -> None:
-        """A member of this cluster looks for this one, and says where it is itself. ``found``: this
-        one is not reached where the configuration says."""
+        """Handle a probe from a peer that advertises the address ``at``.
+
+        ``found`` means that the peer reached this member at an address other than the configured
+        one.
+        """
         configuration = self._local.log.configuration
         seat, own = configuration.seat(source), configuration.seat(self._local.name)
         if seat is None or own is None:
@@ -115,12 +119,12 @@ class Relocation:
             return
         if search is None:
             search = self._searches[source] = Search(here, now)
-        self._may_be(search, at)
+        self._set_candidate(search, at)
         search.claimed = True
-        self._look(search)
+        self._probe_addresses(search)
 
     def _can_reach(self, member: Member) -> bool:
-        """Whether the transport can send to where somebody says that a member is."""
+        """Return whether a reported address is valid for the transport."""
         try:
             check_address(self._parts.transport, member.address)
         except TransportError as error:
@@ -128,51 +132,50 @@ class Relocation:
             return False
         return True
 
-    def on_told(self, place: ExpectedMember, now: float) -> None:
-        """Somebody has answered."""
-        told = place.told
-        if told is None:
+    def on_told(self, target: ExpectedMember, now: float) -> None:
+        """Handle the response to a probe, and redirect messages if the member has moved."""
+        response = target.response
+        if response is None:
             return
-        if told.cluster_id:
-            self.emptied.discard(place.member.id)
+        if response.cluster_id:
+            self.emptied.discard(target.member.id)
         else:
-            self.emptied.add(place.member.id)
-        if told.cluster_id != self._parts.envelopes.cluster_id:
+            self.emptied.add(target.member.id)
+        if response.cluster_id != self._parts.envelopes.cluster_id:
             return
         own = self._parts.member
-        reached = next((each for each in told.members if each.id == own.id), own)
+        reached = next((each for each in response.members if each.id == own.id), own)
         self.double = None if reached == own else reached
-        if told.configuration_seq > self._local.log.configuration_seq:
-            self._learn(told.members)
-        search = self._searches.get(place.source)
-        seat = self._local.log.configuration.seat(place.source)
+        if response.configuration_seq > self._local.log.configuration_seq:
+            self._learn(response.members)
+        search = self._searches.get(target.source)
+        seat = self._local.log.configuration.seat(target.source)
         if search is None or seat is None:
             return
-        if place is search.here:
-            del self._searches[place.source]  # it is where it should be
-        elif place is search.there and now - search.began_at >= self._patience:
-            del self._searches[place.source]
-            self._redirect(seat, place.member)
-            self._messenger.answer(place.source, place.member, FormAsk(0, found=True))
+        if target is search.here:
+            del self._searches[target.source]  # the member has not moved
+        elif target is search.there and now - search.began_at >= self._patience:
+            del self._searches[target.source]
+            self._redirect(seat, target.member)
+            self._messenger.answer(target.source, target.member, FormAsk(0, found=True))
 
     def _learn(self, reached: Sequence[Member]) -> None:
-        """One with a newer configuration says where it reaches everybody: that counts for more than
-        the own list."""
+        """Take candidate addresses from a peer's newer configuration, overriding the local list."""
         members = {each.id: each for each in reached}
         for name, search in self._searches.items():
             member = members.get(member_id_of(name))
             known = search.there and search.there.member
             if member and member != known and not search.claimed and self._can_reach(member):
-                self._may_be(search, member)
+                self._set_candidate(search, member)
 
     def _redirect(self, seat: Seat, member: Member) -> None:
         if self._messenger.redirect(seat, member):
             self._parts.logger.warning(
                 "member %r is reached at %s, and not at %s", seat.id, member.address, seat.address
             )
-            self.tell()
+            self.report_moves()
 
-    def tell(self) -> None:
-        """On a master, have the configuration say where everybody is."""
+    def report_moves(self) -> None:
+        """On the master, request that the discovered addresses be written to the configuration."""
         if self._local.leads and (moved := self._messenger.redirected()):
             self._host.post(events.Moved(moved))

@@ -1,8 +1,8 @@
-"""Which cluster this member belongs to, and who else does.
+"""Tracking of the cluster that this member belongs to, and of its configuration.
 
-It belongs to none until a master takes it in. That it must not forget, so the cluster's id is made
-durable before the first entry is taken (D9). From then on the core tells of each configuration. A
-committed one without this member ends its membership, for good (M8).
+A member has no cluster until a master adds it. It persists the cluster id before accepting the
+first entry (D9). From then on the core reports each configuration. A committed configuration
+without this member removes it permanently (M8).
 """
 
 from __future__ import annotations
@@ -26,37 +26,36 @@ from clusterconsensus.runtime.requests.membership_requests import JoinRequests, 
 from clusterconsensus.runtime.status import CatchUp, MembershipChanged, Removed
 
 MAX_JOINS = 64
-"""Members that one member helps to join at a time."""
+"""Maximum number of join requests that one member forwards concurrently."""
 
 TELL_OF_CATCH_UP_SECONDS = 1.0
 
 
 class JoinSponsor:
-    """Has members added that ask here: forwards what they ask for to the master, like a request of
-    this member's own application, and hands the answer back."""
+    """A relay that forwards join requests to the master and returns its responses."""
 
     def __init__(self, host: Host, requests: MembershipRequests) -> None:
         self._messenger = host.messenger
         self._requests = requests
-        self._asked: dict[tuple[Incarnation, int], asyncio.Future[None]] = {}
+        self._pending: dict[tuple[Incarnation, int], asyncio.Future[None]] = {}
 
     def on_ask(self, source: Incarnation, message: JoinAsk) -> None:
-        """A member wants to join; asked again while it waits, it waits on."""
+        """Forward a join request, unless the same request is already pending."""
         key = (source, message.nonce)
-        if key in self._asked:
+        if key in self._pending:
             return
-        if len(self._asked) >= MAX_JOINS:
+        if len(self._pending) >= MAX_JOINS:
             refusal = f"{MAX_JOINS} members are joining here already"
             self._messenger.send(source, MembershipReply(message.nonce, refusal, True))
             return
         action = Action.ADD_LEARNER if message.learner else Action.ADD
         member = Member(message.id, message.address)
         future = self._requests.change(MembershipChange(action, member, message.priority), None)
-        self._asked[key] = future
-        future.add_done_callback(lambda done: self._answer(key, done))
+        self._pending[key] = future
+        future.add_done_callback(lambda done: self._respond(key, done))
 
-    def _answer(self, key: tuple[Incarnation, int], done: asyncio.Future[None]) -> None:
-        del self._asked[key]
+    def _respond(self, key: tuple[Incarnation, int], done: asyncio.Future[None]) -> None:
+        del self._pending[key]
         source, nonce = key
         error = done.exception()
         if error is None:
@@ -66,12 +65,12 @@ class JoinSponsor:
 
 
 class MembershipTracker:
-    """The place of one running member in its cluster.
+    """The membership lifecycle of one member: joining, configuration changes and removal.
 
     Arguments:
         host: The running member.
-        requests: Changes of the membership that are asked of the master.
-        joins: Hears of an answer to this member itself.
+        requests: Sends membership changes to the master.
+        joins: This member's own join requests.
     """
 
     def __init__(self, host: Host, requests: MembershipRequests, joins: JoinRequests) -> None:
@@ -85,41 +84,40 @@ class MembershipTracker:
         self._joining = False
         self._founded = False
         self._was_alone: bool | None = None
-        self._told_catch_up_at: dict[Incarnation, float] = {}
+        self._catch_up_reported_at: dict[Incarnation, float] = {}
         self.removed: RemovedError | None = None
-        """What everybody is told once this member was removed (M8)."""
+        """The error that calls fail with once this member has been removed (M8)."""
 
     def start(self) -> None:
-        """Be back: as one that was removed, if so it was, and greet the others."""
+        """Restore the removed status, if any, and announce this member to its peers."""
         if self._local.removed:
             self.on_removed()
         self._note_alone()
-        # The master may have tried to reach this member while it was away, and wait before it
-        # tries again: whoever is spoken to by a member knows it is back.
+        # The master may be in reconnect backoff. Any message from this member ends the backoff.
         for name in self._local.log.configuration.everyone:
             if name != self._local.name:
                 self._messenger.send(name, messages.Identify(0))
 
     def feature_level(self) -> int:
-        """What all members of the cluster know, as far as this one can tell."""
+        """Return the feature level that all members are known to support."""
         local = self._local
         return self._parts.replica.master.feature_level if local.leads else local.cluster_level
 
-    # -- coming in
+    # -- joining
 
     def on_identify(self, source: Incarnation, message: messages.Identify) -> None:
-        """Somebody asks who this is (I2); this member itself, where another was expected."""
-        answer = messages.Identity(message.nonce, self._envelopes.cluster_id)
+        """Respond to an identity request (I2), which this member may have sent to itself."""
+        response = messages.Identity(message.nonce, self._envelopes.cluster_id)
         if source == self._envelopes.name:
-            self._host.post(events.Received(source, answer))
+            self._host.post(events.Received(source, response))
         else:
-            self._messenger.send(source, answer)
+            self._messenger.send(source, response)
 
     def on_join_ask(self, source: Incarnation, message: messages.JoinAsk) -> None:
-        """A member of no cluster wants to be of this one."""
+        """Handle a new member's request to join this cluster."""
         name = self._parts.member.id
         if source == self._envelopes.name:
-            refusal = f"it is member {name!r} itself that is reached there"
+            refusal = f"the address belongs to member {name!r} itself"
             self._joins.on_reply(messages.MembershipReply(message.nonce, refusal, False))
         elif self.removed is not None:
             refusal = f"member {name!r} was removed from its cluster itself"
@@ -131,17 +129,21 @@ class MembershipTracker:
             self._sponsor.on_ask(source, message)
 
     def join(self, cluster_id: str, then: events.Event | None = None) -> None:
-        """A master, or who stands for it in a cluster that was just founded (I6), has taken this
-        member in: its cluster's id is made durable first (D9, I1).
+        """Persist the id of the cluster that has added this member (D9, I1).
+
+        The id comes from a master, or from a candidate in a newly bootstrapped cluster (I6).
 
         Arguments:
-            then: What to do with that; anything else is dropped meanwhile, and sent again.
+            then: An event to post afterwards. Other messages are dropped meanwhile; their senders
+                retry.
         """
         self._become(cluster_id, self._parts.join, f"joined cluster {cluster_id}", then)
 
     def found(self, others: tuple[Seat, ...]) -> None:
-        """Found a cluster of which this member and others are the voters (I6). One that was begun,
-        and has no entry yet, goes on under its id."""
+        """Bootstrap a cluster with this member and ``others`` as voters (I6).
+
+        An interrupted bootstrap that wrote no entry resumes with the same cluster id.
+        """
         if self._founded:
             return
         parts = self._parts
@@ -150,7 +152,7 @@ class MembershipTracker:
             parts.environment.wall_seconds(), parts.member.address, None, others
         )
         whom = f" with {', '.join(seat.id for seat in others)}" if others else ""
-        told = f"founds cluster {cluster_id}{whom}, on the empty directory {parts.directory}"
+        told = f"bootstrapping cluster {cluster_id}{whom}, on the empty directory {parts.directory}"
         self._become(cluster_id, parts.found, told, bootstrap)
 
     def _become(
@@ -160,7 +162,7 @@ class MembershipTracker:
         told: str,
         then: events.Event | None,
     ) -> None:
-        """Belong to a cluster from now on."""
+        """Persist and adopt a cluster id, then post the event ``then``."""
         if self._joining:
             return
         self._joining = True
@@ -168,7 +170,7 @@ class MembershipTracker:
         def done(_: None, error: Exception | None) -> None:
             self._joining = False
             if isinstance(error, DiskFullError):
-                self._host.note_shortage(error)  # nothing was written, and all is asked for again
+                self._host.note_shortage(error)  # nothing was written; the step is retried
                 return
             if error is not None:
                 self._host.fail(error)
@@ -183,10 +185,10 @@ class MembershipTracker:
 
         self._parts.writer.call(lambda: make_durable(cluster_id), done)
 
-    # -- who else belongs to it
+    # -- configuration
 
     def on_configuration_changed(self, effect: effects.ConfigurationChanged) -> None:
-        """Another configuration is in force, or it is committed now."""
+        """Log and publish a configuration that has taken effect or been committed."""
         self._messenger.forget_routes()
         configuration = self._local.log.configuration
         members = ", ".join(f"{seat.id} ({seat.standing})" for seat in configuration.seats)
@@ -203,8 +205,7 @@ class MembershipTracker:
             self.tell_of_catch_up(self._host.clock())
 
     def _note_alone(self) -> None:
-        """Make durable whether there is another voter: the log cannot tell a start that finds it
-        damaged (W4)."""
+        """Persist whether this member is the only voter, in case the log becomes corrupt (W4)."""
         voters = self._local.log.voters
         alone = voters == (self._envelopes.name,)
         if not voters or alone is self._was_alone:
@@ -213,37 +214,38 @@ class MembershipTracker:
 
         def done(_: None, error: Exception | None) -> None:
             if isinstance(error, DiskFullError):
-                self._was_alone = None  # nothing was written; the next configuration tells it again
+                self._was_alone = None  # nothing was written; the next configuration retries
             elif error is not None:
                 self._host.fail(error)
 
         self._parts.writer.call(lambda: self._parts.note_alone(alone), done)
 
     def tell_of_catch_up(self, now: float) -> None:
-        """On a master, how far those are that are to become voters, now and then."""
+        """On the master, periodically publish the progress of learners awaiting promotion."""
         if self._local.role is not Role.MASTER:
             return
         log, progress = self._local.log, self._parts.replica.master.progress
-        told, self._told_catch_up_at = self._told_catch_up_at, {}
+        told, self._catch_up_reported_at = self._catch_up_reported_at, {}
         for seat in log.configuration.seats:
             name = seat.incarnation
             if not seat.promoting or name not in progress:
                 continue
-            self._told_catch_up_at[name] = told_at = told.get(name, -math.inf)
-            if now >= told_at + TELL_OF_CATCH_UP_SECONDS:
-                self._told_catch_up_at[name] = now
+            self._catch_up_reported_at[name] = reported_at = told.get(name, -math.inf)
+            if now >= reported_at + TELL_OF_CATCH_UP_SECONDS:
+                self._catch_up_reported_at[name] = now
                 self._host.publish(CatchUp(seat.member, progress[name].match, log.last_seq))
 
-    # -- going out
+    # -- removal
 
     def on_removed(self) -> None:
-        """This member is none any more: whoever waits is told, and whoever asks will be (M8)."""
+        """Handle this member's removal: fail all pending and future requests (M8)."""
         if self.removed is not None:
             return
         name = self._parts.member.id
         self.removed = RemovedError(
             f"member {name!r} was removed from cluster {self._parts.cluster!r}; to come back it "
-            "needs an empty directory, and must be added again, or replaced if it still has a place"
+            "needs an empty directory, and must be added again, or replaced if its id is still "
+            "in the configuration"
         )
         self._parts.logger.warning("%s", self.removed)
         self._host.on_removed(self.removed)

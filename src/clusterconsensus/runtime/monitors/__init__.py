@@ -1,7 +1,7 @@
-"""What a member watches, and tells in its log and its status.
+"""Monitors that report operational problems in a member's log and status.
 
-``quorum_monitor``: who is missing. ``name_conflict_monitor``: another cluster of the same name.
-``certificate_monitor``: an expired certificate. ``loop_monitor``: what holds up the event loop.
-``signal_monitor``: SIGTERM that nobody hears. ``scrubber``: what is damaged on the disk.
-``histograms``: how long things take.
+``quorum_monitor``: unreachable members. ``name_conflict_monitor``: another cluster with the same
+name. ``certificate_monitor``: an expired certificate. ``loop_monitor``: a blocked event loop.
+``signal_monitor``: a missing SIGTERM handler. ``scrubber``: corruption on disk. ``histograms``:
+latencies.
 """

@@ -1,4 +1,4 @@
-"""The certificate of this member: others refuse one that has expired, and cannot tell it why."""
+"""Detection of an expired local certificate, which peers reject without giving a reason."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LOOK_SECONDS = 60.0
 
 
 class CertificateMonitor:
-    """Looks whether it is still good, for one running member.
+    """A monitor for the expiry of one member's TLS certificate.
 
     Arguments:
         host: The running member.
@@ -24,7 +24,7 @@ class CertificateMonitor:
         self._reminder = LogBackoff(0.0)
 
     def look(self) -> None:
-        """Now and then: tell in the log that it has expired, at growing intervals."""
+        """Check the certificate periodically, and log its expiry at growing intervals."""
         now = self._clock()
         if now - self._looked_at < LOOK_SECONDS:
             return
@@ -40,7 +40,7 @@ class CertificateMonitor:
 
     @property
     def trouble(self) -> str:
-        """That it has expired, and what to do; empty while it is good."""
+        """A message with the remedy if the certificate has expired; otherwise empty."""
         seconds = self._seconds_since_its_end()
         if seconds < 0:
             return ""

@@ -1,9 +1,8 @@
-"""Measures that cost next to nothing: how often a value fell into each of a few ranges.
+"""Low-overhead histograms with fixed buckets.
 
-Whoever does a piece of work owns its ``Histogram`` and adds one value for each batch, slice or
-timer, never one for each change. Nothing is computed until somebody asks; then a ``Distribution``
-is copied out. Its counts only grow, so that any two of them tell what happened in between, whoever
-took them and whenever.
+Each component owns its ``Histogram`` and adds one value per batch, slice or timer, never per
+change. Reading it copies the counts into a ``Distribution``. Counts only grow, so the difference
+between any two readings describes the interval between them.
 """
 
 from __future__ import annotations
@@ -20,17 +19,17 @@ SECONDS = (
     *(0.1, 0.25, 0.5),
     *(1.0, 2.5, 5.0, 10.0),
 )
-"""The upper bounds of the ranges, for times."""
+"""Upper bucket bounds for durations."""
 
 CHANGES = (1.0, 2.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0, 10000.0)
-"""The same for numbers of changes."""
+"""Upper bucket bounds for numbers of changes."""
 
 
 class Distribution(msgspec.Struct, frozen=True):
-    """How often a value fell into each range, since the participant was started.
+    """The bucket counts of a histogram, accumulated since the participant started.
 
-    ``counts[i]`` is for values up to ``bounds[i]`` and above the bound before; the last one, which
-    has no bound, for all above. ``total`` is the sum of the values.
+    ``counts[i]`` counts values above the previous bound and up to ``bounds[i]``. The last count is
+    for values above all bounds. ``total`` is the sum of the values.
     """
 
     bounds: tuple[float, ...]
@@ -39,21 +38,21 @@ class Distribution(msgspec.Struct, frozen=True):
 
     @property
     def count(self) -> int:
-        """How many values there were."""
+        """The number of recorded values."""
         return sum(self.counts)
 
     def since(self, earlier: Distribution) -> Distribution:
-        """What came after an earlier one of the same participant; all of this one, if that was
-        started anew in between."""
+        """Return the difference from an earlier reading, or this reading after a restart."""
         counts = tuple(now - then for now, then in zip(self.counts, earlier.counts, strict=True))
         if min(counts) < 0:
             return self
         return Distribution(self.bounds, counts, self.total - earlier.total)
 
     def quantile(self, share: float) -> float | None:
-        """The value that a share of all values does not exceed (0.99: all but one in a hundred), as
-        exactly as the ranges tell; None if there were none. What is above the last bound counts as
-        that."""
+        """Estimate a quantile, such as 0.99, from the buckets; return None if they are empty.
+
+        Values above the last bound count as that bound.
+        """
         wanted = share * self.count
         if not self.count:
             return None
@@ -66,7 +65,7 @@ class Distribution(msgspec.Struct, frozen=True):
 
 
 class Histogram:
-    """Counts values.
+    """A mutable histogram with fixed buckets.
 
     Arguments:
         bounds: The upper bounds of the ranges, ascending.
@@ -85,26 +84,29 @@ class Histogram:
         self._total += value
 
     def read(self) -> Distribution:
-        """What was counted so far."""
+        """Return a copy of the current counts."""
         return Distribution(self._bounds, tuple(self._counts), self._total)
 
 
 class CommitTimes:
-    """How long a master's entries take from being appended to being chosen."""
+    """The commit latency on a master: the time from appending an entry to committing it."""
 
     def __init__(self) -> None:
         self.seconds = Histogram()
-        """For everything that one turn appended: until all of it was chosen."""
+        """One sample per driver iteration: the time until all its entries were committed."""
         self._appended = 0
         self._waiting: deque[tuple[int, float]] = deque()
 
     def on_lead(self, last_seq: int) -> None:
-        """A mastership begins behind ``last_seq``."""
+        """Reset the tracking for a new master whose entries start after ``last_seq``."""
         self._appended = last_seq
         self._waiting.clear()
 
     def on_turn(self, now: float, last_seq: int, commit: int) -> None:
-        """A turn of a master is over. What waits here is limited as what it staged is."""
+        """Record the appends and commits of one driver iteration.
+
+        The queue is bounded by the limit on uncommitted entries.
+        """
         waiting = self._waiting
         if last_seq > self._appended:
             self._appended = last_seq
@@ -114,18 +116,18 @@ class CommitTimes:
 
 
 class EntrySizes:
-    """How many requests there are in each entry that is applied."""
+    """A histogram of the number of requests per applied entry."""
 
     def __init__(self) -> None:
         self.changes = Histogram(CHANGES)
         self._changes = 0
 
     def on_group(self, count: int) -> None:
-        """So many requests of an entry are applied."""
+        """Add ``count`` applied requests to the current entry."""
         self._changes += count
 
     def on_entry(self) -> None:
-        """The entry is applied as a whole."""
+        """Record the request count of an entry that is now fully applied."""
         if self._changes:
             self.changes.add(self._changes)
             self._changes = 0

@@ -1,8 +1,8 @@
-"""What keeps the event loop from everything else: told in the log, with who did it.
+"""Warnings about a blocked event loop.
 
-While one call blocks, this process answers nobody: no heartbeat leaves, and a master that is silent
-for an election timeout is replaced. ``State.apply`` is known by name; whatever else it was shows in
-a timer that comes late.
+A blocked process sends no responses or heartbeats, and a master that is silent for an election
+timeout is replaced. A slow ``State.apply`` is measured directly; other causes show up as late
+timers.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from collections.abc import Callable
 from clusterconsensus.runtime.logger import MemberLog, duration
 
 AT_LEAST_SECONDS = 0.5
-"""A shorter delay is not worth a line..."""
+"""Delays shorter than this are not logged."""
 ELECTIONS = 0.5
-"""... nor one of less than this part of an election timeout."""
+"""Delays shorter than this fraction of the election timeout are not logged."""
 AGAIN_SECONDS = 60.0
-"""The next line comes after so long, or for a delay that is twice as long."""
+"""Minimum interval between warnings, unless the delay has doubled."""
 
 
 class LoopMonitor:
-    """Tells of long delays of the event loop, once in a while.
+    """A rate-limited reporter of long event loop delays.
 
     Arguments:
-        election_timeout_seconds: The setting.
+        election_timeout_seconds: Determines how long a delay must be to be logged.
     """
 
     def __init__(
@@ -33,41 +33,39 @@ class LoopMonitor:
         self._logger = logger
         self._clock = clock
         self._long_seconds = max(AT_LEAST_SECONDS, ELECTIONS * election_timeout_seconds)
-        self._told: dict[str, tuple[float, float]] = {}
-        """By kind: when it was told, and how long the delay was."""
+        self._reported: dict[str, tuple[float, float]] = {}
+        """For each warning, when it was last logged and the delay that it reported."""
         self._applied_at = -math.inf
         """When a long call of ``apply`` had ended."""
 
     def on_slice(self, seconds: float, sequence: int) -> None:
-        """A slice of entries up to ``sequence`` was applied. A slice is short, unless one change
-        takes long."""
+        """Warn if applying the entries up to ``sequence`` took long, which means a slow change."""
         if seconds >= self._long_seconds:
             self._applied_at = self._clock()
-            self._tell(
+            self._warn(
                 seconds,
-                "State.apply blocked this process for %s (sequence %d): meanwhile it answered "
-                "nobody, and a master that is silent for long is replaced. Let apply only change "
-                "the state, and do slow work elsewhere; or the whole machine was suspended or "
-                "overloaded",
+                "State.apply blocked this process for %s (sequence %d): it could not respond "
+                "meanwhile, and an unresponsive master is replaced. Move slow work out of apply, "
+                "or check whether the machine was suspended or overloaded",
                 sequence,
             )
 
     def on_timer(self, late_seconds: float) -> None:
-        """The event loop came so late to a timer."""
+        """Warn if a timer fired much too late."""
         if late_seconds < self._long_seconds:
             return
         if self._clock() - self._applied_at <= late_seconds:
-            return  # it was told by name
-        self._tell(
+            return  # already reported as a slow apply
+        self._warn(
             late_seconds,
-            "the event loop stood still for %s: something in this process blocked it (time.sleep, "
-            "a long computation or query; PYTHONASYNCIODEBUG=1 names it), or the whole machine was "
+            "the event loop was blocked for %s, by code in this process (time.sleep, a long "
+            "computation or query; PYTHONASYNCIODEBUG=1 names it) or because the machine was "
             "suspended or overloaded",
         )
 
-    def _tell(self, seconds: float, text: str, *more: object) -> None:
+    def _warn(self, seconds: float, text: str, *more: object) -> None:
         now = self._clock()
-        told_at, told_seconds = self._told.get(text, (-math.inf, 0.0))
-        if now - told_at >= AGAIN_SECONDS or seconds >= 2 * told_seconds:
-            self._told[text] = now, seconds
+        reported_at, reported_seconds = self._reported.get(text, (-math.inf, 0.0))
+        if now - reported_at >= AGAIN_SECONDS or seconds >= 2 * reported_seconds:
+            self._reported[text] = now, seconds
             self._logger.warning(text, duration(seconds), *more)

@@ -1,8 +1,8 @@
-"""Another cluster of the same name that is heard here.
+"""Detection of another cluster with the same name.
 
-It comes about when a new cluster was made of a directory (``recover``, ``restore``) and old members
-are started again beside it, or when two clusters were given one name. Each may have a majority of
-its own and take changes, and no member can tell which of them is meant. So a person must.
+This happens when old members are restarted after ``recover`` or ``restore`` created a new cluster,
+or when two clusters are given the same name. Both may have a majority and accept changes. Only an
+operator can decide which one to keep.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.logger import LogBackoff
 
 SILENT_SECONDS = 25.0
-"""A rival that was not heard for this long is gone."""
+"""A member of the other cluster is forgotten after this long without a message."""
 
 
 class RivalMonitor:
-    """Looks whether there is one, for one running member.
+    """A monitor for messages from another cluster with the same name.
 
     Arguments:
         host: The running member.
@@ -26,16 +26,16 @@ class RivalMonitor:
         self._parts = host.parts
         self._clock = host.clock
         self._heard: dict[str, tuple[str, str, float]] = {}
-        """By its id: where a member is, in which cluster, and when it was heard."""
+        """The address, cluster id and last contact of each foreign member, by id."""
         self._since = 0.0
         self._reminder: LogBackoff | None = None
 
     def look(self) -> None:
-        """Take note of who was heard, and tell of it in the log at growing intervals."""
+        """Update the known foreign members, and log the conflict at growing intervals."""
         now = self._clock()
         for member, cluster_id in self._parts.envelopes.take_rivals():
             if cluster_id == self._parts.envelopes.cluster_id:
-                self._heard.pop(member.id, None)  # it has come back with an empty directory
+                self._heard.pop(member.id, None)  # it has rejoined with an empty directory
             else:
                 self._heard[member.id] = (member.address, cluster_id, now)
         if self._heard:
@@ -46,7 +46,7 @@ class RivalMonitor:
             }
         if not self._heard:
             if self._reminder is not None:
-                self._parts.logger.warning("no other cluster of this name is heard any more")
+                self._parts.logger.warning("the other cluster with this name is no longer detected")
             self._reminder = None
         else:
             if self._reminder is None:
@@ -56,11 +56,11 @@ class RivalMonitor:
 
     @property
     def trouble(self) -> str:
-        """Who is heard, and what to do; empty if nobody is."""
+        """A description of the name conflict and its remedy; empty if there is none."""
         if not self._heard:
             return ""
         clusters = sorted({cluster_id for _, cluster_id, _ in self._heard.values()})
-        members = ", ".join(f"{name} ({place})" for name, (place, _, _) in self._heard.items())
+        members = ", ".join(f"{name} ({address})" for name, (address, _, _) in self._heard.items())
         return printable(
             f"another cluster has the name {self._parts.cluster!r}, too ({', '.join(clusters)}; "
             f"this one is {self._parts.envelopes.cluster_id}), and both may take changes. "

@@ -1,10 +1,9 @@
-"""Who is missing: what the log and the status say while nobody leads, or somebody is away.
+"""Diagnostics for a missing master and for unreachable members.
 
-Silence helps nobody who looks at three in the morning. So whatever keeps a cluster from working is
-told again and again, at growing intervals, with its reason and what to do; and so is its end. A
-master tells of each member that is away. Where nobody leads, each member tells whom
-it still hears; and one that belongs to no cluster, how it comes into one. What passes within some
-seconds, such as a restart, is no warning.
+Each problem is logged at growing intervals with its cause and remedy, and once more when it ends. A
+master reports unreachable members. Without a master, each member reports which voters it can reach.
+A member without a cluster explains how to join one. Outages of a few seconds, such as restarts,
+cause no warning.
 """
 
 from __future__ import annotations
@@ -26,19 +25,22 @@ from clusterconsensus.runtime.requests.membership_requests import JoinRequests
 
 LOOK_SECONDS = 1.0
 SILENT_SECONDS = 3.0
-"""A member that was not heard for this long is away: several election timeouts, so that a hiccup is
-no news."""
+"""A member counts as unreachable after this long without contact. It spans several election
+timeouts, so that brief interruptions are ignored.
+"""
 SILENT_ELECTIONS = 4
-"""So many election timeouts at least: without a master, voters are heard only when they stand."""
-GOES_ON = "this member waits, and goes on by itself once there is enough"
+"""The minimum silence in election timeouts: without a master, voters send messages only during
+elections.
+"""
+GOES_ON = "this member is waiting and will resume automatically"
 AWAY_SECONDS = 10.0
-"""When the log first warns of one member that is away."""
+"""Delay before the first warning about an unreachable member."""
 LEADERLESS_SECONDS = 5.0
-"""When the log first warns that nobody leads."""
+"""Delay before the first warning that there is no master."""
 
 
 class Absence:
-    """One member that is away from its master."""
+    """A period during which the master cannot reach one member."""
 
     __slots__ = ("reminder", "since")
 
@@ -48,11 +50,11 @@ class Absence:
 
 
 class QuorumMonitor:
-    """Looks who is there, for one running member.
+    """A monitor that reports unreachable members and explains why there is no master.
 
     Arguments:
         host: The running member.
-        leadership: Knows since when nobody leads.
+        leadership: Knows since when there has been no master.
         joins: Know why this member has not been added yet.
         roster: Knows why no cluster has formed yet.
     """
@@ -77,39 +79,41 @@ class QuorumMonitor:
         timeout = host.settings.election_timeout_seconds
         self._silent_seconds = max(SILENT_SECONDS, SILENT_ELECTIONS * timeout)
         self._heard_at: dict[Incarnation, float] = {}
-        """Who was heard while nobody led, and when."""
+        """The last contact with each member while there is no master."""
         self._absences: dict[Incarnation, Absence] = {}
         self._leaderless: LogBackoff | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Look from now on."""
-        self._timer = self._loop.call_later(LOOK_SECONDS, self._look)
+        """Start the periodic checks."""
+        self._timer = self._loop.call_later(LOOK_SECONDS, self._check)
 
     def stop(self) -> None:
-        """Look no more."""
+        """Stop the periodic checks."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def hear(self, source: Incarnation) -> None:
-        """Somebody has spoken while nobody leads. Strangers may have ever new names."""
+        """Record a contact while there is no master. Ignore non-members, to bound memory use."""
         if self._local.log.configuration.seat(source) is not None:
             self._heard_at[source] = self._clock()
 
     def on_disconnected(self, seat: Seat) -> None:
-        """The connection to a member has ended, or cannot be made."""
+        """Record a lost or failed connection to a member."""
         name = seat.incarnation
         self._heard_at.pop(name, None)
         if self._local.leads and name in self._master.progress and name not in self._absences:
             self._absences[name] = Absence(self._clock())
-            self._logger.info("member %s has gone", self._messenger.address(seat))
+            self._logger.info("member %s disconnected", self._messenger.address(seat))
 
-    # -- why nobody leads
+    # -- diagnosis
 
     def obstacle(self) -> str:
-        """Why nobody leads, as far as is known here, and what to do; empty while somebody does, and
-        in the first moments."""
+        """Return why there is no master, and the remedy.
+
+        The result is empty if there is a master or it was lost only moments ago.
+        """
         since = self._leadership.leaderless_since()
         local = self._local
         if since is None or local.removed:
@@ -120,13 +124,10 @@ class QuorumMonitor:
             if known or self._parts.expected:
                 return known or "the cluster forms when all of its members are there"
             if cluster_id := self._parts.envelopes.cluster_id:
-                return (
-                    f"it was to be added to cluster {cluster_id}, and that has not come about: "
-                    "have it added again"
-                )
+                return f"adding this member to cluster {cluster_id} did not complete: add it again"
             return (
-                "it belongs to no cluster yet: to found one, call init_master() on one member, "
-                "once; to come into one, call join() with the address of one of its members"
+                "it belongs to no cluster yet: to create one, call init_master() on one member, "
+                "once; to join one, call join() with the address of one of its members"
             )
         now = self._clock()
         if now - since < self._silent_seconds:
@@ -136,7 +137,7 @@ class QuorumMonitor:
         if shortage := self._host.shortage:
             return f"{shortage}; {GOES_ON}"
         voters = [seat for seat in seats if seat.is_voter]
-        missing = [seat for seat in voters if not self._is_heard(seat, now)]
+        missing = [seat for seat in voters if not self._is_reachable(seat, now)]
         left, needed = len(voters) - len(missing), majority_size(len(voters))
         if left >= needed and (double := self._roster.double):
             return (
@@ -146,18 +147,18 @@ class QuorumMonitor:
                 "with a list of their present addresses"
             )
         if left >= needed:
-            here = f"{left} of {len(voters)} voters are here, and"
+            here = f"{left} of {len(voters)} voters are reachable, but"
             if any(seat.priority for seat in voters if seat not in missing):
-                return f"{here} have elected nobody yet"
-            heirs = "; ".join(
+                return f"{here} have not elected a master yet"
+            eligible = "; ".join(
                 self._described(self._messenger.address(seat)) for seat in missing if seat.priority
             )
             return (
-                f"{here} have the priority 0: they do not lead by themselves. Start one that does: "
-                f"{heirs}. If that takes too long: clusterconsensus master elect"
+                f"{here} have priority 0 and do not start elections. Start a member with a higher "
+                f"priority: {eligible}. If that takes too long: clusterconsensus master elect"
             )
         if not any(seat.incarnation == local.name for seat in voters):
-            return "this member has no vote, and hears of no master"
+            return "this member has no vote, and no master has contacted it"
         found = [self._messenger.address(seat) for seat in missing]
         who = "; ".join(map(self._described, found))
         count = f"{left} of {len(voters)} voters {'is' if left == 1 else 'are'} left, {needed} are"
@@ -166,17 +167,17 @@ class QuorumMonitor:
         if emptied := [seat.id for seat in missing if seat.id in self._roster.emptied]:
             others = "; ".join(self._described(each) for each in found if each.id not in emptied)
             remedy = (
-                f"Start the others: {others}. Then have those replaced"
+                f"Start the others: {others}. Then replace the members that lost their data"
                 if others
-                else "No other is left: make a new cluster of this directory by clusterconsensus "
-                "recover, and add them to that"
+                else "No other voter is left: create a new cluster from this directory with "
+                "clusterconsensus recover, and add them to it"
             )
-            return f"{count} needed; {', '.join(emptied)} came with an empty directory. {remedy}"
+            return f"{count} needed; {', '.join(emptied)} started with an empty directory. {remedy}"
         if left == 1 and not has_moved and not any(map(self._messenger.reason, found)):
             return (
-                f"{count} needed, and no answer comes back from {who}. Answers go to "
-                f"{self._member.address}: is it this process that is there? If so, look after the "
-                "others and the network"
+                f"{count} needed, and there is no response from {who}. Responses are sent to "
+                f"{self._member.address}: check that this address reaches this process, then "
+                "check the other members and the network"
             )
         moved = ""
         if own is not None and has_moved and not self._parts.expected:
@@ -187,18 +188,18 @@ class QuorumMonitor:
                 "--members)."
             )
         return (
-            f"{count} needed.{moved} Start those that are missing: {who}. Only if they are gone "
-            "for good: clusterconsensus recover"
+            f"{count} needed.{moved} Start those that are missing: {who}. Only if they are "
+            "permanently lost: clusterconsensus recover"
         )
 
     def _missed_elsewhere(self) -> str:
-        """What to do where a cluster knows this member with another disk."""
+        """Return advice if an existing cluster knows this member with a different disk."""
         sought_by = self._parts.envelopes.sought_by
         if sought_by is None:
             return ""
         return replacement_of(self._member, *sought_by, self._parts.directory)
 
-    def _is_heard(self, seat: Seat, now: float) -> bool:
+    def _is_reachable(self, seat: Seat, now: float) -> bool:
         name = seat.incarnation
         heard_at = self._heard_at.get(name)
         return name == self._local.name or (
@@ -209,26 +210,26 @@ class QuorumMonitor:
         reason = self._messenger.reason(member)
         return f"{member}: {printable(reason)}" if reason else str(member)
 
-    # -- what the log says
+    # -- logging
 
-    def _look(self) -> None:
-        self._timer = self._loop.call_later(LOOK_SECONDS, self._look)
+    def _check(self) -> None:
+        self._timer = self._loop.call_later(LOOK_SECONDS, self._check)
         self.certificate.look()
         self.rivals.look()
         now = self._clock()
         since = self._leadership.leaderless_since()
         if since is not None:
             self._absences.clear()
-            self._tell_of_no_master(now - since)
+            self._log_no_master(now - since)
         else:
             self._heard_at.clear()
             if self._leaderless is not None and self._leaderless.told:
                 self._logger.warning("there is a master again")
             self._leaderless = None
         if self._local.leads:
-            self._tell_of_absences(now)
+            self._log_absences(now)
 
-    def _tell_of_no_master(self, seconds: float) -> None:
+    def _log_no_master(self, seconds: float) -> None:
         if self._leaderless is None:
             self._leaderless = LogBackoff(LEADERLESS_SECONDS)
         if not self._local.removed and self._leaderless.is_due(seconds):
@@ -236,8 +237,8 @@ class QuorumMonitor:
             why = f": {obstacle}" if obstacle else ""
             self._logger.warning("no master for %s%s", duration(seconds), why)
 
-    def _tell_of_absences(self, now: float) -> None:
-        """On a master, who of the others does not answer, and who does again."""
+    def _log_absences(self, now: float) -> None:
+        """On the master, log the members that are unreachable or have come back."""
         absences, self._absences = self._absences, {}
         for seat in self._local.log.configuration.seats:
             name = seat.incarnation
@@ -258,6 +259,6 @@ class QuorumMonitor:
             self._absences[name] = absence
             away_seconds = now - absence.since
             if absence.reminder.is_due(away_seconds):
-                reason = printable(self._messenger.reason(member) or "nothing comes back")
+                reason = printable(self._messenger.reason(member) or "no response")
                 away = duration(away_seconds)
                 self._logger.warning("member %s has not answered for %s: %s", member, away, reason)

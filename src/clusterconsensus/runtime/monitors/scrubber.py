@@ -1,12 +1,12 @@
-"""Reads again what lies on the disk, slowly and for ever, to find damage before it is needed (W8).
+"""Continuous background verification of stored files, to detect corruption early (W8).
 
-A bit that flips in a file that nobody reads is found by the next start, when other members may have
-lost theirs too. So closed journal segments and snapshots are read and checked in turn, a slice at a
-time on the worker that reads, at a pace that nobody notices. Found early, damage costs nothing: the
-member's memory is whole, and a fresh snapshot takes the place of what is damaged.
+Otherwise a flipped bit is found only at the next start, when other members may have lost their
+copies too. Closed journal segments and snapshots are verified in slices on the reader thread, at a
+low rate. Early detection loses nothing: the state in memory is intact, and a new snapshot replaces
+the corrupt file.
 
-Between two slices there is one timer and nothing else; between two passes there is a longer pause,
-so that a small journal is not read over and over.
+Only a timer is active between slices. A longer pause between passes keeps a small journal from
+being reread constantly.
 """
 
 from __future__ import annotations
@@ -26,23 +26,24 @@ from clusterconsensus.storage.snapshot_store import SnapshotStore
 SLICE_BYTES = 256 * KIB
 
 PASS_PAUSE_SECONDS = 60.0
-"""Before each pass."""
+"""The pause before each pass over the files."""
 
 Kind = Literal["journal", "snapshot"]
 
 
 class Scrubber:
-    """Passes over a member's files. All calls in the event loop.
+    """A background verifier of a member's files. Must be called from the event loop.
 
     Arguments:
         journal: Its closed segments are read.
         store: Its snapshots are read.
-        worker: Where the reading happens, between whatever else it has to read.
-        bytes_per_second: The pace.
-        on_damage: Is told what is damaged, a sentence that says how, and which snapshot it was: it
-            is set aside already. Damage of the journal that stays is told again in each pass.
-        pass_pause_seconds: How long to wait before each pass, the first one too: a start has just
-            read everything.
+        worker: The thread that reads the files, between its other work.
+        bytes_per_second: The read rate.
+        on_damage: Called with the kind of corrupt file, a description, and the snapshot, if any,
+            which is already quarantined. Journal corruption is reported in every pass while it
+            remains.
+        pass_pause_seconds: The pause before each pass, including the first, because startup has
+            just read everything.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class Scrubber:
         self._slice_bytes = min(SLICE_BYTES, bytes_per_second)
         self._timer: asyncio.TimerHandle | None = None
         self._left: list[SnapshotId] = []
-        """The snapshots that this pass has not come to."""
+        """The snapshots that remain to be verified in this pass."""
         self._reading: SnapshotId | None = None
         """Which snapshot is being read; None for the journal."""
         self._slices: Iterator[int] | None = None
@@ -75,11 +76,11 @@ class Scrubber:
         self.found = 0
 
     def start(self) -> None:
-        """Begin, after the pause before the first pass."""
+        """Schedule the first pass."""
         self._after(self._pass_pause_seconds, self._begin_pass)
 
     def stop(self) -> None:
-        """Read nothing more. A slice that is under way ends unheard."""
+        """Stop scrubbing, and ignore the result of a read in progress."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
@@ -112,7 +113,7 @@ class Scrubber:
             self.bytes += count
             self._after(count / self._bytes_per_second, self._read)
             return
-        # This file is read, as far as it could be: on with the next one that is still there.
+        # This file is finished; continue with the next one that still exists.
         while self._left:
             snapshot = self._left.pop(0)
             if snapshot in self._store.ids:
@@ -124,7 +125,7 @@ class Scrubber:
         self.passes += 1
         self._after(self._pass_pause_seconds, self._begin_pass)
 
-    # Generators, so that nothing of them runs before the first slice, which is the worker's.
+    # These are generators so that all of their code runs on the worker thread.
 
     def _scrub(self) -> Iterator[int]:
         yield from self._journal.scrub(self._slice_bytes)
@@ -133,13 +134,13 @@ class Scrubber:
         try:
             yield from self._store.verify(snapshot, self._slice_bytes)
         except DamagedError:
-            with contextlib.suppress(SnapshotError):  # it is not used any more all the same
+            with contextlib.suppress(SnapshotError):  # the snapshot is no longer used either way
                 self._store.set_aside(snapshot)
             raise
 
     def _note(self, error: Exception) -> None:
         snapshot = self._reading
-        # Whatever else is raised: what cannot be read is no better than what is damaged.
+        # Treat any read error as corruption.
         detail = str(error)
         if not isinstance(error, ConsensusError):
             detail = f"{type(error).__name__}: {error}"

@@ -1,8 +1,7 @@
-"""Process 1 of a container, from which the kernel keeps each signal that it has no handler for.
+"""A warning for programs that run as PID 1 of a container without a SIGTERM handler.
 
-Elsewhere SIGTERM ends a program that knows nothing of it. Here it does nothing: whoever stops the
-container waits for ten seconds and then kills it, at every restart, and the mastership is never
-handed over.
+The kernel does not deliver unhandled signals to PID 1. The container runtime then waits ten seconds
+and kills the process at every restart, so a master never hands over.
 """
 
 from __future__ import annotations
@@ -14,11 +13,11 @@ import signal
 from clusterconsensus.runtime.logger import MemberLog
 
 LOOK_AFTER_SECONDS = 5.0
-"""A program may set its handlers after it has started its member."""
+"""Delay before the check, since a program may install handlers after starting its member."""
 
 
 def look_for_handler(logger: MemberLog) -> None:
-    """Complain soon if this is process 1 and nobody listens to SIGTERM."""
+    """Schedule a warning if this process is PID 1 and has no SIGTERM handler."""
     if os.getpid() == 1:
         asyncio.get_running_loop().call_later(LOOK_AFTER_SECONDS, _look, logger)
 

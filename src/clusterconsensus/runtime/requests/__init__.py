@@ -1,7 +1,7 @@
-"""What the application and clients wait for.
+"""Pending requests of the application and of external clients.
 
-Changes are ``submits``, linearizable reads are ``reads``. ``membership_requests`` change who
-belongs or leads. ``client_sessions`` and ``client_requests`` serve clients that are no members.
-``flow_control`` bounds what is on its way. ``submits`` and ``client_requests`` send their changes
-again, ``pending`` does so for all other questions. ``unknown_outcomes`` can still be asked for.
+``submits`` handles changes, ``reads`` linearizable reads, and ``membership_requests`` changes of
+membership and leadership. ``client_sessions`` and ``client_requests`` serve external clients.
+``flow_control`` limits the data in flight. ``pending`` retries all requests other than changes.
+``unknown_outcomes`` keeps timed-out changes for ``retry``.
 """

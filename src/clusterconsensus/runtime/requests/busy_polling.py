@@ -1,14 +1,11 @@
-"""Busy polling: while an answer is due at any moment, the event loop looks for it and does not
-sleep.
+"""Busy polling, which keeps the event loop awake while a response is imminent.
 
-An idle processor needs a while to wake; in a virtual machine longer than a question to another
-member and the answer are on their way. So a loop that waits for such an answer goes round and
-round: each time it looks at its sockets, and everything else in it has its turn. That costs about
-as much as it costs to sleep and to wake.
+Waking an idle CPU can take longer than a round trip to another member, especially in a virtual
+machine. The loop therefore spins while it waits, still serving its sockets and other tasks. That
+costs about as much as sleeping and waking.
 
-Whether an answer is due at any moment is known from the last one. Where that took long, because
-the network is slow or the other member busy, the loop sleeps as it always does, until an answer is
-quick again. Linux does the same for single sockets (``SO_BUSY_POLL`` in socket(7)).
+The previous response time predicts the next. After a slow response the loop sleeps as usual until a
+response is fast again. Linux does the same for single sockets (``SO_BUSY_POLL`` in socket(7)).
 """
 
 from __future__ import annotations
@@ -19,12 +16,12 @@ from collections.abc import Callable
 
 
 class BusyPolling:
-    """Keeps the running event loop awake. All calls in the event loop.
+    """A poller that keeps the event loop awake. Must be called from that loop.
 
     Arguments:
-        clock: Seconds.
-        limit_seconds: How long the loop is kept awake for one answer, and how quick the last one
-            must have been. 0 for never.
+        clock: Returns the monotonic time in seconds.
+        limit_seconds: The maximum polling time per response, and the response time below which
+            polling is enabled. 0 disables it.
     """
 
     def __init__(self, clock: Callable[[], float], limit_seconds: float) -> None:
@@ -37,7 +34,7 @@ class BusyPolling:
         self._running = False
 
     def expect(self, now: float) -> None:
-        """A question has just been asked."""
+        """Start polling for the response to a request that was just sent."""
         if self._is_quick:
             self._until = now + self._limit_seconds
             if not self._running:
@@ -45,14 +42,14 @@ class BusyPolling:
                 self._loop.call_soon(self._look)
 
     def on_answer(self, seconds: float, *, expects_more: bool) -> None:
-        """An answer has come, so many seconds after its question."""
+        """Record a response time, and stop polling unless more responses are expected."""
         self._is_quick = seconds < self._limit_seconds
         if not expects_more:
             self._until = -math.inf
 
     def _look(self) -> None:
         now = self._clock()
-        # On virtual time the clock stands still for as long as the loop has something to do.
+        # A virtual clock does not advance while the loop is busy, so polling would never end.
         if now < self._until and now != self._looked_at:
             self._looked_at = now
             self._loop.call_soon(self._look)

@@ -1,15 +1,14 @@
-"""How much may be on its way to whoever leads, and when it is sent again.
+"""Flow control and retransmission for changes sent to the master.
 
-**Window.** A leader that is given more than it can take refuses it, a queue that is given more than
-it can hold drops the oldest, and either way all of it has to travel again. And what a follower has
-to say as a voter goes the same way: it may not wait behind seconds of changes. So a member bounds
-what it sends by a *congestion window*, as TCP does: it grows with every quick answer, and shrinks
-when answers are slow, are refusals, or stay away. The rest waits where it is.
+**Window.** An overloaded master rejects requests and a full send queue drops the oldest; either way
+they must be resent. A follower's acknowledgements share the connection and must not queue after
+seconds of changes. A member therefore uses a *congestion window*, like TCP. It grows with each fast
+response, and shrinks on slow responses, rejections and timeouts. Other requests stay queued
+locally.
 
-**Retransmission.** Whoever leads answers in the order in which it was asked. So while answers come,
-what was sent behind them is on its way, however long that takes: to repeat it would only make the
-way longer for everything else. It is lost, most likely, when the *oldest* request is not answered
-for a while: so does TCP judge what it has sent.
+**Retransmission.** The master responds in request order. While responses keep arriving, later
+requests are still in flight, and resending them would only add load. As in TCP, loss is assumed
+only when the *oldest* request times out.
 """
 
 from __future__ import annotations
@@ -23,22 +22,24 @@ from clusterconsensus.settings import MIB
 
 LEAST_BYTES = 1 * MIB
 QUICK_PART = 4
-"""An answer is quick within such a part of ``election_timeout_seconds``."""
+"""A response is fast if it arrives within the election timeout divided by this number."""
 REFUSED_PAUSE_SECONDS = 0.02
 REFUSED_BYTES_PER_SECOND = 4 * MIB
 
 
 def pause_seconds(size: int) -> float:
-    """How long so many refused bytes wait before they are sent again: whoever does not lead any
-    more refuses them until another is known."""
+    """Return the delay before ``size`` rejected bytes are resent.
+
+    A former master keeps rejecting them until the new one is known.
+    """
     return REFUSED_PAUSE_SECONDS + size / REFUSED_BYTES_PER_SECOND
 
 
 class SendWindow:
-    """Shared by all that one member sends to be appended.
+    """The congestion window shared by all changes that one member sends to the master.
 
     Arguments:
-        host: The running member; ``window_bytes`` is the most that is ever on its way.
+        host: The running member. Its ``window_bytes`` setting is the maximum window size.
     """
 
     def __init__(
@@ -55,14 +56,14 @@ class SendWindow:
         self._is_awaited = False
 
     def is_open(self) -> bool:
-        """Whether another message may leave now; if not, a turn is asked for as soon as it may."""
+        """Return whether another message may be sent; if not, wake the driver once it may."""
         if self._sent < self._size:
             return True
         self._is_awaited = True
         return False
 
     def send(self, leader: Incarnation, attempt: int, group: messages.Group, size: int) -> None:
-        """Have whoever leads append a group: this member's own core, or another member."""
+        """Send a group of requests to the master, which may be the local core."""
         if leader == ITSELF:
             self._host.enter(events.SubmitLocal(attempt, self._screen(group)))
         else:
@@ -70,7 +71,7 @@ class SendWindow:
         self._sent += size
 
     def on_answered(self, size: int, seconds: float) -> None:
-        """They have their outcomes, so long after they were sent."""
+        """Release ``size`` acknowledged bytes, and adapt the window to the response time."""
         if seconds <= self._quick_seconds:
             self._size = min(self._most, self._size + size)
         else:
@@ -78,23 +79,23 @@ class SendWindow:
         self.on_ended(size)
 
     def on_ended(self, size: int) -> None:
-        """They are not on their way any more."""
+        """Release ``size`` bytes that are no longer in flight."""
         self._sent -= size
         if self._is_awaited:
             self._is_awaited = False
             self._host.wake()
 
     def narrow(self) -> None:
-        """The leader takes nothing more, or stays silent."""
+        """Halve the window after a rejection or a timeout."""
         self._size = max(self._least, self._size // 2)
 
 
 class RetransmissionTimer:
-    """Watches the oldest request without an answer.
+    """A timer for the oldest unanswered request.
 
     Arguments:
-        seconds: How long that may go without one.
-        clock: Seconds.
+        seconds: The retransmission timeout.
+        clock: Returns the monotonic time in seconds.
     """
 
     def __init__(self, seconds: float, clock: Callable[[], float]) -> None:
@@ -104,13 +105,16 @@ class RetransmissionTimer:
         self._since = 0.0
 
     def expires(self, oldest: int, sent_at: float) -> float:
-        """When the request of this number has waited too long. To be asked in each turn, so that it
-        is known since when it is the oldest."""
+        """Return when the request ``oldest`` is due for retransmission.
+
+        Call this in every driver iteration, so that the timer notices when a request becomes the
+        oldest.
+        """
         if oldest != self._oldest:
             self._oldest = oldest
             self._since = self._clock()
         return max(sent_at, self._since) + self._seconds
 
     def restart(self) -> None:
-        """What could be sent again is."""
+        """Restart the timer after a retransmission."""
         self._since = self._clock()

@@ -1,9 +1,8 @@
-"""Requests that change who belongs to the cluster, or who leads it.
+"""Requests that change the cluster's membership or leadership.
 
-``MembershipRequests`` go to whoever leads. ``JoinRequests`` are those of a member that wants to be
-added: it knows one address, and whoever answers there has it done by its own master. What counts in
-the end is not that answer but what the newcomer sees itself: a committed configuration that has a
-seat for it.
+``MembershipRequests`` go to the master. ``JoinRequests`` go from a new member to any existing one,
+which forwards them to its master. A join completes only when the new member sees a committed
+configuration that includes it.
 """
 
 from __future__ import annotations
@@ -26,56 +25,55 @@ from clusterconsensus.runtime.logger import because
 from clusterconsensus.runtime.requests.pending import AwaitedRequest, PendingRequests
 
 CATCHES_UP = (Action.ADD, Action.ADD_LEARNER, Action.REPLACE, Action.PROMOTE)
-"""Changes for which the member itself must be there."""
+"""The actions that require the affected member to be running."""
 
 JOIN_AGAIN_SECONDS = 0.2
-"""So soon a member asks to be added again after a refusal that may pass."""
+"""Delay before a join request is retried after a temporary rejection."""
 
 
 class MembershipRequest(AwaitedRequest):
-    """One change that is asked for."""
+    """One pending membership change."""
 
-    __slots__ = ("asked_of", "change")
+    __slots__ = ("change", "first_master")
 
     def __init__(self, change: MembershipChange, deadline: float) -> None:
         super().__init__(deadline)
         self.change = change
-        self.asked_of: Incarnation | None = None
-        """Who led when it was first sent."""
+        self.first_master: Incarnation | None = None
+        """The master to which the request was first sent."""
 
     @property
-    def is_for_anybody(self) -> bool:
-        """Whether it asks for another master, whoever that is."""
+    def is_untargeted(self) -> bool:
+        """Whether this is a leadership transfer without a specific target."""
         return self.change.action is Action.TRANSFER and not self.change.member.id
 
 
 class MembershipRequests(PendingRequests[MembershipRequest]):
-    """Changes of the membership that one running member asks for. Repeating one is harmless
-    (M6)."""
+    """One member's pending membership changes. They are idempotent (M6)."""
 
     def __init__(self, host: Host) -> None:
         super().__init__(host, host.first_number)
 
     def change(self, change: MembershipChange, timeout: float | None) -> asyncio.Future[None]:
-        """A future that is done when a change is achieved."""
+        """Request a membership change and return a future for its completion."""
         request = MembershipRequest(change, self._expires(timeout))
         self._add(request)
         return request.future
 
     def on_leader(self) -> None:
-        """See ``PendingRequests``. Whoever wanted another master has one."""
+        """Resend requests to a new master, and complete transfers that had no specific target."""
         super().on_leader()
         leader = self._host.leader
         for number, request in tuple(self._waiting.items()):
-            was_asked = leader is not None and request.asked_of is not None
-            if request.is_for_anybody and was_asked and leader != request.asked_of:
+            was_sent = leader is not None and request.first_master is not None
+            if request.is_untargeted and was_sent and leader != request.first_master:
                 self._settle(number)
 
     def _send(self, number: int, request: MembershipRequest) -> None:
         change, leader = request.change, self._host.leader
         action, member = change.action, change.member
-        if request.asked_of is None:
-            request.asked_of = leader
+        if request.first_master is None:
+            request.first_master = leader
         if leader == ITSELF:
             self._host.enter(
                 events.ChangeMemberLocal(number, action, member, change.priority, change.force)
@@ -89,14 +87,14 @@ class MembershipRequests(PendingRequests[MembershipRequest]):
             )
 
     def on_membership_done(self, effect: effects.MembershipDone) -> None:
-        """This member's own core says: achieved, or refused."""
-        self._on_answer(effect.nonce, effect.refusal, effect.retryable)
+        """Handle the result of a membership change from the local core."""
+        self._on_response(effect.nonce, effect.refusal, effect.retryable)
 
     def on_reply(self, message: MembershipReply) -> None:
-        """The master says: achieved, or refused."""
-        self._on_answer(message.nonce, message.refusal, message.retryable)
+        """Handle the result of a membership change from a remote master."""
+        self._on_response(message.nonce, message.refusal, message.retryable)
 
-    def _on_answer(self, number: int, refusal: str, retryable: bool) -> None:
+    def _on_response(self, number: int, refusal: str, retryable: bool) -> None:
         request = self._waiting.get(number)
         if request is None:
             return
@@ -108,22 +106,22 @@ class MembershipRequests(PendingRequests[MembershipRequest]):
 
     def _late(self, request: MembershipRequest) -> ConsensusError:
         leader = self._host.leader
-        if leader is None and request.asked_of is None:
-            told = f"no master in time to {request.change}"
-            return NoMasterError(because(told, self._host.why_no_master()))
+        if leader is None and request.first_master is None:
+            message = f"timed out with no master to {request.change}"
+            return NoMasterError(because(message, self._host.why_no_master()))
         if leader is None:
-            missing = "nobody leads"
+            missing = "there is no master"
         elif request.change.action in CATCHES_UP:
             missing = "it has not answered, or not caught up yet"
         else:
-            missing = "the master has not said that it is done"
+            missing = "the master has not confirmed it"
         return MembershipPendingError(
-            f"not in time: {request.change}: {request.last_refusal or missing}; it may still come "
-            "about, and asking again is harmless"
+            f"timed out trying to {request.change}: {request.last_refusal or missing}; it may "
+            "still complete, and retrying is harmless"
         )
 
     def on_removed(self, member_id: str, error: RemovedError) -> None:
-        """This member was removed: whoever wanted that has it, and nothing else can be asked."""
+        """Complete the requests for this member's own removal, and fail all others."""
         for number, request in tuple(self._waiting.items()):
             change = request.change
             wanted = change.action is Action.REMOVE and change.member.id == member_id
@@ -143,17 +141,18 @@ class JoinRequest(AwaitedRequest):
         self.learner = learner
         self.priority = priority
         self.is_confirmed = not belongs
-        """Whether the seat that this member sees is in the cluster that was asked: any is, where it
-        had none before."""
-        self.last_refusal = "nobody of its cluster" if belongs else "nobody"
+        """Whether the local configuration is known to be that of the contacted cluster. Always true
+        for a member that had no cluster.
+        """
+        self.last_refusal = "no member of its cluster" if belongs else "nobody"
         self.last_refusal += " answered there"
 
 
 class JoinRequests(PendingRequests[JoinRequest]):
-    """What one running member asks of others, to become one of them."""
+    """One member's pending requests to join a cluster."""
 
     def __init__(self, host: Host) -> None:
-        # Answers look like those to changes of the membership.
+        # Use a separate number range, because membership changes share the response type.
         super().__init__(host, host.first_number + 2**50)
         self._member = host.parts.member
         self._local = host.parts.replica.local
@@ -161,14 +160,16 @@ class JoinRequests(PendingRequests[JoinRequest]):
     def join(
         self, address: str, learner: bool, priority: int, belongs: bool, timeout: float | None
     ) -> asyncio.Future[None]:
-        """A future that is done when this member has the seat it wants; ``belongs`` tells whether
-        it is a member of a cluster already."""
+        """Request to join, and return a future that completes when this member has been added.
+
+        ``belongs`` is true if it is already a member of a cluster.
+        """
         request = JoinRequest(address, learner, priority, belongs, self._expires(timeout))
         self._add(request)
         return request.future
 
     def flush(self) -> None:
-        """See ``PendingRequests``. Whoever has the seat that it wants asks no more."""
+        """Complete the joins that the committed configuration satisfies, and send the others."""
         if not self._waiting:
             return
         local = self._local
@@ -184,11 +185,11 @@ class JoinRequests(PendingRequests[JoinRequest]):
 
     def _send(self, number: int, request: JoinRequest) -> None:
         own = self._member
-        question = JoinAsk(number, own.id, own.address, request.learner, request.priority)
-        self._host.messenger.contact(Member("", request.address), question)
+        message = JoinAsk(number, own.id, own.address, request.learner, request.priority)
+        self._host.messenger.contact(Member("", request.address), message)
 
     def on_reply(self, message: MembershipReply) -> bool:
-        """An answer; returns False if it is to none of these."""
+        """Handle a response; return False if it matches no join request."""
         request = self._waiting.get(message.nonce)
         if request is None:
             return False
@@ -199,14 +200,14 @@ class JoinRequests(PendingRequests[JoinRequest]):
             self._settle(message.nonce, MembershipError(message.refusal))
         else:
             request.is_confirmed = True
-            request.last_refusal = "it was added, and has not heard of it yet"
+            request.last_refusal = "it was added, but has not received the new configuration yet"
         return True
 
     @property
     def obstacle(self) -> str:
-        """Why this member has not joined yet; empty if it does not want to."""
+        """Why this member has not joined yet; empty if no join is pending."""
         for request in self._waiting.values():
-            return f"it has not joined by way of {request.address} yet: {self._why_not(request)}"
+            return f"it has not joined via {request.address} yet: {self._why_not(request)}"
         return ""
 
     def _why_not(self, request: JoinRequest) -> str:
@@ -215,6 +216,6 @@ class JoinRequests(PendingRequests[JoinRequest]):
 
     def _late(self, request: JoinRequest) -> ConsensusError:
         return MembershipPendingError(
-            f"member {self._member} has not joined by way of {request.address} in time: "
-            f"{self._why_not(request)}; it may still, and joining again is harmless"
+            f"member {self._member} timed out joining via {request.address}: "
+            f"{self._why_not(request)}; it may still be added, and joining again is harmless"
         )

@@ -1,8 +1,7 @@
-"""Requests that wait for an answer: each is sent, and sent again until the answer comes.
+"""Base classes for requests that are resent until a response arrives.
 
-This is for what may be asked again without harm: reads, changes of the membership, a seat in the
-cluster. What changes the state has a number in a session instead (``submits``,
-``client_sessions``).
+They suit idempotent requests: reads, membership changes and joins. State changes are deduplicated
+by sessions instead (``submits``, ``client_sessions``).
 """
 
 from __future__ import annotations
@@ -16,11 +15,11 @@ from clusterconsensus.errors import ConsensusError
 from clusterconsensus.runtime.host import Host
 
 RETRY_SOON_SECONDS = 0.05
-"""So soon a request is sent again after a refusal that may pass."""
+"""Delay before a request is retried after a temporary rejection."""
 
 
 class PendingRequest(ABC):
-    """One request."""
+    """A request that awaits a response."""
 
     __slots__ = ("deadline", "sent_at")
 
@@ -30,12 +29,12 @@ class PendingRequest(ABC):
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether nobody waits any more."""
+        """Whether the caller has stopped waiting."""
         return False
 
     @abstractmethod
     def settle(self, error: ConsensusError | None = None) -> None:
-        """It is achieved, or has failed: tell whoever waits."""
+        """Complete the request, or fail it with ``error``, and wake its callers."""
 
 
 class AwaitedRequest(PendingRequest):
@@ -67,12 +66,12 @@ RequestT = TypeVar("RequestT", bound=PendingRequest)
 
 
 class PendingRequests(ABC, Generic[RequestT]):
-    """All requests of one kind, by the numbers under which they are sent.
+    """The pending requests of one kind, by request number.
 
     Arguments:
         host: The running member.
-        first_number: Another one in each run of a member, and for each kind whose answers look the
-            same.
+        first_number: The first request number. It must differ between runs, and between kinds that
+            share a response type.
     """
 
     def __init__(self, host: Host, first_number: int) -> None:
@@ -86,26 +85,28 @@ class PendingRequests(ABC, Generic[RequestT]):
         return len(self._waiting)
 
     def _add(self, request: RequestT) -> None:
-        """Have a request sent in the next turn."""
+        """Queue a request for the next driver iteration."""
         self._waiting[self._next_number] = request
         self._next_number += 1
         self._host.wake()
 
     def _expires(self, timeout: float | None) -> float:
-        """When the time of a call is up that begins now."""
+        """Return the deadline of a call that starts now."""
         seconds = self._settings.read_timeout_seconds if timeout is None else timeout
         try:
             return self._clock() + seconds
         except TypeError:
-            raise TypeError(f"the timeout is a number of seconds, not {timeout!r:.80}") from None
+            raise TypeError(
+                f"the timeout must be a number of seconds, not {timeout!r:.80}"
+            ) from None
 
     def on_leader(self) -> None:
-        """Somebody else leads, or nobody: every request is sent anew."""
+        """Mark every request for resending because the master changed or was lost."""
         for request in self._waiting.values():
             request.sent_at = -math.inf
 
     def flush(self) -> None:
-        """A turn begins: send what was not sent yet, or not lately."""
+        """Send the requests that are new or due for a retry."""
         if not self._waiting or not self._may_send():
             return
         now = self._clock()
@@ -130,7 +131,7 @@ class PendingRequests(ABC, Generic[RequestT]):
 
     @property
     def deadline(self) -> float:
-        """When there is something to do; infinite if nothing waits."""
+        """The time of the next retry or timeout; infinite if no request is pending."""
         soonest = math.inf
         may_send, retry_seconds = self._may_send(), self._settings.retry_seconds
         for request in self._waiting.values():
@@ -140,16 +141,16 @@ class PendingRequests(ABC, Generic[RequestT]):
         return soonest
 
     def on_tick(self, now: float) -> None:
-        """End what has waited too long."""
+        """Fail the requests that have timed out."""
         for number, request in tuple(self._waiting.items()):
             if now >= request.deadline:
                 self._settle(number, self._late(request))
 
     @abstractmethod
     def _late(self, request: RequestT) -> ConsensusError:
-        """What is known of a request whose time is up."""
+        """Return the error for a request that has timed out."""
 
     def close(self, error: ConsensusError) -> None:
-        """End everything."""
+        """Fail all pending requests with ``error``."""
         for number in tuple(self._waiting):
             self._settle(number, error)

@@ -1,7 +1,7 @@
 """Linearizable reads of this member's application (L1 to L3).
 
-The reads of one turn share one request: whoever leads is asked up to which sequence this member
-must have applied to read what is current, and they wait until it has.
+The reads of one driver iteration share one request to the master. The master returns a read index,
+and the reads wait until this member has applied the log up to it.
 """
 
 from __future__ import annotations
@@ -55,33 +55,33 @@ class ReadRequests(PendingRequests[SharedRead]):
         self._loop = asyncio.get_running_loop()
         self._polling = BusyPolling(host.clock, host.settings.busy_poll_seconds)
         self._new: SharedRead | None = None
-        """Takes the reads of this turn."""
+        """The request that collects the reads of the current iteration."""
         self._ready: deque[tuple[int, SharedRead]] = deque()
-        """Confirmed, and waiting until so much is applied."""
+        """Confirmed reads, each waiting for its read index to be applied."""
         self._proven_at = -math.inf
         """Everything that was acknowledged before this instant is applied here."""
         self._count = 0
-        """Reads that wait, those that were cancelled among them until room is needed."""
+        """The number of pending reads. Cancelled reads count until the limit is reached."""
 
     def __len__(self) -> int:
         return self._count
 
     def __bool__(self) -> bool:
-        """Whether a request is under way, be it of callers that have given up."""
+        """Return whether any request is pending, even if its callers were cancelled."""
         return bool(self._waiting or self._ready or self._new)
 
     def staleness_seconds(self) -> float:
-        """How long ago the last instant was before which everything that was acknowledged is
-        known to be applied here; infinite if there was none."""
+        """Return how long ago the local state was last known to be current; infinite if never."""
         return self._clock() - self._proven_at
 
     def read(self, timeout: float | None, *, lease: bool = False) -> SharedFuture:
-        """Done when this member's state holds all that was acknowledged before this call. To be
-        awaited at once.
+        """Return a future that completes once all previously acknowledged changes are applied.
+
+        The caller must await it immediately.
 
         Arguments:
             timeout: In seconds; ``read_timeout_seconds`` by default.
-            lease: Whether the master's lease is proof enough (L2).
+            lease: Whether the master may rely on its lease instead of a quorum round (L2).
 
         Raises:
             OverloadedError: too many reads wait already.
@@ -96,7 +96,7 @@ class ReadRequests(PendingRequests[SharedRead]):
         return new.future
 
     def _begin_request(self, timeout: float | None, lease: bool) -> SharedRead:
-        """One request has one deadline; calls of one turn seldom differ in it."""
+        """Start a new shared request. Only reads with the same timeout and mode can share one."""
         self._gather()
         future = SharedFuture(self._loop)
         self._new = SharedRead(future, self._clock(), self._expires(timeout), lease, timeout)
@@ -104,7 +104,7 @@ class ReadRequests(PendingRequests[SharedRead]):
         return self._new
 
     def _make_room(self) -> None:
-        """Forget the reads whose callers have given up."""
+        """Stop counting cancelled reads; raise ``OverloadedError`` if still at the limit."""
         reads = [*self._waiting.values(), *(read for _, read in self._ready)]
         if self._new is not None:
             reads.append(self._new)
@@ -112,7 +112,7 @@ class ReadRequests(PendingRequests[SharedRead]):
             read.count = read.future.waiting
         self._count = sum(read.count for read in reads)
         if self._count >= self._settings.max_pending_reads:
-            raise OverloadedError(f"{self._count} reads wait already (max_pending_reads)")
+            raise OverloadedError(f"{self._count} reads are already pending (max_pending_reads)")
 
     def _gather(self) -> None:
         if self._new is not None:
@@ -132,22 +132,22 @@ class ReadRequests(PendingRequests[SharedRead]):
         if leader == ITSELF:
             self._host.enter(events.ReadLocal(number, request.lease))
         elif leader is not None:
-            question = self._replica.read_question(number, lease=request.lease)
-            self._host.messenger.send(leader, question)
+            message = self._replica.read_question(number, lease=request.lease)
+            self._host.messenger.send(leader, message)
         self._polling.expect(request.sent_at)
 
-    # -- answers
+    # -- responses
 
     def on_read_ready(self, effect: effects.ReadReady) -> None:
-        """This member's own core has confirmed: whoever applied up to a sequence may read."""
+        """Handle a read index from the local core."""
         self._on_ready(effect.nonce, effect.seq)
 
     def on_read_refused(self, effect: effects.ReadRefused) -> None:
-        """This member does not lead."""
+        """Retry a read that the local core rejected because it is not master."""
         self._on_refused(effect.nonce)
 
     def on_read_tell(self, message: messages.ReadTell) -> None:
-        """Another member has confirmed, or does not lead."""
+        """Handle a read index, or a rejection, from another member."""
         if message.granted:
             self._on_ready(message.nonce, message.seq)
         else:
@@ -168,8 +168,11 @@ class ReadRequests(PendingRequests[SharedRead]):
             self._retry_soon(read)
 
     def on_applied(self, applied: int) -> None:
-        """Release the reads that this much satisfies. Confirmations come in order of sequence, but
-        for those of a former master; these wait behind at most a little longer than they must."""
+        """Complete the reads whose read index is at most ``applied``.
+
+        Read indexes arrive in ascending order, except from a former master; such reads merely wait
+        a little longer than necessary.
+        """
         while self._ready and self._ready[0][0] <= applied:
             read = self._ready.popleft()[1]
             self._proven_at = max(self._proven_at, read.began_at)
@@ -203,15 +206,15 @@ class ReadRequests(PendingRequests[SharedRead]):
                 if now < read.deadline:
                     self._ready.append((seq, read))
                 else:
-                    text = f"a read was not served in time: sequence {seq} is not applied here yet"
+                    text = f"the read timed out: sequence {seq} is not applied here yet"
                     self._finish(read, ReadFailedError(text))
         super().on_tick(now)
 
     def _late(self, request: SharedRead) -> ConsensusError:
         why = "the master did not confirm it"
         if self._host.leader is None:
-            why = because("nobody leads", self._host.why_no_master())
-        return ReadFailedError(f"a read was not proven in time: {why}")
+            why = because("there is no master", self._host.why_no_master())
+        return ReadFailedError(f"the read timed out: {why}")
 
     def close(self, error: ConsensusError) -> None:
         """See ``PendingRequests``."""

@@ -1,12 +1,11 @@
-"""One outcome that many tasks wait for.
+"""A future that wakes many waiting tasks efficiently.
 
-An ``asyncio.Future`` hands each task that waits for it to the event loop, one by one: to wake 64
-readers takes longer than to find out that they may read. A ``SharedFuture`` wakes all of them in
-one callback of the loop. It is *future-like*, as ``asyncio.isfuture`` says; but it can only be
-awaited, and only in tasks.
+An ``asyncio.Future`` schedules one callback per waiter, so waking 64 readers takes longer than
+confirming their read. A ``SharedFuture`` wakes all of them in one callback. It satisfies
+``asyncio.isfuture``, but can only be awaited, and only from tasks.
 
-A task that is cancelled cancels what it waits for. Here others wait for the same, so all are woken:
-asyncio ends the cancelled one, and the others see that nothing has come, and wait again.
+Cancelling a task normally cancels the future it awaits. Here it wakes all waiters instead: asyncio
+cancels that task, and the others resume waiting.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from contextvars import Context
 
 
 class SharedFuture:
-    """Made in the running event loop, and used in it only."""
+    """An awaitable shared by many tasks of one event loop."""
 
     __slots__ = ("_asyncio_future_blocking", "_is_waking", "_loop", "_waiters", "done", "error")
 
@@ -29,15 +28,15 @@ class SharedFuture:
         self._is_waking = False
         self.done = False
         self.error: Exception | None = None
-        """What each task that waits gets."""
+        """The exception raised in every waiter, if any."""
 
     @property
     def waiting(self) -> int:
-        """How many tasks wait."""
+        """The number of waiting tasks."""
         return len(self._waiters)
 
     def settle(self, error: Exception | None = None) -> None:
-        """It is done, or has failed. The tasks go on in the next iteration of the event loop."""
+        """Complete or fail the future. Waiters resume in the next event loop iteration."""
         if not self.done:
             self.done, self.error = True, error
             self._wake_soon()
@@ -58,26 +57,26 @@ class SharedFuture:
         self._is_waking = False
         waiters = self._waiters
         try:
-            for _ in range(len(waiters)):  # whoever waits again stands behind them
+            for _ in range(len(waiters)):  # tasks that wait again are appended after these
                 resume, context = waiters.popleft()
                 context.run(resume, self)
         except BaseException:
-            # A task was interrupted, and the event loop ends with it; but it may run again.
+            # An interrupt in a task stops the event loop. Wake the rest if the loop is restarted.
             self._wake_soon()
             raise
 
-    # What asyncio.Task asks of a future-like object, beside _loop and _asyncio_future_blocking.
+    # The methods that asyncio.Task requires, besides _loop and _asyncio_future_blocking.
 
     def add_done_callback(
         self, resume: Callable[[SharedFuture], object], *, context: Context
     ) -> None:
-        """A task waits."""
+        """Register the wake-up callback of a waiting task."""
         self._waiters.append((resume, context))
 
     def result(self) -> None:
-        """A task was woken; ``__await__`` tells it why."""
+        """Return None to the woken task; ``__await__`` delivers the actual outcome."""
 
     def cancel(self, msg: object = None) -> bool:
-        """One of the tasks is cancelled."""
+        """Wake all waiters because one was cancelled. The future itself is not cancelled."""
         self._wake_soon()
         return False

@@ -1,14 +1,12 @@
-"""The changes that this member's application waits for (X1 to X5).
+"""The pending changes of this member's application (X1 to X5).
 
-Each waits in ``_pending`` under its request number. At the beginning of a turn everything that is
-not on its way becomes one group and leaves for whoever leads. Nothing is made per change but the
-entry in that table and the future that the caller awaits.
+Each change is stored in ``_pending`` under its request number. At the start of a driver iteration,
+unsent changes are grouped and sent to the master. A change allocates only its table entry and the
+caller's future.
 
-A group that was sent and not answered is sent again, under the same numbers: when answers stay
-away, when another master appears, or when the old one refused it. What is too much at once waits
-(``flow_control`` has both). Because the numbers stay, it is applied once however often it arrives.
-When the caller's time is up, the error says what is known: *not applied* if every sending was
-refused, *unknown* otherwise.
+A group is resent with the same numbers after a timeout, a change of master or a rejection, subject
+to ``flow_control``. The numbers ensure that it is applied only once. When a call times out, its
+outcome is *not applied* if every attempt was rejected, and *unknown* otherwise.
 """
 
 from __future__ import annotations
@@ -45,7 +43,7 @@ from clusterconsensus.runtime.requests.unknown_outcomes import MAX_UNKNOWN, Unkn
 MAX_REQUESTS_PER_GROUP = 4_096
 
 MAX_SAMPLES = 1_024
-"""Requests on their way whose latency is measured: the first of each turn."""
+"""Maximum number of in-flight requests sampled for latency, one per driver iteration."""
 
 
 class PendingSubmit(msgspec.Struct):
@@ -58,7 +56,7 @@ class PendingSubmit(msgspec.Struct):
 
 
 class Attempt(msgspec.Struct):
-    """One sending of one group."""
+    """One transmission of a group of requests."""
 
     first: int
     last: int
@@ -67,11 +65,11 @@ class Attempt(msgspec.Struct):
 
 
 class SubmitQueue:
-    """Requests, their sending and their outcomes, for one running participant.
+    """The queue that sends a participant's changes, retries them and delivers their outcomes.
 
     Arguments:
         host: The running member.
-        window: Bounds what is on its way.
+        window: Limits the bytes in flight.
     """
 
     def __init__(self, host: Host, window: SendWindow) -> None:
@@ -85,36 +83,36 @@ class SubmitQueue:
         self._pending: dict[int, PendingSubmit] = {}
         self.pending_bytes = 0
         self._unknown = UnknownOutcomes(settings.max_pending_bytes, settings.max_session_bytes)
-        self._asked_again: set[int] = set()
+        self._retried: set[int] = set()
         self._skipped: set[int] = set()
         """Requests that may have been executed in an entry that this member never applied."""
         self._queue: list[int] = []
         self._attempts: dict[int, Attempt] = {}
-        """All that an answer may still come to."""
-        self._under_way: dict[int, Attempt] = {}
-        """Those that one is waited for, the oldest first: what was sent again is not."""
+        """All attempts that may still receive a response."""
+        self._in_flight: dict[int, Attempt] = {}
+        """The attempts in flight, oldest first, excluding those superseded by a resend."""
         self._attempt_of: dict[int, int] = {}
         self._next_number = 1
         self._lowest = 1
-        """Nothing below this number waits; looked up only when it matters."""
+        """A lower bound on the pending request numbers, updated lazily."""
         self._next_attempt = host.first_number
         self._next_deadline = math.inf
         self._resend_at = math.inf
         self._last_refusal = Refusal.NOT_APPENDED
         self.session = 0
         self.nonce = int(host.parts.environment.wall_seconds() * 1e9)
-        """Grows from one start of this member to the next."""
+        """Identifies the request to open a session. It increases across restarts."""
         self._nonce_step = 1
-        self._session_asked_at = -math.inf
+        self._session_requested_at = -math.inf
         self._session_used_at = -math.inf
         self._samples: deque[tuple[int, float]] = deque(maxlen=MAX_SAMPLES)
         """Ascending numbers of requests, and when each was made."""
         self.run = object()
-        """Stands for this run of the member, whose numbers mean nothing to others."""
+        """A token for this run of the member; request numbers are valid only within it."""
         self.failed = 0
-        """Requests whose caller was told an error, because nobody knew an outcome."""
+        """The number of requests that failed without a result from the state machine."""
         self.latency_seconds = Histogram()
-        """From a call to its outcome, whatever lay between; of each turn one call is measured."""
+        """End-to-end submit latency including retries, sampled once per driver iteration."""
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -122,19 +120,19 @@ class SubmitQueue:
     # -- the application's side
 
     def submit(self, request: Request, size: int, timeout: float | None) -> asyncio.Future[bytes]:
-        """Take a request and return the future of its outcome.
+        """Queue a request and return the future of its outcome.
 
         Raises:
-            OverloadedError: too much waits already.
+            OverloadedError: too many changes or bytes are pending.
         """
         settings = self._settings
         if len(self._pending) >= settings.max_pending_changes:
             raise OverloadedError(
-                f"{len(self._pending)} changes wait already (max_pending_changes)"
+                f"{len(self._pending)} changes are already pending (max_pending_changes)"
             )
         if self.pending_bytes + size > settings.max_pending_bytes:
             raise OverloadedError(
-                f"{self.pending_bytes} bytes of changes wait already, {size} more exceed "
+                f"{self.pending_bytes} bytes of changes are already pending, {size} more exceed "
                 f"max_pending_bytes ({settings.max_pending_bytes})"
             )
         number = self._next_number
@@ -146,32 +144,35 @@ class SubmitQueue:
         return self._wait_for(number, request, size, timeout)
 
     def _make_room(self, number: int) -> None:
-        """One old request may hold back the acknowledgement of all later ones: forget it if nobody
-        waits for it, or take no more."""
+        """Limit how many later results one old request can keep unacknowledged.
+
+        Drop the old request if it has already timed out; otherwise reject the new one.
+        """
         limit = 2 * self._settings.max_pending_changes
         self._lowest = self._acked_below()
         if number - self._lowest <= limit:
             return
         if not self._unknown:
             raise OverloadedError(
-                f"a change waits since {number - self._lowest} requests (max_pending_changes)"
+                f"a change is still pending after {number - self._lowest} requests "
+                "(max_pending_changes)"
             )
         self._unknown.pop(self._unknown.lowest)
 
     def retry(self, number: int, timeout: float | None) -> asyncio.Future[bytes]:
-        """Ask again for a request whose outcome was unknown.
+        """Resend a request whose outcome is unknown.
 
         Raises:
-            SessionExpiredError: it can no longer be asked for.
+            SessionExpiredError: the request can no longer be retried.
         """
         request = self._unknown.pop(number)
         if request is None:
             raise SessionExpiredError(
-                f"request {number} is not among those of unknown outcome: its session has "
-                f"expired, or too much came after it ({MAX_UNKNOWN} others became unknown, "
-                "max_pending_bytes of them, or max_session_bytes of results)"
+                f"request {number} can no longer be retried: its session has expired, or later "
+                f"requests exceeded a limit ({MAX_UNKNOWN} unknown outcomes, max_pending_bytes of "
+                "them, or max_session_bytes of results)"
             )
-        self._asked_again.add(number)
+        self._retried.add(number)
         size = len(request) if isinstance(request, bytes) else sum(map(len, request))
         return self._wait_for(number, request, size, timeout)
 
@@ -184,14 +185,16 @@ class SubmitQueue:
         try:
             deadline = self._clock() + timeout
         except TypeError:
-            raise TypeError(f"the timeout is a number of seconds, not {timeout!r:.80}") from None
+            raise TypeError(
+                f"the timeout must be a number of seconds, not {timeout!r:.80}"
+            ) from None
         self._pending[number] = PendingSubmit(request, size, future, deadline)
         self.pending_bytes += size
         if deadline < self._next_deadline:
             self._next_deadline = deadline
             self._wake()
         elif not self._queue:
-            self._wake()  # otherwise whoever came first in this turn has asked for the next one
+            self._wake()  # otherwise the first queued request has already woken the driver
         self._queue.append(number)
         return future
 
@@ -201,22 +204,22 @@ class SubmitQueue:
             lowest = min(lowest, next(iter(self._pending)))
         if self._unknown:
             lowest = min(lowest, self._unknown.lowest)
-        if self._asked_again:
-            lowest = min(lowest, min(self._asked_again))
+        if self._retried:
+            lowest = min(lowest, min(self._retried))
         return lowest
 
     # -- sending
 
     def on_leader(self) -> None:
-        """Somebody else leads, or nobody."""
-        self._session_asked_at = -math.inf
+        """Requeue the pending requests because the master changed or was lost."""
+        self._session_requested_at = -math.inf
         self._resend_at = math.inf
-        self._give_up(*self._under_way)
+        self._release(*self._in_flight)
         if self._host.leader is not None:
-            self._queue = list(self._pending)  # whatever is under way may be lost with the old one
+            self._queue = list(self._pending)  # the old master may have lost those in flight
 
     def flush(self) -> None:
-        """Send what waits to be sent, as far as the window takes it, if somebody leads."""
+        """Send queued requests to the master, if there is one, as far as the window allows."""
         if not self._queue or self._host.leader is None:
             return
         now = self._clock()
@@ -232,7 +235,7 @@ class SubmitQueue:
         requests: list[Request] = []
         first = size = 0
         pending = self._pending
-        for place, number in enumerate(queue):
+        for index, number in enumerate(queue):
             waiting = pending.get(number)
             if waiting is None:
                 continue
@@ -245,7 +248,7 @@ class SubmitQueue:
                 requests, size = [], 0
             if not requests:
                 if not self._window.is_open():
-                    self._queue = queue[place:]
+                    self._queue = queue[index:]
                     break
                 first = number
             requests.append(waiting.request)
@@ -262,30 +265,30 @@ class SubmitQueue:
         attempt = self._next_attempt
         self._next_attempt += 1
         self._window.send(leader, attempt, group, size)
-        # The clock is read behind it, to be compared with how long the queue has been waiting.
+        # Read the clock after sending, so the time is comparable with the send queue's age.
         sent = Attempt(first, first + len(requests) - 1, self._clock(), size)
-        self._attempts[attempt] = self._under_way[attempt] = sent
+        self._attempts[attempt] = self._in_flight[attempt] = sent
         self._attempt_of[first] = attempt
 
-    def _give_up(self, *numbers: int) -> None:
-        """Wait no more for answers to these attempts."""
+    def _release(self, *numbers: int) -> None:
+        """Stop counting these attempts as in flight."""
         for number in numbers:
-            attempt = self._under_way.pop(number, None)
+            attempt = self._in_flight.pop(number, None)
             if attempt is not None:
                 self._window.on_ended(attempt.size)
 
     def _have_session(self, now: float) -> bool:
-        """Whether there is a session; asks for one otherwise (X1)."""
+        """Return whether a session is open; if not, request one (X1)."""
         expiry = self._settings.session_expiry_seconds
         idle = now - self._session_used_at
-        needed = self._attempts or self._unknown or self._asked_again
+        needed = self._attempts or self._unknown or self._retried
         if self.session and idle > expiry / 2 and not needed:
             self.forget_session()  # it may have expired; nothing depends on it
         if self.session:
             return True
         leader = self._host.leader
-        if leader is not None and now - self._session_asked_at >= self._settings.retry_seconds:
-            self._session_asked_at = now
+        if leader is not None and now - self._session_requested_at >= self._settings.retry_seconds:
+            self._session_requested_at = now
             if leader == ITSELF:
                 self._host.enter(events.OpenSessionLocal(self.nonce))
             else:
@@ -296,37 +299,38 @@ class SubmitQueue:
         """Begin a new session with the next request."""
         self.session = 0
         self.nonce += 1
-        self._session_asked_at = -math.inf
+        self._session_requested_at = -math.inf
 
     def on_session(self, nonce: int, session: int) -> None:
-        """A session was opened for this member, or refused (0)."""
+        """Handle the response to a session request; ``session`` is 0 if it was rejected."""
         if nonce != self.nonce or self.session:
             return
         if session:
             self.session = session
             self._session_used_at = self._clock()
         else:
-            # A later start of this member seems to have had a session: its clock went back.
+            # An earlier run used a higher nonce, so the wall clock must have gone back.
             self.nonce += self._nonce_step
             self._nonce_step *= 2
-            self._session_asked_at = -math.inf
+            self._session_requested_at = -math.inf
         self._wake()
 
     # -- outcomes
 
     def on_outcomes(self, first: int, outcomes: Sequence[bytes | None]) -> None:
-        """Outcomes of consecutive requests of this session have arrived, for the first time or
-        again."""
+        """Deliver the outcomes of consecutive requests, starting at ``first``. Ignore
+        duplicates.
+        """
         attempt = self._attempt_of.get(first, 0)
         sent = self._attempts.get(attempt)
         if sent is not None and sent.last < first + len(outcomes):
             del self._attempts[attempt], self._attempt_of[first]
-            if self._under_way.pop(attempt, None) is not None:
+            if self._in_flight.pop(attempt, None) is not None:
                 self._window.on_answered(sent.size, self._clock() - sent.sent_at)
         if self._unknown:
             self._unknown.on_results(sum(len(outcome) for outcome in outcomes if outcome))
-        if self._asked_again:
-            self._asked_again.difference_update(range(first, first + len(outcomes)))
+        if self._retried:
+            self._retried.difference_update(range(first, first + len(outcomes)))
         pending = self._pending
         samples = self._samples
         while samples and samples[0][0] < first + len(outcomes):
@@ -349,31 +353,33 @@ class SubmitQueue:
         if outcomes and outcomes[0] is None:
             self._expire()
         if not pending:
-            self._rest()
+            self._reset()
 
-    def _rest(self) -> None:
-        """Nobody waits: forget how it was sent."""
-        self._pending.clear()  # an emptied dict keeps its room, and is searched from the beginning
-        self._give_up(*self._under_way)
+    def _reset(self) -> None:
+        """Reset the transmission state once no request is pending."""
+        self._pending.clear()  # an emptied dict keeps its slots, which slows down iteration
+        self._release(*self._in_flight)
         self._attempts.clear()
         self._attempt_of.clear()
         self._queue.clear()
         self._skipped.clear()
 
     def on_session_ended(self) -> None:
-        """This member has applied an entry with requests of this session, and there was no such
-        session any more. It applies all entries in order, so whatever still waits was not executed
-        in an earlier one, and never will be: it goes again, in another session (X2). That is not
-        certain of what was asked for before, or where a snapshot took the place of entries."""
-        self._expire(self._pending.keys() - self._asked_again - self._skipped)
+        """Handle a locally applied entry that shows that this member's session has ended.
+
+        Entries are applied in order, so requests that are still pending were never executed and are
+        resent in a new session (X2). Requests passed to ``retry`` or possibly covered by an
+        installed snapshot fail with an unknown outcome instead.
+        """
+        self._expire(self._pending.keys() - self._retried - self._skipped)
 
     def on_installed(self) -> None:
-        """A snapshot has taken the place of entries that were never applied here."""
+        """Mark the sent requests as possibly executed in entries that a snapshot has replaced."""
         for attempt in self._attempts.values():
             self._skipped.update(range(attempt.first, attempt.last + 1))
 
     def on_session_opened(self, message: messages.SessionOpened) -> None:
-        """The master has opened a session for this member, or refused to (0)."""
+        """Handle a remote master's response to a session request."""
         self.on_session(message.nonce, message.session)
 
     def on_reply(
@@ -383,7 +389,7 @@ class SubmitQueue:
         outcomes: Sequence[bytes | None] = (),
         offset: int = 0,
     ) -> None:
-        """The master has answered an attempt, or a part of it from request ``offset`` on."""
+        """Handle the master's response to an attempt, whose outcomes start at ``offset``."""
         sent = self._attempts.get(attempt)
         if sent is None:
             return
@@ -392,7 +398,7 @@ class SubmitQueue:
                 self.on_outcomes(sent.first + offset, outcomes)
             return
         del self._attempts[attempt]  # nothing of it was appended
-        self._give_up(attempt)
+        self._release(attempt)
         self._window.narrow()
         if self._attempt_of.get(sent.first) == attempt:
             del self._attempt_of[sent.first]
@@ -402,20 +408,22 @@ class SubmitQueue:
         )
         self._resend_at = self._clock() + pause_seconds(sent.size)
 
-    def _expire(self, unharmed: Collection[int] = ()) -> None:
-        """The session is gone: whatever was sent in it has an unknown outcome (X2), but for what is
-        known to be unharmed."""
+    def _expire(self, unexecuted: Collection[int] = ()) -> None:
+        """Drop the expired session, and fail the requests sent in it as unknown (X2).
+
+        Requests in ``unexecuted`` are known not to have been executed, and are resent.
+        """
         for attempt in tuple(self._attempts.values()):
             for number in range(attempt.first, attempt.last + 1):
-                if number not in unharmed:
+                if number not in unexecuted:
                     self._settle(number, _expired(number))
-        for number in tuple(self._asked_again):
-            self._settle(number, _expired(number))  # it was sent once; never in another session
-        self._give_up(*self._under_way)
+        for number in tuple(self._retried):
+            self._settle(number, _expired(number))  # must never be resent in another session
+        self._release(*self._in_flight)
         self._attempts.clear()
         self._attempt_of.clear()
         self._unknown.clear()
-        self._asked_again.clear()
+        self._retried.clear()
         self._skipped.clear()
         self.forget_session()
         if self._pending:
@@ -424,7 +432,7 @@ class SubmitQueue:
 
     def _settle(self, number: int, error: ConsensusError) -> None:
         waiting = self._pending.pop(number, None)
-        self._asked_again.discard(number)
+        self._retried.discard(number)
         if waiting is not None:
             self.pending_bytes -= waiting.size
             if not waiting.future.done():
@@ -441,48 +449,48 @@ class SubmitQueue:
         soonest = min(self._next_deadline, self._resend_at)
         soonest = min(soonest, self._sent_again_at)
         if not self.session and self._host.leader is not None:
-            soonest = min(soonest, self._session_asked_at + self._settings.retry_seconds)
+            soonest = min(soonest, self._session_requested_at + self._settings.retry_seconds)
         return soonest
 
     @property
     def _sent_again_at(self) -> float:
-        """When what was sent and not answered is sent again."""
-        for number, oldest in self._under_way.items():
+        """The time of the next retransmission."""
+        for number, oldest in self._in_flight.items():
             return self._timer.expires(number, oldest.sent_at)
         return math.inf
 
     def on_tick(self, now: float) -> None:
-        """Send again what was not answered; end what has waited too long."""
+        """Resend unanswered requests, and fail those that have timed out."""
         self._forget_attempts()
         if now >= self._sent_again_at:
             self._send_again(now)
-        elif not (self._under_way or self._queue):
+        elif not (self._in_flight or self._queue):
             self._queue = list(self._pending)
         if now >= self._next_deadline:
             self._end_overdue(now)
             if not self._pending:
-                self._rest()
+                self._reset()
 
     def _send_again(self, now: float) -> None:
-        """Put what was sent long ago, and has left, back into the queue."""
+        """Requeue overdue requests, except those still in the transport's send buffer."""
         leader = self._host.leader
         waits = 0.0 if leader is None else self._host.messenger.backlog_seconds(leader)
         again = set(self._queue)
-        for number, attempt in tuple(self._under_way.items()):
+        for number, attempt in tuple(self._in_flight.items()):
             if now - attempt.sent_at >= max(self._settings.retry_seconds, waits):
-                self._give_up(number)
+                self._release(number)
                 again.update(range(attempt.first, attempt.last + 1))
         self._queue = [number for number in self._pending if number in again]
         self._window.narrow()
         self._timer.restart()
 
     def _forget_attempts(self) -> None:
-        """Drop attempts of which nothing waits any more."""
+        """Drop the attempts that contain no pending request."""
         pending = self._pending
         for number, attempt in tuple(self._attempts.items()):
             if not any(request in pending for request in range(attempt.first, attempt.last + 1)):
                 del self._attempts[number]
-                self._give_up(number)
+                self._release(number)
                 if self._attempt_of.get(attempt.first) == number:
                     del self._attempt_of[attempt.first]
 
@@ -495,19 +503,21 @@ class SubmitQueue:
             self._end(number, waiting)
 
     def _end(self, number: int, waiting: PendingSubmit) -> None:
-        again = number in self._asked_again  # an earlier sending may have come through
+        again = number in self._retried  # an earlier attempt may have been applied
         if again or any(sent.first <= number <= sent.last for sent in self._attempts.values()):
-            if again or not waiting.future.done():  # nobody can ask for what was cancelled
+            if again or not waiting.future.done():  # a cancelled call cannot be retried
                 self._unknown.add(number, waiting.request, waiting.size)
             error = OutcomeUnknownError(
-                f"no outcome of request {number} in time; it may have been applied, or may yet be",
+                f"request {number} timed out; it may have been applied, or may yet be",
                 number,
             )
             error.asked = self.run
             self._settle(number, error)
         elif self._host.leader is None:
-            told = because(f"no master in time for request {number}", self._host.why_no_master())
-            self._settle(number, NoMasterError(told))
+            message = because(
+                f"request {number} timed out with no master", self._host.why_no_master()
+            )
+            self._settle(number, NoMasterError(message))
         elif self._last_refusal is Refusal.OVERLOADED:
             self._settle(
                 number,
@@ -516,21 +526,23 @@ class SubmitQueue:
                 ),
             )
         else:
-            self._settle(number, NoMasterError(f"no master took request {number} in time"))
+            self._settle(
+                number, NoMasterError(f"request {number} timed out: no master accepted it")
+            )
 
     def close(self, error: NotAppliedError, reason: str) -> None:
-        """End everything: what never left was not applied, the rest is unknown."""
+        """Fail all pending requests: unsent ones as not applied, the others as unknown."""
         sent = {
             number
             for attempt in self._attempts.values()
             for number in range(attempt.first, attempt.last + 1)
         }
         for number in tuple(self._pending):
-            if number in sent or number in self._asked_again:
+            if number in sent or number in self._retried:
                 self._settle(number, OutcomeUnknownError(f"request {number}: {reason}"))
             else:
                 self._settle(number, error)
-        self._rest()
+        self._reset()
 
 
 def _expired(number: int) -> SessionExpiredError:

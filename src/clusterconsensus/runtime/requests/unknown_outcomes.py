@@ -1,7 +1,7 @@
-"""Requests of unknown outcome, for as long as ``retry`` can ask for them again.
+"""Storage of requests with an unknown outcome, so that ``retry`` can resend them.
 
-While one is remembered, every member keeps the results of all later requests of this session. So
-there are limits, and beyond them the oldest is forgotten.
+While a request is stored, every member keeps the results of all later requests of the session. The
+storage is therefore bounded, and evicts the oldest request first.
 """
 
 from __future__ import annotations
@@ -12,52 +12,52 @@ MAX_UNKNOWN = 1_024
 
 
 class UnknownOutcomes:
-    """By request number.
+    """A bounded table of requests with an unknown outcome, by request number.
 
     Arguments:
-        most_bytes: Of the requests together.
-        most_results: Bytes of later results that may come before one is forgotten.
+        most_bytes: Maximum total size of the requests.
+        most_results: A request is evicted after this many bytes of later results.
     """
 
     def __init__(self, most_bytes: int, most_results: int) -> None:
         self._most = most_bytes
         self._most_results = most_results
-        self._held: dict[int, tuple[Request, int, int]] = {}
-        """Each with its size, and how much had come when it was added."""
+        self._requests: dict[int, tuple[Request, int, int]] = {}
+        """Each request, its size, and the result bytes received before it was added."""
         self._size = 0
         self._received = 0
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._requests)
 
     @property
     def lowest(self) -> int:
-        """The lowest number; they end in any order."""
-        return min(self._held)
+        """The lowest stored request number, which need not be the first one added."""
+        return min(self._requests)
 
     def add(self, number: int, request: Request, size: int) -> None:
         """Remember a request."""
-        self._held[number] = (request, size, self._received)
+        self._requests[number] = (request, size, self._received)
         self._size += size
-        while len(self._held) > MAX_UNKNOWN or (self._size > self._most and self._held):
-            self.pop(next(iter(self._held)))
+        while len(self._requests) > MAX_UNKNOWN or (self._size > self._most and self._requests):
+            self.pop(next(iter(self._requests)))
 
     def pop(self, number: int) -> Request | None:
-        """Forget a request; None if it was forgotten before."""
-        request, size, _ = self._held.pop(number, (None, 0, 0))
+        """Remove and return a request, or return None if it is not stored."""
+        request, size, _ = self._requests.pop(number, (None, 0, 0))
         self._size -= size
         return request
 
     def on_results(self, size: int) -> None:
-        """So many bytes of results have come."""
+        """Count ``size`` bytes of new results, and evict requests that are now too old."""
         self._received += size
-        while self._held:
-            oldest = next(iter(self._held))
-            if self._received - self._held[oldest][2] <= self._most_results:
+        while self._requests:
+            oldest = next(iter(self._requests))
+            if self._received - self._requests[oldest][2] <= self._most_results:
                 break
             self.pop(oldest)
 
     def clear(self) -> None:
-        """Forget all."""
-        self._held.clear()
+        """Remove all requests."""
+        self._requests.clear()
         self._size = 0

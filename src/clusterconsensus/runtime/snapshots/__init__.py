@@ -1,5 +1,5 @@
-"""Snapshots of the state, from their taking to the next start.
+"""Taking, transferring and restoring snapshots of the state.
 
-``snapshotter`` takes them, ``transfers`` sends and receives their pieces, ``restore`` brings one
-and the journal into agreement, and ``manager`` does what the core asks about them.
+``snapshotter`` takes them, ``transfers`` sends and receives their chunks, ``restore`` reconciles
+them with the journal at startup, and ``manager`` performs the core's snapshot effects.
 """

@@ -1,11 +1,11 @@
-"""Everything about the snapshots and the health of one running member's directory.
+"""Coordination of a running member's snapshots and corruption checks.
 
-Ties together who takes snapshots (``snapshotter``), who moves them (``transfers``) and who looks
-for damage (``scrubber``), and performs what the core asks about them. What these have in common:
+This module connects ``snapshotter``, ``transfers`` and ``scrubber``, and performs the core's
+snapshot effects:
 
-* A snapshot that is durable is told to the core, which says what of the log may go (S6).
-* Damage that is found while the member runs costs nothing, because its memory is whole: a fresh
-  snapshot is taken at once, and it takes the place of what is damaged (W8).
+* Each durable snapshot is reported to the core, which decides how much log to compact (S6).
+* Corruption found at run time loses nothing, because the state in memory is intact. A new snapshot
+  immediately replaces the corrupt data (W8).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from clusterconsensus.storage.snapshot_store import snapshot_path
 MAX_BEGUN = 1_024
 CHECK_BYTES = 1024 * 1024
 DAMAGE_KEPT = 16
-"""How many findings of damage ``status`` tells."""
+"""The number of corruption reports that ``status`` includes."""
 
 
 class SnapshotManager:
@@ -41,7 +41,7 @@ class SnapshotManager:
 
     Arguments:
         host: The running member.
-        membership: Knows what all members know.
+        membership: Supplies the cluster's feature level.
         journal_writer: Changes the journal between two writes.
     """
 
@@ -57,7 +57,7 @@ class SnapshotManager:
         self._journal_damaged = False
         self._waiting: list[asyncio.Future[None]] = []
         self._begun: set[tuple[Incarnation, SnapshotId]] = set()
-        """Who was sent the beginning of which file."""
+        """The (recipient, snapshot) pairs for which a transfer has been started."""
         self.damage: deque[str] = deque(parts.damage, maxlen=DAMAGE_KEPT)
         self.snapshotter = Snapshotter(parts, self)
         self.transfers = SnapshotTransfers(host, self.snapshotter, self)
@@ -70,7 +70,7 @@ class SnapshotManager:
         )
 
     def start(self) -> None:
-        """Tell the core what there is, and begin to look for damage."""
+        """Report the existing snapshot to the core, and start the scrubber."""
         snapshot = self._local.snapshot
         if snapshot is not None:
             self._host.post(events.SnapshotTaken(snapshot, self._parts.older_seq))
@@ -80,7 +80,7 @@ class SnapshotManager:
         self.scrubber.start()
 
     def stop(self) -> None:
-        """Report nothing more. What is under way on the workers ends unheard."""
+        """Stop scrubbing and transfers, and ignore the results of work in progress."""
         self._stopped = True
         self.scrubber.stop()
         self.transfers.stop()
@@ -89,11 +89,14 @@ class SnapshotManager:
             if not future.done():
                 future.set_result(None)
 
-    # -- what the core asks
+    # -- effects of the core
 
     def on_load_chunk(self, effect: effects.LoadChunk) -> None:
-        """Read a piece for another member. Who begins the same file again may have found it
-        damaged: then it is checked here too."""
+        """Read a snapshot chunk for another member.
+
+        A recipient that restarts a transfer may have found the file corrupt, so it is verified here
+        too.
+        """
         if effect.offset == 0:
             key = (effect.to, effect.snapshot)
             if key in self._begun:
@@ -121,7 +124,7 @@ class SnapshotManager:
         self._parts.archiver.call(check, done)
 
     def on_compact(self, effect: effects.Compact) -> None:
-        """Forget the log up to a sequence, and old snapshots."""
+        """Compact the log up to a sequence, and delete old snapshots."""
         self.transfers.forget(effect.keep)
         journal = self._parts.journal
 
@@ -133,8 +136,10 @@ class SnapshotManager:
             self._journal_writer.call(lambda: journal.compact(effect.seq), done)
 
     def on_recovered(self, effect: effects.Recovered) -> None:
-        """The member is whole again: what was set aside is of no use any more (W5)."""
-        self._parts.logger.warning("whole again up to sequence %d; it votes again", effect.seq)
+        """Report that recovery is complete, and delete the quarantined journal files (W5)."""
+        self._parts.logger.warning(
+            "recovered up to sequence %d; this member votes again", effect.seq
+        )
         self._host.publish(Recovered(effect.seq))
         journal = self._parts.journal
 
@@ -145,15 +150,15 @@ class SnapshotManager:
         self._journal_writer.call(journal.forget_damaged, done)
 
     def on_regressed(self, effect: effects.FoundRegressed) -> None:
-        """The member has lost what it acknowledged, and its disk does not show it."""
+        """Report that acknowledged entries are missing although the disk shows no corruption."""
         finding = (
-            f"{self._parts.directory}: this member acknowledged sequence {effect.seq}, and its "
-            "disk does not hold it: an old image of it was restored, or it said that it had synced "
-            "what it had not. Do not trust this disk"
+            f"{self._parts.directory}: this member acknowledged sequence {effect.seq}, but it is "
+            "missing from the disk: an old image was restored, or the disk lost synced writes. "
+            "Do not trust this disk"
         )
-        self.damage.append(finding)  # which stays when the member is whole again
+        self.damage.append(finding)  # stays in the status after recovery
         self.on_trouble(
-            DamagedError.code, f"{finding}. This member has no vote until it is whole again"
+            DamagedError.code, f"{finding}. This member has no vote until it has recovered"
         )
 
     # -- snapshots
@@ -202,7 +207,7 @@ class SnapshotManager:
         self._host.on_installed()
 
     def installed(self) -> asyncio.Future[None]:
-        """A future that is done when the state may be asked again."""
+        """Return a future that completes when no snapshot is being installed."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         if self.transfers.installing and not self._stopped:
             self._waiting.append(future)
@@ -211,7 +216,7 @@ class SnapshotManager:
         return future
 
     def statistics(self) -> dict[str, int]:
-        """Counters since the start, and what is under way."""
+        """Return the snapshot counters and the progress of current transfers."""
         receiver = self._parts.replica.receiver
         store = self._parts.store
         return {
@@ -224,22 +229,22 @@ class SnapshotManager:
             "expected_bytes": receiver.snapshot.size_bytes if receiver.snapshot else 0,
         }
 
-    # -- trouble
+    # -- errors
 
     def on_unfit(self, error: SnapshotError) -> None:
-        """``State.snapshot`` returned what is no snapshot."""
+        """Report that ``State.snapshot`` returned an invalid value."""
         self.snapshotter.trouble = detail = printable(error, LONGEST_ERROR)
         self.on_trouble(error.code, f"no snapshot can be taken, and the log grows: {detail}")
 
     def on_trouble(self, code: str, detail: str) -> None:
         """See ``SnapshotListener``."""
         detail = printable(detail, LONGEST_ERROR)
-        self._parts.logger.error("%s", detail)  # the last snapshot is taken when all has stopped
+        self._parts.logger.error("%s", detail)  # also after stop, for the final snapshot
         if not self._stopped:
             self._host.publish(Trouble(code, detail))
 
     def _on_damage(self, kind: Kind, detail: str, snapshot: SnapshotId | None) -> None:
-        """The scrubber has found damage; the memory is whole, so a snapshot takes its place."""
+        """Report corruption, and replace the corrupt data with a snapshot of the intact state."""
         if detail not in self.damage:
             self.damage.append(detail)
             self.on_trouble(DamagedError.code, detail)
@@ -248,11 +253,11 @@ class SnapshotManager:
         self.renew()
 
     def renew(self) -> None:
-        """Have a fresh snapshot, also where nothing was applied since the last one."""
+        """Request a snapshot, even if nothing was applied since the last one."""
 
         def done(future: asyncio.Future[SnapshotId]) -> None:
             if self._stopped or future.cancelled() or future.exception() is not None:
-                return  # it was told as trouble, and is tried again by itself
+                return  # the snapshotter reports failures and retries
             discard, self._journal_damaged = self._journal_damaged, False
             self._host.post(events.SnapshotTaken(future.result(), 0, discard))
 

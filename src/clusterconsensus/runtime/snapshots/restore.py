@@ -1,19 +1,16 @@
-"""What a directory holds for a start: the journal and the newest snapshot, brought into agreement.
+"""Reconciliation of the journal with the newest snapshot at startup.
 
-Four things can have happened since the last run, and all are settled here before anybody believes
-anything:
+Four situations are resolved before any stored data is used:
 
-* A snapshot that a master sent became durable, and the crash came before the journal gave up its
-  log for it. The rename of the file was the decision (S4); the journal follows now.
-* The newest snapshot is damaged. The one before it and the log behind that one hold everything,
-  because the log is never compacted beyond the *older* of two (S6).
-* The journal is damaged, or begins behind the newest whole snapshot, or lacks what it knows to be
-  chosen. The member has lost what it acknowledged. It begins a new journal at the newest whole
-  snapshot, with its old promise and without a vote (W4); the damaged files are set aside. If it is
-  the only voter there is nobody to get the loss from, and the start is refused: ``clusterconsensus
-  recover`` says what can be saved.
-* What this member promised cannot be known any more: this incarnation is gone, and the start is
-  refused (W6).
+* The member crashed after storing a master's snapshot but before discarding its log. Renaming the
+  snapshot file was the commit point (S4), so the log is discarded now.
+* The newest snapshot is corrupt. The previous snapshot and the log after it contain everything,
+  because the log is never compacted beyond the *older* of the two (S6).
+* The journal is corrupt, starts after the newest valid snapshot, or lacks committed entries. The
+  member has lost acknowledged data. It quarantines the corrupt files and starts a new journal at
+  that snapshot, with its old promise and without a vote (W4). A sole voter has no peer to recover
+  from and refuses to start; ``clusterconsensus recover`` shows what can be saved.
+* The promised ballot is unreadable. This incarnation is lost and refuses to start (W6).
 
 Everything here blocks and runs on a worker.
 """
@@ -53,29 +50,29 @@ logger = logging.getLogger("clusterconsensus.runtime")
 class Restored(msgspec.Struct, frozen=True):
     """An opened journal and the snapshot that it continues.
 
-    ``found`` is what the journal holds, once it has followed the snapshot. ``damage`` tells what
-    was found damaged and where, for people.
+    ``found`` describes the journal after reconciliation. ``damage`` holds human-readable reports of
+    corruption.
     """
 
     journal: Journal
     found: ScanResult
     snapshot: SnapshotId | None
     older_seq: int
-    """What the snapshot before that one covers; 0 if there is none."""
+    """The sequence of the second-newest snapshot, or 0 if there is none."""
     damage: tuple[str, ...] = ()
     remembered: tuple[Seat, ...] = ()
-    """Who had a seat by what can still be read of a damaged journal."""
+    """The members according to the readable parts of a corrupt journal."""
     lost: LostLog | None = None
-    """How the log ended that was in it."""
+    """What is known about the end of the log in a corrupt journal."""
 
 
 def restore(
     files: Files, path: str, identity: Identity, settings: Settings, store: SnapshotStore
 ) -> Restored:
-    """Open the snapshots and the journal of a directory that is held.
+    """Open the snapshots and the journal of a locked directory.
 
     Raises:
-        DamagedError: what was acknowledged is damaged, and cannot or must not be got from others.
+        DamagedError: acknowledged data is corrupt, and repair from peers is impossible or disabled.
         StorageError: as from ``Journal.open`` and ``SnapshotStore.open``.
     """
     snapshots = store.open()
@@ -87,7 +84,7 @@ def restore(
     except DamagedError as error:
         _check_may_recover(files, path, identity, settings, store, newest, error)
         logger.error(
-            "%s: %s; this member takes part, and leads only once it is whole again",
+            "%s: %s; this member starts, but cannot become master until it has recovered",
             identity.member_id,
             error,
             extra={"cluster": identity.cluster, "member": identity.member_id},
@@ -103,15 +100,15 @@ def restore(
         )
     found = journal.recovered
     if newest is not None and found.promised < (ballot := newest.position.ballot):
-        # The snapshot was durable before the promise that it was taken in: to hold what a master
-        # sent is to follow it (R1b).
+        # The snapshot became durable before the matching promise. Storing a master's data implies a
+        # promise to its ballot (R1b).
         journal.append([Persist(0, promised=ballot)])
         found = msgspec.structs.replace(found, promised=ballot)
     if newest is not None and _ballot_at(found, newest.seq) != newest.position.ballot:
         if newest.seq <= found.commit_hint:
             raise DamagedError(
                 f"{path}: the log and the snapshot of sequence {newest.seq} are of different "
-                "histories, and both call it chosen"
+                "histories, although both mark it as committed"
             )
         journal.append([Persist(0, base=newest.position, commit=newest.seq)])
         found = msgspec.structs.replace(
@@ -129,9 +126,12 @@ def restore(
 
 
 def _remains(files: Files, path: str, identity: Identity) -> SalvageResult:
-    """What a member that lost its log still knows of it: whom to ask whether it was removed
-    meanwhile (M8), and whom it may let lead (W4)."""
-    with contextlib.suppress(OSError):  # it is told all the same, and whoever reads on will see
+    """Read what remains of a lost log.
+
+    It shows which peers to ask whether this member was removed (M8), and which candidates it may
+    support (W4).
+    """
+    with contextlib.suppress(OSError):  # best effort: the corruption is reported either way
         return read_remains(files, path, identity.disk_id)
     return SalvageResult()
 
@@ -151,14 +151,14 @@ def _open_journal(
     if found.base.seq > covered:
         journal.close(found.commit_hint)
         raise DamagedError(
-            f"{path}: the journal begins behind sequence {found.base.seq}, but the newest whole "
-            f"snapshot ends with sequence {covered}"
+            f"{path}: log entries are missing: the journal starts after sequence "
+            f"{found.base.seq}, but the newest valid snapshot ends with sequence {covered}"
         )
     return journal
 
 
 def _ballot_at(found: ScanResult, seq: int) -> Ballot | None:
-    """The ballot of an entry of the log, or of its base; None where there is none."""
+    """Return the ballot of the log entry or log base at ``seq``, or None if there is none."""
     if seq == found.base.seq:
         return found.base.ballot
     if not found.base.seq < seq <= found.last_seq:
@@ -180,25 +180,25 @@ def _check_may_recover(
     newest: SnapshotId | None,
     error: DamagedError,
 ) -> None:
-    """Refuse where nobody else can have what is lost, or the operator wants to be asked."""
+    """Raise if ``repair`` is disabled or no other member can have the lost data."""
     if not settings.repair:
         raise error
     if _is_alone(files, path, identity, store, newest):
         raise DamagedError(
-            f"{error}. This member is the only voter of its cluster, so nobody else has what is "
-            "lost; `clusterconsensus recover` tells what can be saved"
+            f"{error}. This member is the only voter of its cluster, so no other member has the "
+            "lost data; `clusterconsensus recover` shows what can be saved"
         ) from error
 
 
 def _is_alone(
     files: Files, path: str, identity: Identity, store: SnapshotStore, newest: SnapshotId | None
 ) -> bool:
-    """Whether this member is the only voter of its cluster.
+    """Return whether this member is the only voter of its cluster.
 
-    The damage may hide the very entries that tell, so the identity does. In a directory of an older
-    version it does not: then the newest configuration counts that can be read, before or behind the
-    damage, and has a seat for this member. Others are those of the cluster that this one was
-    restored from.
+    The identity file records this, because the configuration entries may be corrupt. Directories of
+    older versions lack the flag. For them, the newest readable configuration decides, before or
+    after the corruption, if it includes this member. One that does not belongs to the cluster from
+    which this one was restored.
     """
     if identity.alone is not None:
         return identity.alone

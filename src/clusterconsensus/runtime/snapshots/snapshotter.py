@@ -1,15 +1,13 @@
-"""Takes snapshots of this member's own state while it goes on working (S5).
+"""Background snapshots of this member's state (S5).
 
-A snapshot has two halves. In the event loop, between two entries, the state machine gives its
-content (or a generator over a copy) and the session table is copied: that must be quick, and is.
-The rest, which is nearly all of the work, happens on a worker's thread of its own: making bytes,
-writing, syncing, reading back. There the *pacing* matters. Threads share the interpreter, and one
-that never lets go of it makes the loop wait several milliseconds each time it wakes. So after each
-piece the worker rests as long as it worked: the loop keeps half of the interpreter, and the
-snapshot takes twice as long at most.
+A snapshot has two phases. Between two entries, the event loop quickly captures the state (or a
+generator over a copy) and the session table. A worker thread then does most of the work: encoding,
+writing, syncing and verifying. A thread that never releases the GIL delays each wake-up of the loop
+by milliseconds, so after each chunk the worker sleeps as long as it worked. The loop keeps half of
+the interpreter's time, and the snapshot takes at most twice as long.
 
-Nothing about a snapshot that fails is dangerous: the log still holds everything. It is told as
-trouble and tried again later; the member goes on.
+A failed snapshot is harmless, because the log still holds everything. The member publishes a
+``Trouble`` event and retries later.
 """
 
 from __future__ import annotations
@@ -30,48 +28,50 @@ from clusterconsensus.runtime.worker import call
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 
 REST_AT_MOST_SECONDS = 0.05
-"""One rest, however long the piece of work before it took."""
+"""The maximum pause of the worker after one chunk."""
 
 RETRY_SECONDS = 5.0
-"""How long after a failure the next snapshot is tried; twice as long after each further one."""
+"""The delay before retrying a failed snapshot; it doubles with each failure."""
 
 RETRY_AT_MOST_SECONDS = 300.0
 
 SPACING_SECONDS = 10.0
-"""Snapshots for the size of the log are this far apart. When changes come so fast that it would be
-less, each would cost about as much as the changes do, and a start soon applies again what was
-written so quickly."""
+"""Minimum interval between snapshots triggered by log size. More frequent snapshots would cost
+about as much as the changes themselves, and a log written that quickly also replays quickly.
+"""
 
 BURST = 4
-"""The log never waits for that beyond so many times ``snapshot_log_bytes``."""
+"""The minimum interval is ignored once the log has grown by this multiple of
+``snapshot_log_bytes``.
+"""
 
 
 class AbandonedError(Exception):
-    """A snapshot is not wanted any more: a newer one comes, or this member stops."""
+    """Aborts a snapshot because a newer one is being received or the member is stopping."""
 
 
 class Pacer:
-    """Lets a worker's thread rest as long as it worked. Called between two pieces of work.
+    """A throttle that makes a worker thread sleep as long as it worked, after each chunk.
 
     Arguments:
-        pause: Keeps the calling thread waiting for some seconds.
+        pause: Sleeps for the given number of seconds.
     """
 
     def __init__(self, pause: Callable[[float], None]) -> None:
         self._pause = pause
         self.hurries = False
-        """Whether there is no rest any more."""
+        """Whether to skip the pauses."""
         self.abandoned = False
-        """Whether the next call ends the work."""
+        """Whether the next call raises ``AbandonedError``."""
 
     def __call__(self, worked_seconds: float) -> None:
-        """Rest.
+        """Pause the worker thread after one chunk.
 
         Arguments:
-            worked_seconds: The processor time of the last piece of work.
+            worked_seconds: The CPU time that the chunk took.
 
         Raises:
-            AbandonedError: the work is to end.
+            AbandonedError: the snapshot was aborted.
         """
         if self.abandoned:
             raise AbandonedError
@@ -80,31 +80,30 @@ class Pacer:
 
 
 class SnapshotListener(Protocol):
-    """Who is told what becomes of the snapshots of a running member."""
+    """Callbacks for the snapshot events of a running member."""
 
     def describe(self, capture: Capture) -> SnapshotHead:
-        """Make the head of a snapshot file for a capture; called at once after it."""
+        """Return the snapshot file header for a state that was just captured."""
 
     def on_taken(self, snapshot: SnapshotId, older_seq: int) -> None:
-        """A snapshot is durable; ``older_seq`` is what the newest one before it covers (0 if there
-        is none)."""
+        """Handle a newly durable snapshot. ``older_seq`` is the previous one's sequence, or 0."""
 
     def on_installed(self) -> None:
-        """The state is that of a master's snapshot now."""
+        """Handle the completed installation of a snapshot from the master."""
 
     def on_trouble(self, code: str, detail: str) -> None:
-        """Something failed, and the member goes on: a short code and a sentence."""
+        """Report a non-fatal failure with its error code and description."""
 
     def renew(self) -> None:
-        """A snapshot that another member wants is gone or damaged: another one is needed."""
+        """Take a new snapshot because the one that a peer needs is missing or corrupt."""
 
 
 class Snapshotter:
-    """Decides when a snapshot is taken, and takes one at a time. All calls in the event loop.
+    """The scheduler and writer of snapshots, one at a time. Must be called from the event loop.
 
     Arguments:
-        parts: What the member consists of; its ``archiver`` is closed by ``aclose``.
-        listener: Is told of each snapshot and each failure.
+        parts: The member's components. ``aclose`` closes their ``archiver``.
+        listener: Is notified of each snapshot and each failure.
     """
 
     def __init__(self, parts: MemberComponents, listener: SnapshotListener) -> None:
@@ -122,23 +121,23 @@ class Snapshotter:
         self._stopped = False
         self._closing = False
         self._held_until = 0.0
-        """No snapshot is begun before this: a newer one is coming."""
+        """No snapshot starts before this time, because a newer one is being received."""
         self._retry_at = 0.0
         self._retry_seconds = RETRY_SECONDS
         self._timer: asyncio.TimerHandle | None = None
         self._spaced_until = self._clock() + SPACING_SECONDS
-        # What was applied since counts from here on.
+        # The baseline from which log growth is measured.
         self._since_seq = store.ids[0].seq if store.ids else 0
         self._since_bytes = 0
         self._newest_bytes = store.ids[0].size_bytes if store.ids else 0
         self.taken = 0
         self.failed = 0
         self.trouble = ""
-        """Why no snapshot can be taken, until one is."""
+        """The last snapshot error; cleared by the next success."""
         self.taking_seconds = Histogram()
-        """How long each snapshot took that was taken."""
+        """The durations of successful snapshots."""
 
-    # -- when
+    # -- scheduling
 
     @property
     def busy(self) -> bool:
@@ -146,17 +145,17 @@ class Snapshotter:
         return self._busy is not None
 
     def _next_at(self) -> float:
-        """When the next snapshot is to be begun; infinite as long as nothing asks for one."""
+        """Return when the next snapshot should start; infinite if none is needed."""
         if self._busy is not None or self._stopped:
             return math.inf
         if self._waiting:
             return self._held_until
         applier, settings = self._applier, self._settings
         begin = max(self._retry_at, self._held_until)
-        news = applier.applied - self._since_seq
-        if news >= settings.snapshot_entries or (news and self._retry_at):
-            return begin  # after a failure also where nobody needs one: ``trouble`` must be true
-        # A state that is larger than that would be written again and again for little news.
+        new_entries = applier.applied - self._since_seq
+        if new_entries >= settings.snapshot_entries or (new_entries and self._retry_at):
+            return begin  # always retry after a failure, so that ``trouble`` stays accurate
+        # Wait for growth of at least the snapshot's size, or a large state is rewritten too often.
         size, newest = applier.applied_bytes - self._since_bytes, self._newest_bytes
         if size < max(settings.snapshot_log_bytes, newest):
             return math.inf
@@ -165,8 +164,10 @@ class Snapshotter:
         return begin
 
     def take(self) -> None:
-        """Begin a snapshot, if one is due and nothing is applied by half. To be called after each
-        slice; costs next to nothing if there is nothing to do."""
+        """Start a snapshot if one is due and no entry is partially applied.
+
+        Cheap enough to be called after each slice of applied changes.
+        """
         begin = self._next_at()
         if begin == math.inf:
             return
@@ -178,52 +179,51 @@ class Snapshotter:
             self._applier.stop_between_entries()
 
     def request(self) -> asyncio.Future[SnapshotId]:
-        """A future of a durable snapshot that holds at least what is applied now.
+        """Return a future for a durable snapshot that includes everything applied so far.
 
-        It ends with ``SnapshotError`` where that fails, and with ``ParticipantClosedError`` if this
-        is closed before.
+        The future fails with ``SnapshotError``, or with ``ParticipantClosedError`` on shutdown.
         """
         future: asyncio.Future[SnapshotId] = self._loop.create_future()
         if self._stopped or self._closing:
-            future.set_exception(ParticipantClosedError("no more snapshots are taken here"))
+            future.set_exception(ParticipantClosedError("this member has stopped taking snapshots"))
             return future
         self._waiting.append(future)
         self.take()
         return future
 
-    # -- what happens beside
+    # -- interruptions
 
     def abandon(self) -> None:
-        """A newer snapshot is coming from the master: what is being taken is not needed, and
-        nothing is begun for a while."""
+        """Abort and postpone local snapshots while a newer one is received from the master."""
         self._pacer.abandoned = True
         self._held_until = self._clock() + RETRY_SECONDS
         if self._waiting:
             self._wake_at(self._held_until)
 
     def on_installed(self) -> None:
-        """The applier goes on behind a snapshot of somebody else: count from there."""
+        """Measure log growth from the snapshot that was just installed."""
         self._held_until = 0.0
         self._note(self._applier.applied, self._applier.applied_bytes)
         self.take()
 
     def stop(self) -> None:
-        """Take no more snapshots and give up what is under way: the state is not to be kept."""
+        """Abort the current snapshot and take no more, because the state must not be saved."""
         self._stopped = True
         self._pacer.abandoned = True
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         waiting, self._waiting = self._waiting, []
-        error = ParticipantClosedError("no more snapshots are taken here")
+        error = ParticipantClosedError("this member has stopped taking snapshots")
         _end(waiting, error)
 
     async def aclose(self, *, take: bool) -> None:
-        """Finish what is under way, without rest, and close the worker.
+        """Finish the current snapshot without throttling, and close the worker.
 
         Arguments:
-            take: Whether to take a last snapshot, if ``snapshot_on_close`` wants it and there is
-                news; if not, what is under way is given up. Never with a state that is in doubt.
+            take: Whether to take a final snapshot if ``snapshot_on_close`` is set and there are new
+                entries. If false, the current snapshot is aborted. Must be false if the state may
+                be wrong.
         """
         self._closing = True
         if not take:
@@ -303,7 +303,10 @@ class Snapshotter:
                     older = [other.seq for other in store.ids if other.seq < snapshot.seq]
                     self._listener.on_taken(snapshot, max(older, default=0))
             elif isinstance(error, AbandonedError):
-                _end(waiting, SnapshotError("the snapshot was given up: a newer one is coming"))
+                _end(
+                    waiting,
+                    SnapshotError("the snapshot was aborted: a newer one is being received"),
+                )
             elif error is not None:
                 self._fail(error, waiting)
             if not self._closing:
@@ -312,7 +315,7 @@ class Snapshotter:
         self._worker.call(write, done)
 
     def _note(self, seq: int, applied_bytes: int) -> None:
-        """There is a snapshot of this sequence."""
+        """Record a snapshot at ``seq`` as the new baseline for log growth."""
         self._spaced_until = self._clock() + SPACING_SECONDS
         if seq >= self._since_seq:
             self._since_seq, self._since_bytes = seq, applied_bytes
@@ -345,26 +348,26 @@ class Snapshotter:
 
 
 def checked_pieces(state: Iterable[bytes]) -> Iterator[bytes]:
-    """The pieces that ``State.snapshot`` returned, each looked at.
+    """Yield the chunks that ``State.snapshot`` returned, checking their type.
 
     Raises:
-        SnapshotError: a piece is not bytes, or what makes them raised.
+        SnapshotError: a chunk is not bytes, or the iterator raised.
     """
     try:
-        for piece in state:
-            if not isinstance(piece, bytes):
+        for chunk in state:
+            if not isinstance(chunk, bytes):
                 raise SnapshotError(
-                    f"State.snapshot gave a piece that is a {type(piece).__name__} and not bytes"
-                    f"{ENCODE if isinstance(piece, str) else ''}"
+                    f"State.snapshot yielded a chunk that is a {type(chunk).__name__} and not "
+                    f"bytes{ENCODE if isinstance(chunk, str) else ''}"
                 )
-            yield piece
+            yield chunk
     except SnapshotError:
         raise
     except (Exception, SystemExit, KeyboardInterrupt) as error:
-        # The last two would end the worker's thread, and nobody would know.
+        # SystemExit and KeyboardInterrupt would otherwise end the worker thread silently.
         raise SnapshotError(
-            f"what State.snapshot returned raised {type(error).__name__}: {error}; it must not "
-            "read what apply changes"
+            f"the iterator that State.snapshot returned raised {type(error).__name__}: {error}; "
+            "it must not read what apply changes"
         ) from error
 
 

@@ -1,11 +1,11 @@
-"""Snapshots on their way: pieces of an own file for others, those of a master's, and the install.
+"""The I/O of snapshot transfers: reading chunks, storing chunks and installing a snapshot.
 
-All of it blocks, so each step runs on a worker and reports back as an event of the core. Pieces for
-others are read by the worker that reads the journal. Whatever writes shares a thread with the
-taking of snapshots, which is given up when a master's snapshot comes: it would be older.
+Each step blocks, so it runs on a worker and reports back with a core event. Outgoing chunks are
+read on the journal's reader thread. Writes share a thread with local snapshots, which are aborted
+when the master's newer snapshot arrives.
 
-An install may take long. The event loop goes on meanwhile, and heartbeats are answered; but nothing
-is applied, and nothing may be asked of the state, until it is done.
+Installation may be slow. The event loop keeps responding to heartbeats, but the state cannot be
+changed or read until it is done.
 """
 
 from __future__ import annotations
@@ -19,18 +19,17 @@ from clusterconsensus.runtime.snapshots.snapshotter import SnapshotListener, Sna
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 
 KEPT = 2
-"""The newest snapshots that are always kept: should one be damaged, there is the other."""
+"""The number of snapshots always kept, so that there is a fallback if one is corrupt."""
 
 
 class SnapshotTransfers:
-    """Performs the effects about snapshots. All calls in the event loop.
+    """The executor of the core's snapshot effects. Must be called from the event loop.
 
     Arguments:
         host: The running member.
-        snapshotter: Is told when its work is not needed; what is received is written by the same
-            worker.
-        listener: Is told of installs, and of snapshots that cannot be kept: the master sends them
-            again.
+        snapshotter: Is interrupted when a snapshot arrives, because both use the same worker.
+        listener: Is notified of installations, and of failures to store a snapshot, which the
+            master then resends.
     """
 
     def __init__(self, host: Host, snapshotter: Snapshotter, listener: SnapshotListener) -> None:
@@ -43,19 +42,19 @@ class SnapshotTransfers:
         self._listener = listener
         self._stopped = False
         self._installs = 0
-        """How many were asked for and are not complete."""
+        """The number of installations that are requested but not complete."""
         self._receiving: SnapshotId | None = None
-        """Of this one there may be a part on the disk."""
+        """The snapshot that may be partially received on disk."""
         self._trouble = ""
-        """The code that was told last, until a snapshot was received as a whole."""
+        """The last reported error code; cleared when a snapshot is fully received."""
 
     @property
     def installing(self) -> bool:
-        """Whether nothing may be applied and nothing asked of the state now."""
+        """Whether a snapshot is being installed, so the state cannot be changed or read."""
         return self._applier.installing
 
     def stop(self) -> None:
-        """Report nothing more."""
+        """Ignore the results of the operations in progress."""
         self._stopped = True
 
     def load(self, effect: effects.LoadChunk) -> None:
@@ -70,13 +69,16 @@ class SnapshotTransfers:
             else:
                 self._host.post(events.ChunkLoaded(effect.to, snapshot, offset, chunk or b""))
                 if not chunk:
-                    self._listener.renew()  # that it was only the oldest does no harm
+                    self._listener.renew()  # harmless if only an old snapshot was missing
 
         self._reader.call(lambda: self._store.read_chunk(snapshot, offset, effect.max_bytes), done)
 
     def keep_chunk(self, effect: effects.StoreChunk) -> None:
-        """Perform ``StoreChunk``. Where it fails nothing is reported: the master sends something
-        again after a while and is then told what is wanted."""
+        """Perform ``StoreChunk``.
+
+        A failure is not reported to the core: the master resends after a timeout and then learns
+        the expected offset.
+        """
         store, snapshot = self._store, effect.snapshot
         self._snapshotter.abandon()
         self._receiving = snapshot
@@ -107,14 +109,13 @@ class SnapshotTransfers:
         self._worker.call(keep, done)
 
     def give_up(self, commit: float) -> None:
-        """Remove what was received of a snapshot, if everything that it covers is here by now."""
+        """Delete a partially received snapshot if ``commit`` has reached its sequence."""
         if self._receiving is not None and self._receiving.seq <= commit:
             self._receiving = None
             self._worker.call(self._store.drop_received, lambda *_: None)
 
     def install(self, effect: effects.Install) -> None:
-        """Perform ``Install``. If it fails the member cannot go on: its state is what nobody
-        knows."""
+        """Perform ``Install``. A failure is fatal, because it leaves the state undefined."""
         store, applier = self._store, self._applier
         applier.begin_install()
         self._installs += 1
@@ -139,7 +140,7 @@ class SnapshotTransfers:
             if error is not None:
                 self._host.fail(error)
             elif installed is not None and not self._installs:
-                # Behind a snapshot that gives way to the next one the log has nothing any more.
+                # Resume only after the last installation: the log after earlier ones is gone.
                 applier.end_install(installed)
                 self._snapshotter.on_installed()
                 self._listener.on_installed()
@@ -148,8 +149,7 @@ class SnapshotTransfers:
         self._worker.call(install, done)
 
     def forget(self, keep: tuple[SnapshotId, ...]) -> None:
-        """Perform that part of ``Compact``: remove the snapshots other than the newest two and
-        those in ``keep``."""
+        """Delete all snapshots except the newest two and those in ``keep``."""
         store = self._store
 
         def forget() -> None:

@@ -52,11 +52,11 @@ KEPT = frozenset(
         # bounded records of past events
         "QuorumMonitor._absences",  # ``lagging_follower`` checks the running members
         "QuorumMonitor._heard_at",  # of a member that has no master, such as a removed one
-        "MembershipTracker._told_catch_up_at",
+        "MembershipTracker._catch_up_reported_at",
         "DivergenceDetector._agreeing",
         "DivergenceDetector._order",
         "DivergenceDetector._own",
-        "LoopMonitor._told",
+        "LoopMonitor._reported",
         "EnvelopeValidator._logged",
         "EnvelopeValidator.dropped",
         "Handover._level_since",
@@ -70,7 +70,7 @@ KEPT = frozenset(
         "SubmitQueue._samples",
         # kept for retries
         "ClientSessions._fingerprints",
-        "UnknownOutcomes._held",
+        "UnknownOutcomes._requests",
         # in flight to members that are down; ``lagging_follower`` checks the others
         "Progress._inflight",
         "Progress._inflight_bytes",

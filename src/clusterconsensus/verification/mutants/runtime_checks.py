@@ -261,7 +261,7 @@ async def _writing() -> None:
     write(2)
     write(3)  # gathers meanwhile
     worker.go_on()
-    writing._go_on()  # as after the pause
+    writing._resume()  # as after the pause
     worker.go_on()
     found = [entry.seq for entry in read_all(journal)]
     expect(found == [1, 2, 3], "W2", f"after a full disk are written {found}")
