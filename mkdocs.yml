@@ -91,6 +91,7 @@ nav:
       - Deployment: deployment.md
       - Operations: operations.md
       - Monitoring: monitoring.md
+      - Inspecting a store: inspecting.md
       - Troubleshooting: troubleshooting.md
   - Reference:
       - Promises and limits: promises.md

@@ -298,6 +298,13 @@ def test_certificates_say_who_may_read(tmp_path: Path) -> None:
                 ):
                     async with session.get(f"{where}/{path}", ssl=other) as response:
                         assert response.status == expected, path
+                for context, text in (
+                    (stranger, "permission"),
+                    (other, "permission"),
+                    (reader, "not a store"),
+                ):
+                    async with session.get(f"{where}/store/locks", ssl=context) as response:
+                        assert text in await response.text()
                 async with session.get(f"{where}/snapshot", ssl=reader) as response:
                     assert response.status == 403
             async with watching(admins["a"].address, ssl=reader) as events:

@@ -13,6 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from clusterconsensus import Participant, WrongLoopError
 from clusterconsensus.monitoring.metrics import METRICS, PREFIX
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
+from clusterconsensus.monitoring.queue_metrics import QUEUE_METRICS
 from tests.participant.helpers import cluster, run, until
 from tests.sync.helpers import founded
 
@@ -108,7 +109,7 @@ def test_every_alert_is_documented_and_knows_its_metrics() -> None:
     section = PAGE.read_text("utf-8").partition("\n### Alerts")[2].partition("\n#")[0]
     table = re.findall(r"^\| (`.+?) \|", section, re.MULTILINE)
     assert sorted(re.findall(r"`(\w+)`", str(table))) == sorted(re.findall(r"alert: (\w+)", rules))
-    names = {f"clusterconsensus_{metric.name}" for metric in METRICS}
+    names = {f"clusterconsensus_{metric.name}" for metric in (*METRICS, *QUEUE_METRICS)}
     used = re.findall(r"clusterconsensus_\w+", rules)
     assert used
     for name in used:
@@ -120,8 +121,8 @@ def test_every_metric_is_documented() -> None:
     rows = re.findall(r"^\| `(\w+_\w+)` \| (.+?)( Histogram\.)? \|$", section, re.MULTILINE)
     assert rows == [
         (metric.name, metric.meaning, " Histogram." if metric.kind == "histogram" else "")
-        for metric in METRICS
+        for metric in (*METRICS, *QUEUE_METRICS)
     ]
-    for metric in METRICS:
+    for metric in (*METRICS, *QUEUE_METRICS):
         assert metric.name.endswith("_total") == (metric.kind == "counter"), metric.name
         assert not metric.label or f"`{metric.label}`" in metric.meaning, metric.name

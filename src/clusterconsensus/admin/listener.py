@@ -7,6 +7,7 @@
 ``/metrics``    for Prometheus
 ``/status``     ``Participant.status()`` of each participant here, as JSON
 ``/watch``      the whole cluster as a stream of events; see ``event_stream``
+``/store/...``  a store's locks, queues, schedules and leases; see ``store_view``
 ``/snapshot``   a fresh snapshot of the state, as a file; needs the permission ``admin``
 ``/_clusterc``  the calls of clients; see ``transport.client_protocol``
 ==============  ====================================================================================
@@ -37,6 +38,7 @@ from clusterconsensus import calls
 from clusterconsensus.admin import probes
 from clusterconsensus.admin.event_stream import EventStreamResponse, Put
 from clusterconsensus.admin.history import History
+from clusterconsensus.admin.store_view import listing_response
 from clusterconsensus.consensus.types import Member, Seat
 from clusterconsensus.errors import (
     ConsensusError,
@@ -68,6 +70,9 @@ PAGE = {
     "page.js": ("page.js", "text/javascript"),
     "charts.js": ("charts.js", "text/javascript"),
     "links.js": ("links.js", "text/javascript"),
+    "dom.js": ("dom.js", "text/javascript"),
+    "store.js": ("store.js", "text/javascript"),
+    "store.css": ("store.css", "text/css"),
     "style.css": ("style.css", "text/css"),
     "uplot.js": ("uplot/uPlot.esm.js", "text/javascript"),
     "uplot.css": ("uplot/uPlot.min.css", "text/css"),
@@ -190,6 +195,7 @@ class Admin:
             Route("/status", self._guarded(self._status)),
             Route("/metrics", self._guarded(self._metrics)),
             Route("/watch", self._guarded(self._watch, members=self._is_member)),
+            Route("/store/{section}", self._guarded(self._store, calls.Read)),
             Route("/snapshot", self._guarded(self._snapshot, calls.Snapshot)),
             Route("/livez", self._guarded(self._livez, members=_is_any_known)),
             Route("/readyz", self._guarded(self._readyz, members=_is_any_known)),
@@ -206,7 +212,7 @@ class Admin:
             routes=[
                 Route("/livez", self._livez),
                 Route("/readyz", self._readyz),
-                Route("/metrics", self._metrics),
+                Route("/metrics", self._public_metrics),
             ]
         )
 
@@ -244,6 +250,13 @@ class Admin:
 
     async def _metrics(self, request: Request) -> Response:
         return metrics_response(self._participants, request)
+
+    async def _public_metrics(self, request: Request) -> Response:
+        """Return the metrics without queue names, which need the permission ``read``."""
+        return metrics_response(self._participants, request, queue_names=False)
+
+    async def _store(self, request: Request) -> Response:
+        return await listing_response(self._asked(request).participant, request)
 
     async def _status(self, request: Request) -> Response:
         found = []
@@ -343,7 +356,9 @@ async def _end(task: asyncio.Task[None]) -> None:
     await asyncio.wait({task})
 
 
-def metrics_response(participants: Sequence[Participant[Any]], request: Request) -> Response:
+def metrics_response(
+    participants: Sequence[Participant[Any]], request: Request, *, queue_names: bool = True
+) -> Response:
     """Return the metrics of participants, in the format that the request accepts."""
     try:
         from prometheus_client import CollectorRegistry
@@ -354,7 +369,7 @@ def metrics_response(participants: Sequence[Participant[Any]], request: Request)
         text = f"{error}: pip install 'clusterconsensus[prometheus]'\n"
         return PlainTextResponse(text, 501)
     registry = CollectorRegistry()
-    registry.register(ParticipantCollector(*participants))
+    registry.register(ParticipantCollector(*participants, queue_names=queue_names))
     encode, kind = choose_encoder(request.headers.get("accept", ""))
     return Response(encode(registry), media_type=kind)
 

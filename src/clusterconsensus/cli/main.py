@@ -25,6 +25,7 @@ from clusterconsensus.cli.parsers import (
     serve,
     simulate,
     snapshot,
+    store,
 )
 
 EXTRAS = {
@@ -57,7 +58,7 @@ def build_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action="version", version=f"clusterconsensus {__version__}")
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
-    for module in (demo, serve, kv, lock, cluster, snapshot, certs, simulate, explore):
+    for module in (demo, serve, kv, lock, store, cluster, snapshot, certs, simulate, explore):
         module.add_to(commands)
     return parser
 

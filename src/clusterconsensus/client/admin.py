@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack, aclosing
 from typing import Any, TypeVar
+from urllib.parse import urlencode
 
 import aiohttp
 import msgspec
@@ -103,6 +104,34 @@ class AdminClient:
                     raise NoResponseError(f"HTTP status {response.status}")
             except (aiohttp.ClientError, ConnectError, OSError, msgspec.MsgspecError) as error:
                 raise NoResponseError(reason_of(error)) from error
+
+        return await self._first(ask)
+
+    async def get(self, path: str, query: Mapping[str, object], kind: type[AnswerT]) -> AnswerT:
+        """Request JSON about the cluster from the first listener that can provide it.
+
+        Raises:
+            NotAppliedError: no listener provided it in time.
+            ConsensusError: a listener rejected the request.
+        """
+        target = f"{path}?{urlencode({**query, 'cluster': await self.cluster()})}"
+
+        async def ask(address: str) -> AnswerT:
+            try:
+                async with self._session.get(self._url(address, target)) as response:
+                    content = await response.read()
+                if response.status == 200:
+                    return msgspec.json.decode(content, type=kind)
+                if response.status == 404:
+                    raise NoResponseError(f"this member's version has no /{path}; upgrade it")
+                if response.content_type != "application/json":
+                    raise NoResponseError(f"HTTP status {response.status}")
+                refusal = calls.error(msgspec.json.decode(content, type=Failure))
+            except (aiohttp.ClientError, ConnectError, OSError, msgspec.MsgspecError) as error:
+                raise NoResponseError(reason_of(error)) from error
+            if isinstance(refusal, (DeniedError, SettingsError)):
+                raise refusal
+            raise NoResponseError(str(refusal))
 
         return await self._first(ask)
 

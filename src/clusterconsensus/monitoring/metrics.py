@@ -1,15 +1,14 @@
-"""Every metric, as one table: its name, its kind, what it means, and where in ``Status`` it is.
+"""The table of metrics: name, type, description, and how each value is read from a ``Status``.
 
-Names are patterned on those of etcd, because whoever watches clusters knows those: a member that
-follows nobody has ``server_has_leader`` 0, a slow disk shows in ``disk_journal_sync_duration``.
-Nothing here depends on a library for metrics.
+Names follow those of etcd, which operators already know, such as ``server_has_leader``. This module
+does not depend on a metrics library.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Literal
+from typing import Generic, Literal, TypeVar
 
 from clusterconsensus.consensus.types import Role, Standing
 from clusterconsensus.runtime.monitors.histograms import Distribution
@@ -17,43 +16,43 @@ from clusterconsensus.runtime.status import Status
 
 PREFIX = "clusterconsensus_"
 
+SourceT = TypeVar("SourceT")
 Kind = Literal["gauge", "counter", "histogram"]
 Value = float | Mapping[str, float] | Distribution | None
-"""One number; or several, by the value of the metric's own label; or a distribution; or None, where
-this participant has none."""
+"""A number, numbers by label value, a distribution, or None if the metric does not apply."""
 
 
 @dataclass(frozen=True)
-class Metric:
+class Metric(Generic[SourceT]):
     """One metric of a participant.
 
     Arguments:
-        name: Without the common prefix; a counter's ends in ``_total``.
-        kind: Whether it goes up and down, only up, or is a distribution.
-        meaning: One sentence.
-        read: Finds it in a status.
-        label: The name of its own label, beside ``cluster`` and ``member``.
+        name: The name without the common prefix. A counter's name ends in ``_total``.
+        kind: The Prometheus metric type.
+        meaning: The help text, which must be understandable on its own.
+        read: Returns the metric's value.
+        label: The name of a label in addition to ``cluster`` and ``member``.
     """
 
     name: str
     kind: Kind
     meaning: str
-    read: Callable[[Status], Value]
+    read: Callable[[SourceT], Value]
     label: str = ""
 
 
-METRICS: tuple[Metric, ...] = (
-    # -- who leads, as etcd_server_has_leader and its neighbours tell it
+METRICS: tuple[Metric[Status], ...] = (
+    # -- leadership, like etcd_server_has_leader and related metrics
     Metric(
         "server_running",
         "gauge",
-        "Whether the participant runs.",
+        "Whether this member is running.",
         lambda status: not status.stopped,
     ),
     Metric(
         "server_has_leader",
         "gauge",
-        "Whether a master is known here.",
+        "Whether this member knows the current master.",
         lambda status: status.master is not None,
     ),
     Metric(
@@ -65,130 +64,130 @@ METRICS: tuple[Metric, ...] = (
     Metric(
         "server_is_learner",
         "gauge",
-        "Whether this member follows without a vote.",
+        "Whether this member is a non-voting member.",
         lambda status: status.role is Role.LEARNER,
     ),
     Metric(
         "server_leader_changes_seen_total",
         "counter",
-        "How often the master changed.",
+        "Number of master changes that this member has seen.",
         lambda status: status.elections["masters_seen"],
     ),
     Metric(
         "server_leader_silent_seconds",
         "gauge",
-        "How long ago the master was heard; absent if it never was.",
+        "Time since this member's last contact with the master; absent before the first.",
         lambda status: status.master_seconds,
     ),
     Metric(
         "server_elections_total",
         "counter",
-        "How often this member stood for election.",
+        "Number of elections that this member has started.",
         lambda status: status.elections["stood"],
     ),
     Metric(
         "server_elections_won_total",
         "counter",
-        "How often it won and led.",
+        "Number of elections that this member has won.",
         lambda status: status.elections["won"],
     ),
     Metric(
         "server_ballot_instance",
         "gauge",
-        "The highest ballot promised; each election raises it.",
+        "Number of the highest ballot that this member has promised; each election raises it.",
         lambda status: status.promised.instance,
     ),
     Metric(
         "server_lease_held",
         "gauge",
-        "Whether a lease read is answered here at once.",
+        "Whether this member holds the master lease and can serve lease reads immediately.",
         lambda status: status.holds_lease,
     ),
-    # -- changes, as etcd_server_proposals_* tell them
+    # -- changes, like etcd_server_proposals_*
     Metric(
         "server_proposals_committed_total",
         "counter",
-        "The newest committed sequence.",
+        "Sequence number of the latest log entry that is known to be committed.",
         lambda status: status.commit_sequence,
     ),
     Metric(
         "server_proposals_applied_total",
         "counter",
-        "The newest sequence applied here.",
+        "Sequence number of the latest log entry that this member has applied.",
         lambda status: status.applied_sequence,
     ),
     Metric(
         "server_proposals_pending",
         "gauge",
-        "Changes that wait for an outcome.",
+        "Number of changes submitted at this member that are waiting for their result.",
         lambda status: status.pending_changes,
     ),
     Metric(
         "server_proposals_failed_total",
         "counter",
-        "Changes that ended without one.",
+        "Number of changes submitted at this member that failed or timed out without a result.",
         lambda status: status.failed_changes,
     ),
     Metric(
         "server_pending_bytes",
         "gauge",
-        "The size of those that wait.",
+        "Total size of the changes that are waiting for their result at this member.",
         lambda status: status.queues["submits_bytes"],
     ),
     Metric(
         "server_pending_reads",
         "gauge",
-        "Reads here that wait for proof.",
+        "Number of reads that are waiting for confirmation that this member is up to date.",
         lambda status: status.queues["reads"],
     ),
     Metric(
         "server_staged_bytes",
         "gauge",
-        "On a master: uncommitted entries.",
+        "Total size of the master's uncommitted log entries.",
         lambda status: status.queues["staged_bytes"],
     ),
     Metric(
         "server_sessions",
         "gauge",
-        "Sessions in the replicated table.",
+        "Number of client and member sessions in the replicated session table.",
         lambda status: status.sessions,
     ),
-    # -- how long things take
+    # -- latencies
     Metric(
         "server_submit_duration_seconds",
         "histogram",
-        "From a call to its outcome; one call of each turn of the event loop.",
+        "Time from submitting a change to its result, sampled once per event loop iteration.",
         lambda status: status.measures["submit_seconds"],
     ),
     Metric(
         "server_commit_duration_seconds",
         "histogram",
-        "On a master: from appending an entry to its commit.",
+        "Time from appending a log entry to committing it, measured on the master.",
         lambda status: status.measures["commit_seconds"],
     ),
     Metric(
         "server_apply_duration_seconds",
         "histogram",
-        "Each slice of applying entries.",
+        "Time spent applying log entries before yielding to the event loop.",
         lambda status: status.measures["apply_seconds"],
     ),
     Metric(
         "server_entry_changes",
         "histogram",
-        "Changes in each applied entry; the sum counts all changes.",
+        "Number of changes per applied log entry; the sum counts all applied changes.",
         lambda status: status.measures["entry_changes"],
     ),
     Metric(
         "server_event_loop_lag_seconds",
         "histogram",
-        "How late the event loop's timers are.",
+        "Delay with which the timers of this member's event loop fire.",
         lambda status: status.measures["lag_seconds"],
     ),
-    # -- the others
+    # -- membership and network
     Metric(
         "server_members",
         "gauge",
-        "Members in the configuration in force, by `standing`.",
+        "Number of members in the current configuration, by `standing`.",
         lambda status: {
             standing.value: sum(seat.standing is standing for seat in status.members)
             for standing in Standing
@@ -198,51 +197,51 @@ METRICS: tuple[Metric, ...] = (
     Metric(
         "server_follower_lag_entries",
         "gauge",
-        "On a master: entries that each `follower` lacks on its disk.",
+        "Number of log entries that each `follower` has yet to store, reported by the master.",
         lambda status: status.behind(),
         "follower",
     ),
     Metric(
         "server_follower_silent_seconds",
         "gauge",
-        "On a master: the age of the last answer of each `follower`.",
+        "Time since the last response of each `follower`, reported by the master.",
         lambda status: status.followers_seconds,
         "follower",
     ),
     Metric(
         "server_feature_level",
         "gauge",
-        "The lowest feature level of all members.",
+        "Highest feature level that all members support.",
         lambda status: status.feature_level,
     ),
     Metric(
         "network_connected_peers",
         "gauge",
-        "Connections to other members.",
+        "Number of other members that this member is connected to.",
         lambda status: status.transport.get("now_connected"),
     ),
     Metric(
         "network_queued_bytes",
         "gauge",
-        "Waiting to be sent to other members.",
+        "Bytes that are waiting to be sent to other members.",
         lambda status: status.transport.get("now_queued_bytes"),
     ),
     Metric(
         "network_sent_bytes_total",
         "counter",
-        "Sent to other members.",
+        "Bytes sent to other members.",
         lambda status: status.transport.get("bytes_sent"),
     ),
     Metric(
         "network_received_bytes_total",
         "counter",
-        "Received from other members.",
+        "Bytes received from other members.",
         lambda status: status.transport.get("bytes_received"),
     ),
     Metric(
         "network_dropped_messages_total",
         "counter",
-        "Messages that were not sent, by `reason`.",
+        "Number of outgoing messages that were dropped, by `reason`.",
         lambda status: {
             name.removeprefix("dropped_"): count
             for name, count in status.transport.items()
@@ -253,122 +252,149 @@ METRICS: tuple[Metric, ...] = (
     Metric(
         "network_refused_messages_total",
         "counter",
-        "Messages from no member or not for this one, by `reason`.",
+        "Number of incoming messages rejected for a wrong sender or recipient, by `reason`.",
         lambda status: status.dropped,
         "reason",
     ),
     Metric(
         "network_certificate_seconds",
         "gauge",
-        "How long the certificate for TLS is still valid; negative after its end.",
+        "Time until this member's TLS certificate expires; negative once it has expired.",
         lambda status: status.transport.get("now_certificate_seconds"),
     ),
-    # -- the disk, as etcd_disk_wal_fsync_duration_seconds tells it
+    # -- disk, like etcd_disk_wal_fsync_duration_seconds
     Metric(
         "disk_journal_sync_duration_seconds",
         "histogram",
-        "Each write to the journal with its sync.",
+        "Duration of a journal write, including its sync to disk.",
         lambda status: status.measures["sync_seconds"],
     ),
     Metric(
         "disk_journal_waiting_seconds",
         "gauge",
-        "The age of the oldest unfinished sync.",
+        "Age of the oldest journal write that is not yet synced to disk.",
         lambda status: status.sync_seconds,
     ),
     Metric(
         "disk_journal_written_bytes_total",
         "counter",
-        "Written to the journal.",
+        "Bytes written to the journal.",
         lambda status: status.journal["appended_bytes"],
     ),
     Metric(
         "disk_journal_size_bytes",
         "gauge",
-        "The journal's files.",
+        "Disk space allocated to the journal's files.",
         lambda status: status.journal["allocated_bytes"],
     ),
     Metric(
-        "disk_full", "gauge", "Whether a write waits for space.", lambda status: status.disk_full
+        "disk_full",
+        "gauge",
+        "Whether a write is blocked because the disk is full.",
+        lambda status: status.disk_full,
     ),
     Metric(
         "disk_out_of_files",
         "gauge",
-        "Whether a write waits because too many files are open.",
+        "Whether a write is blocked because the process has too many open files.",
         lambda status: status.out_of_files,
     ),
     Metric(
         "disk_damage",
         "gauge",
-        "Damage found since the start; see `status().damage`.",
+        "Number of data corruptions found since this member started; see `status().damage`.",
         lambda status: len(status.damage),
     ),
     Metric(
         "disk_snapshot_duration_seconds",
         "histogram",
-        "Each snapshot that was taken.",
+        "Time needed to take a snapshot.",
         lambda status: status.measures["snapshot_seconds"],
     ),
     Metric(
         "disk_snapshot_failed_total",
         "counter",
-        "Snapshots that could not be taken.",
+        "Number of failed attempts to take a snapshot.",
         lambda status: status.snapshots["failed"],
     ),
     Metric(
         "disk_snapshot_failing",
         "gauge",
-        "Whether no snapshot can be taken, so that the log grows.",
+        "Whether snapshots are currently failing, which lets the log grow.",
         lambda status: bool(status.snapshot_trouble),
     ),
     Metric(
         "disk_snapshot_size_bytes",
         "gauge",
-        "The newest snapshot.",
+        "Size of this member's latest snapshot.",
         lambda status: status.snapshots["newest_bytes"],
     ),
     Metric(
         "disk_snapshot_sequence",
         "gauge",
-        "The sequence that the newest snapshot covers.",
+        "Sequence number of the last log entry that the latest snapshot includes.",
         lambda status: status.snapshot_sequence,
     ),
-    # -- trouble
+    # -- data loss and divergence
     Metric(
         "server_recovering",
         "gauge",
-        "Whether this member gets back what it had lost, and does not lead.",
+        "Whether this member is recovering lost data from the others and cannot be master.",
         lambda status: status.recovering,
     ),
     Metric(
         "server_diverged",
         "gauge",
-        "Whether its state differs from the majority's: it serves nothing.",
+        "Whether this member has stopped serving because its state differs from the majority's.",
         lambda status: status.diverged,
     ),
     # -- the store; absent for other states
     Metric(
+        "store_keys",
+        "gauge",
+        "Number of keys in the store.",
+        lambda status: status.store.get("keys"),
+    ),
+    Metric(
+        "store_leases",
+        "gauge",
+        "Number of leases in the store.",
+        lambda status: status.store.get("leases"),
+    ),
+    Metric(
+        "store_revision",
+        "gauge",
+        "Current revision of the store; each change of keys raises it.",
+        lambda status: status.store.get("revision"),
+    ),
+    Metric(
+        "store_lock_contenders",
+        "gauge",
+        "Number of holders and waiters of all locks, read-write locks and semaphores.",
+        lambda status: status.store.get("lock_contenders"),
+    ),
+    Metric(
         "store_size_bytes",
         "gauge",
-        "The size of the keys, values and leases of a store.",
+        "Size of the store's current keys, values and leases.",
         lambda status: status.store.get("size_bytes"),
     ),
     Metric(
         "store_history_bytes",
         "gauge",
-        "The size of the history of a store.",
+        "Size of the store's history of earlier revisions.",
         lambda status: status.store.get("history_bytes"),
     ),
     Metric(
         "store_quota_bytes",
         "gauge",
-        "The size limit of a store.",
+        "Size limit of the store.",
         lambda status: status.store.get("quota_bytes"),
     ),
     Metric(
         "store_quota_used_percent",
         "gauge",
-        "The used share of the quota, by the data or the history, whichever is higher.",
+        "Share of the store's quota used by its data or its history, whichever is higher.",
         lambda status: status.store.get("quota_used_percent"),
     ),
 )

@@ -1,4 +1,4 @@
-"""The metrics of participants for a Prometheus registry of your choice.
+"""Exports the metrics of participants to a Prometheus registry.
 
 ::
 
@@ -7,8 +7,8 @@
 
     REGISTRY.register(ParticipantCollector(participant))
 
-Nothing registers itself, and nothing is measured twice: numbers are read when somebody scrapes.
-Needs ``pip install 'clusterconsensus[prometheus]'``.
+The collector does not register itself. It measures nothing: each scrape reads the participants' own
+counters. Needs ``pip install 'clusterconsensus[prometheus]'``.
 """
 
 from __future__ import annotations
@@ -29,9 +29,11 @@ from prometheus_client.registry import Collector
 
 from clusterconsensus.errors import ParticipantClosedError, WrongLoopError
 from clusterconsensus.monitoring import metrics
+from clusterconsensus.monitoring.queue_metrics import QUEUE_METRICS, Queues
 from clusterconsensus.participant import Participant
 from clusterconsensus.runtime.monitors.histograms import Distribution
 from clusterconsensus.runtime.status import Status
+from clusterconsensus.store.remote.service import inspector_of
 
 if TYPE_CHECKING:
     from clusterconsensus.sync import participant as blocking
@@ -49,20 +51,23 @@ _FAMILIES: dict[metrics.Kind, Callable[..., Metric]] = {
 
 
 class ParticipantCollector(Collector):
-    """Collects what ``metrics.METRICS`` lists, with the labels ``cluster`` and ``member``.
+    """A Prometheus collector for participants. Samples are labelled ``cluster`` and ``member``.
 
-    Must be made in the event loop in which the participants run, or anywhere for blocking ones; may
-    be registered and collected in any thread. One that was not started yet is left out.
+    Create it in the event loop of its participants, or anywhere if they are blocking. Any thread
+    may register and scrape it. Participants that have not started are omitted.
 
     Arguments:
-        participants: All that one registry is to tell of; a second collector in the same registry
-            is refused by it.
+        participants: All participants to report. A registry accepts only one such collector.
+        queue_names: Whether the names of a store's queues may appear as labels.
 
     Raises:
-        WrongLoopError: it is made in no event loop, and a participant runs in one.
+        WrongLoopError: no event loop is running, and a participant is async.
     """
 
-    def __init__(self, *participants: Participant[Any] | blocking.Participant[Any]) -> None:
+    def __init__(
+        self, *participants: Participant[Any] | blocking.Participant[Any], queue_names: bool = True
+    ) -> None:
+        self._queue_names = queue_names
         self._participants = participants
         self._loop: asyncio.AbstractEventLoop | None = None
         with contextlib.suppress(RuntimeError):
@@ -71,47 +76,58 @@ class ParticipantCollector(Collector):
             raise WrongLoopError("make the collector in the event loop in which participants run")
 
     def describe(self) -> Iterable[Metric]:
-        """The names alone, so that a registry can refuse what it has already."""
-        return [_family(metric) for metric in metrics.METRICS]
+        """Return the metrics without samples, so that a registry can detect duplicate names."""
+        return [*map(_family, metrics.METRICS), *map(_family, QUEUE_METRICS)]
 
     def collect(self) -> Iterable[Metric]:
-        """Everything as it is now.
+        """Yield the current value of each metric.
 
         Raises:
-            TimeoutError: the event loop did not answer in ``LOOP_TIMEOUT_SECONDS``: it is blocked,
-                or has ended.
+            TimeoutError: the event loop did not respond within ``LOOP_TIMEOUT_SECONDS``, because it
+                is blocked or has stopped.
         """
-        statuses = self._statuses()
-        for metric in metrics.METRICS:
-            family = _family(metric)
-            for status in statuses:
-                _add(family, [status.cluster, status.member.id], metric.read(status))
-            if family.samples:
-                yield family
+        readings = self._read_in_loop()
+        yield from _families(metrics.METRICS, [(status, status) for status, _ in readings])
+        yield from _families(QUEUE_METRICS, [each for each in readings if each[1] is not None])
 
-    def _statuses(self) -> list[Status]:
+    def _read_in_loop(self) -> list[tuple[Status, Queues | None]]:
         if self._loop is None:
             return self._read()
         try:
             if asyncio.get_running_loop() is self._loop:
                 return self._read()
         except RuntimeError:
-            pass  # a thread without a loop, as that of prometheus_client.start_http_server
-        found: Future[list[Status]] = Future()
+            pass  # a thread without a loop, such as that of prometheus_client.start_http_server
+        found: Future[list[tuple[Status, Queues | None]]] = Future()
         self._loop.call_soon_threadsafe(lambda: found.set_result(self._read()))
         return found.result(LOOP_TIMEOUT_SECONDS)
 
-    def _read(self) -> list[Status]:
-        statuses = []
+    def _read(self) -> list[tuple[Status, Queues | None]]:
+        readings = []
         for participant in self._participants:
             try:
-                statuses.append(participant.status())
+                status = participant.status()
             except ParticipantClosedError:
                 continue
-        return statuses
+            inspector = inspector_of(participant) if isinstance(participant, Participant) else None
+            queues = Queues.read(inspector, self._queue_names) if inspector else None
+            readings.append((status, queues))
+        return readings
 
 
-def _family(metric: metrics.Metric) -> Metric:
+def _families(
+    table: Iterable[metrics.Metric[Any]], sources: list[tuple[Status, Any]]
+) -> Iterable[Metric]:
+    """Yield each metric that has samples. ``sources`` has each member's status and data."""
+    for metric in table:
+        family = _family(metric)
+        for status, source in sources:
+            _add(family, [status.cluster, status.member.id], metric.read(source))
+        if family.samples:
+            yield family
+
+
+def _family(metric: metrics.Metric[Any]) -> Metric:
     labels = [*LABELS, metric.label] if metric.label else LABELS
     return _FAMILIES[metric.kind](metrics.PREFIX + metric.name, metric.meaning, labels=labels)
 

@@ -125,8 +125,9 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     """Why no snapshot can be taken, until one is: meanwhile the log grows."""
 
     store: dict[str, int] = {}
-    """For a store: ``size_bytes``, ``history_bytes`` and, once a quota applies, ``quota_bytes`` and
-    ``quota_used_percent``. Empty for other states."""
+    """For a store: ``keys``, ``leases``, ``revision``, ``lock_contenders``, ``size_bytes``,
+    ``history_bytes`` and, once a quota applies, ``quota_bytes`` and ``quota_used_percent``.
+    Empty for other states."""
 
     def behind(self) -> dict[str, int]:
         """On a master: how many entries each other member lacks on its disk, by id, as soon as it

@@ -34,6 +34,7 @@ from clusterconsensus.store.errors import (
     refusal,
 )
 from clusterconsensus.store.housekeeping import HistoryRetention, Housekeeping
+from clusterconsensus.store.inspection.inspector import Inspector
 from clusterconsensus.store.keys import Text, end_of
 from clusterconsensus.store.limits import LIMITS_LEVEL, MAX_INTEGER
 from clusterconsensus.store.operations import Announce, Change, Range, RangeResult, Result, SetQuota
@@ -83,7 +84,8 @@ class StoreOnParticipant(BaseStore):
         self.participant = participant
         self.state = state
         self._reads = ReadPacer(participant, state)
-        participant.client_access.service = StoreService(participant, state, self._reads)
+        inspector = Inspector(state, self.lease_seconds_left, self._wall_clock)
+        participant.client_access.service = StoreService(participant, state, self._reads, inspector)
         self._clock = clock
         self._housekeeping = Housekeeping(
             state,

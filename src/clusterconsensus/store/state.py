@@ -108,7 +108,16 @@ class StoreState:
 
     def _store_usage(self) -> dict[str, int]:
         """Return the figures of ``Status.store``."""
-        usage = {"size_bytes": self.size_bytes, "history_bytes": self.space.history_bytes}
+        keys = self.space.keys
+        locks = (b"lock", b"rwlock", b"semaphore")
+        usage = {
+            "size_bytes": self.size_bytes,
+            "history_bytes": self.space.history_bytes,
+            "keys": len(keys),
+            "leases": len(self.leases),
+            "revision": self.space.revision,
+            "lock_contenders": sum(keys.count(kind + b"/", kind + b"0") for kind in locks),
+        }
         if quota := self.quota_bytes:
             usage["quota_bytes"] = quota
             usage["quota_used_percent"] = max(

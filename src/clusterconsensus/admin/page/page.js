@@ -2,7 +2,9 @@
 // Whatever comes from there is put into the page as text, never as markup.
 
 import { Charts, Times, changesPerSecond, duration, number } from "./charts.js";
+import { byId, make, setText } from "./dom.js";
 import { SILENT_SECONDS, drawLinks } from "./links.js";
+import { drawStore } from "./store.js";
 
 const KEPT_NOTICES = 200;
 const STALE_SECONDS = 12;
@@ -13,13 +15,14 @@ const COLOURS = 9;
 const BEHIND = 1000;
 const SLOW_SECONDS = 0.1;
 
-const place = (id) => document.getElementById(id);
-const charts = new Charts(place("charts"));
+const charts = new Charts(byId("charts"));
 
 let members = new Map();
 let times = new Times();
 let notices = [];
 let source = null;
+/** The id of the member that serves this page. Its events come first in a stream. */
+let localId = null;
 let heardAt = Date.now();
 let isBroken = false;
 
@@ -54,13 +57,15 @@ const take = {
 
 function listen(cluster) {
   source?.close();
+  localId = null;
   source = new EventSource(cluster ? `watch?cluster=${encodeURIComponent(cluster)}` : "watch");
   for (const [name, put] of Object.entries(take)) {
     source.addEventListener(name, (event) => {
       heardAt = Date.now();
       isBroken = false;
       const data = JSON.parse(event.data);
-      tell(place("cluster"), data.cluster);
+      setText(byId("cluster"), data.cluster);
+      localId ??= data.member;
       const from = member(data.member);
       from.heardAt = heardAt;
       put(from, data);
@@ -83,18 +88,6 @@ function change(cluster) {
 }
 
 // -- what is shown
-
-/** Write only what is new: a screen reader is not told the same again. */
-function tell(where, text) {
-  if (where.textContent !== text) where.textContent = text;
-}
-
-function make(tag, text, name = "") {
-  const made = document.createElement(tag);
-  made.textContent = text;
-  made.className = name;
-  return made;
-}
 
 /** All members in the order of their ids, each with its seat and its colour; who has none and tells
  * nothing any more was removed. */
@@ -130,18 +123,18 @@ function drawHead(all, master, changes) {
   const leader = known?.master?.id;
   const level = leader ? (wrong[0]?.level ?? "good") : "error";
   const voters = all.filter(({ seat }) => seat?.standing === "voter").length;
-  place("headline").className = `headline ${known ? level : ""}`;
-  tell(place("verdict"), !known ? "Looking …" : leader ? VERDICTS[level] : "Nobody leads");
+  byId("headline").className = `headline ${known ? level : ""}`;
+  setText(byId("verdict"), !known ? "Looking …" : leader ? VERDICTS[level] : "Nobody leads");
   if (known) {
     const since = duration(known.master_unchanged_seconds);
     const who = leader ? `${leader} has led for ${since}` : `for ${since}`;
     const people = voters === 1 ? "1 voter" : `${voters} voters`;
-    tell(place("summary"), `${who} · ${people} · ${number(changes)} changes a second`);
+    setText(byId("summary"), `${who} · ${people} · ${number(changes)} changes a second`);
   }
-  document.title = `${level === "good" ? "" : "⚠ "}${place("cluster").textContent}: ${
-    place("verdict").textContent
+  document.title = `${level === "good" ? "" : "⚠ "}${byId("cluster").textContent}: ${
+    byId("verdict").textContent
   }`;
-  const list = place("findings");
+  const list = byId("findings");
   const texts = wrong.map(({ text }) => text).join("\n");
   if (list.dataset.texts !== texts) {
     list.dataset.texts = texts;
@@ -229,7 +222,7 @@ function speakers(ids, all) {
 
 function drawNotices(all) {
   const told = together();
-  const list = place("events");
+  const list = byId("events");
   const latest = `${notices[0]?.time} ${notices.length} ${all.length}`;
   if (list.dataset.latest === latest) return;
   list.dataset.latest = latest;
@@ -251,9 +244,10 @@ function draw() {
   const moments = times.latest(Number(document.forms.spans.span.value));
   drawHead(all, master, moments.length ? changesPerSecond(moments.at(-1)) : null);
   const links = master && { id: master.id, heard: master.status.followers_seconds };
-  tell(place("links-text"), drawLinks(place("links"), all, links));
-  place("members").replaceChildren(...all.map((one) => drawMember(one, master)));
+  setText(byId("links-text"), drawLinks(byId("links"), all, links));
+  byId("members").replaceChildren(...all.map((one) => drawMember(one, master)));
   charts.draw(moments, all);
+  if (localId) drawStore(members.get(localId)?.status);
   drawNotices(all);
   drawConnection();
 }
@@ -274,25 +268,25 @@ function drawConnection() {
   const stale = isBroken || Date.now() - heardAt > STALE_SECONDS * 1000;
   document.body.classList.toggle("stale", stale);
   if (!stale) {
-    tell(place("connection"), "live");
+    setText(byId("connection"), "live");
     return;
   }
-  place("headline").className = "headline";
-  tell(place("verdict"), "No connection to this member");
+  byId("headline").className = "headline";
+  setText(byId("verdict"), "No connection to this member");
   const since = new Date(heardAt).toLocaleTimeString("en-GB");
-  tell(place("connection"), `all of this is from ${since}`);
-  document.title = `⚠ ${place("cluster").textContent}: no connection`;
+  setText(byId("connection"), `all of this is from ${since}`);
+  document.title = `⚠ ${byId("cluster").textContent}: no connection`;
 }
 
 async function choose() {
   const found = await (await fetch("status")).json();
   const names = found.map(({ cluster }) => cluster);
-  place("choice").hidden = names.length < 2;
-  place("clusters").replaceChildren(...names.map((name) => make("option", name)));
+  byId("choice").hidden = names.length < 2;
+  byId("clusters").replaceChildren(...names.map((name) => make("option", name)));
 }
 
-place("clusters").addEventListener("change", (event) => change(event.target.value));
-place("spans").addEventListener("change", draw);
+byId("clusters").addEventListener("change", (event) => change(event.target.value));
+byId("spans").addEventListener("change", draw);
 addEventListener("resize", drawSoon);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", drawSoon);
 setInterval(drawConnection, 1000);

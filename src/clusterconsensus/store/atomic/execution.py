@@ -103,7 +103,7 @@ def enqueue(draft: Draft, change: Enqueue) -> Position:
         _use_lease(draft, change.lease, change.ttl)
         draft.put(key, change.value, change.lease)
         if change.owner and prefix != layout.OWNERS:
-            record = msgspec.json.encode(layout.OwnerRecord(change.owner, draft.time))
+            record = msgspec.json.encode(layout.OwnerRecord(change.owner, draft.time, change.limit))
             draft.put(layout.owner_key(change.lease), record, change.lease)
     return Position(draft.revision, token, blockers, horizon, draft.time, existing is None)
 

@@ -10,6 +10,7 @@ import re
 import zlib
 from collections.abc import Iterable
 from itertools import islice
+from typing import Annotated
 
 import msgspec
 
@@ -61,12 +62,22 @@ def blockers_among(conflicting: Iterable[KeyValue], limit: int) -> tuple[tuple[b
     return tuple(kv.key for kv in nearest[:MAX_BLOCKERS]), nearest[0].create_revision
 
 
-class OwnerRecord(msgspec.Struct, frozen=True):
+class OwnerRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """The JSON value of ``.owners/<lease>``: the process that holds or awaits a lock."""
 
     owner: str
     since: float
     """When it began to hold, or else to wait, by the replicated clock."""
+    limit: Annotated[int, msgspec.Meta(ge=1)] = 1
+    """The number of holders that its semaphore admits."""
+
+
+def parse_owner(kv: KeyValue | None) -> OwnerRecord | None:
+    """Decode an owner record; return None if it is missing or malformed."""
+    try:
+        return msgspec.json.decode(kv.value, type=OwnerRecord) if kv else None
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None
 
 
 def owner_key(lease: int) -> bytes:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-
 import msgspec
 
 from clusterconsensus.store.arguments import positive_count
-from clusterconsensus.store.atomic.layout import READER, OwnerRecord, owner_key
+from clusterconsensus.store.atomic.layout import READER, owner_key, parse_owner
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.operations import Range, RangeResult
 from clusterconsensus.store.recipes.wait_queue import read_queue
@@ -59,8 +57,5 @@ async def describe_queue(
 
 
 def _parse(found: RangeResult) -> tuple[str, float | None]:
-    for kv in found.kvs:
-        with contextlib.suppress(msgspec.DecodeError, UnicodeError, RecursionError):
-            record = msgspec.json.decode(kv.value, type=OwnerRecord)
-            return record.owner, record.since
-    return "", None
+    record = parse_owner(found.kvs[0] if found.kvs else None)
+    return (record.owner, record.since) if record else ("", None)

@@ -149,7 +149,9 @@ class BaseLock:
         waited = store.now() - began
 
         async def record_acquisition() -> None:
-            record = msgspec.json.encode(OwnerRecord(waiter.owner, position.time + waited))
+            record = msgspec.json.encode(
+                OwnerRecord(waiter.owner, position.time + waited, waiter.limit)
+            )
             with contextlib.suppress(ConsensusError):  # the record is only informative
                 await store.put(owner_key(lease.id), record, lease=lease)
 

@@ -20,6 +20,7 @@ from clusterconsensus.errors import ApplyError, InvalidChangeError, OverloadedEr
 from clusterconsensus.participant import Participant
 from clusterconsensus.store.codec import to_change
 from clusterconsensus.store.errors import StoreError, TooManyOperationsError
+from clusterconsensus.store.inspection.inspector import Inspector
 from clusterconsensus.store.limits import MAX_TOTAL_OPERATIONS
 from clusterconsensus.store.operations import Change, RangeResult, Transaction, TransactionResult
 from clusterconsensus.store.pacing import ReadPacer
@@ -43,7 +44,14 @@ SMALL_ENTRIES = 1_000
 class StoreService:
     """Implements ``StateService`` for a store."""
 
-    def __init__(self, participant: Participant[Any], state: StoreState, reads: ReadPacer) -> None:
+    def __init__(
+        self,
+        participant: Participant[Any],
+        state: StoreState,
+        reads: ReadPacer,
+        inspector: Inspector,
+    ) -> None:
+        self.inspector = inspector
         self._reads = reads
         self._unsent_entries = 0
         self._access = participant.client_access
@@ -138,6 +146,12 @@ class StoreService:
 
     def _on_freed(self, entries: int) -> None:
         self._unsent_entries -= entries
+
+
+def inspector_of(participant: Participant[Any]) -> Inspector | None:
+    """Return the inspector of the participant's store, or None if it does not run a store."""
+    service = participant.client_access.service
+    return service.inspector if isinstance(service, StoreService) else None
 
 
 def _entries_in(result: object) -> int:

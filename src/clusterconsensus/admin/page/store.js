@@ -1,0 +1,239 @@
+// The store section: its size, and paginated listings of locks, leaders, queues, schedules and leases.
+
+import { duration, number } from "./charts.js";
+import { byId, make, patch, setText } from "./dom.js";
+
+const ROWS = 10;
+const REFRESH_MS = 2000;
+const TIMEOUT_MS = 15000;
+/** A slow listing pauses this many times as long as it took, which limits the member's load. */
+const PAUSE_FACTOR = 20;
+const MAX_PAUSE_MS = 30000;
+/** Each page of leases examines all lease ids, so with more leases the listing starts collapsed. */
+const MANY_LEASES = 10000;
+const OVERDUE_SECONDS = 5;
+const QUOTA_WARNING_PERCENT = 80;
+const KINDS = { rwlock: "read-write lock", semaphore: "semaphore" };
+
+function size(bytes) {
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(1, bytes)) / 10));
+  return power ? `${(bytes / 1024 ** power).toFixed(1)} ${" KMGT"[power]}iB` : `${bytes} B`;
+}
+
+/** Return a line of text, followed by a note in small print. */
+function line(text, note = "", classes = "") {
+  const element = make("div", text, classes);
+  if (note) element.append(" ", make("small", note));
+  return element;
+}
+
+const omitted = (count) => (count ? [line("", `and ${number(count)} more`)] : []);
+
+function holders(row) {
+  const lines = row.holders.map(({ owner, value, token }) =>
+    line(owner || "unknown", `${value ? `${value} · ` : ""}token\u00a0${token}`),
+  );
+  return [...lines, ...omitted(row.holder_count - lines.length)];
+}
+
+const ages = (row) => row.holders.map((holder) => line(duration(holder.age_seconds)));
+
+function waiters({ waiter_count: count, waiters: [first] }) {
+  return line(number(count), first?.owner && `next: ${first.owner}`);
+}
+
+function lastRun({ state, started }, now) {
+  const isBad = ["failed", "interrupted", "invalid"].includes(state);
+  const note = started && `started ${duration(Math.max(0, now - started))} ago`;
+  return line(state === "new" ? "none yet" : state, note, isBad ? "bad" : "");
+}
+
+function nextRun({ next, state }, now) {
+  if (next === null) return "–";
+  if (next > now) return `in ${duration(next - now)}`;
+  if (now - next < OVERDUE_SECONDS) return "now";
+  return line(`overdue by ${duration(now - next)}`, "", state === "running" ? "" : "bad");
+}
+
+const leaseKeys = (row) => [
+  ...row.keys.map((key) => line(key)),
+  ...omitted(row.key_count - row.keys.length),
+];
+
+/** A column is a heading, a function that returns a cell's content, and optionally a CSS class. */
+const SECTIONS = {
+  locks: {
+    title: "Locks",
+    empty: "No lock is held.",
+    command: "break-lock NAME",
+    columns: [
+      ["Name", (row) => line(row.name, KINDS[row.kind])],
+      ["Holder", holders, "wide"],
+      ["Held for", ages, "number"],
+      ["Waiters", waiters],
+    ],
+  },
+  leaders: {
+    title: "Leaders",
+    empty: "No election has a leader.",
+    columns: [
+      ["Election", (row) => row.name],
+      ["Leader", holders, "wide"],
+      ["Leading for", ages, "number"],
+      ["Waiters", waiters],
+    ],
+  },
+  queues: {
+    title: "Queues",
+    empty: "All queues are empty.",
+    command: "requeue NAME",
+    columns: [
+      ["Name", (row) => row.name],
+      ["Ready", (row) => number(row.ready), "number"],
+      ["Taken", (row) => number(row.taken), "number"],
+      ["Delayed", (row) => number(row.delayed), "number"],
+      ["Dead letters", (row) => line(number(row.dead), "", row.dead ? "bad" : ""), "number"],
+    ],
+  },
+  schedules: {
+    title: "Schedules",
+    empty: "There are no schedules.",
+    columns: [
+      ["Name", (row) => line(row.name, row.rule)],
+      ["Last run", lastRun, "wide"],
+      ["Runner", (row) => row.owner || "–"],
+      ["Next run", nextRun, "number"],
+    ],
+  },
+  leases: {
+    title: "Leases",
+    empty: "There are no leases.",
+    columns: [
+      ["Id", (row) => make("code", row.id)],
+      ["Owner", (row) => row.owner || "–"],
+      ["Time left", (row) => line(duration(row.seconds_left), `of ${duration(row.ttl)}`), "number"],
+      ["Keys", leaseKeys, "wide"],
+    ],
+  },
+};
+
+/** A card that shows one page of a listing, and refreshes it while the card is open. */
+class Listing {
+  constructor(name, cluster, isOpen) {
+    Object.assign(this, SECTIONS[name], { name, cluster, cursors: [], next: "" });
+    this.card = byId("listing").content.firstElementChild.cloneNode(true);
+    Object.assign(this.card, { id: name, open: isOpen });
+    this.part("summary").textContent = this.title;
+    if (this.command) this.part("code").textContent = `clusterconsensus store ${this.command}`;
+    for (const [heading, , classes] of this.columns) {
+      this.part("thead tr").append(Object.assign(make("th", heading, classes), { scope: "col" }));
+    }
+    this.part(".previous").addEventListener("click", () => this.go(this.cursors.slice(0, -1)));
+    this.part(".next").addEventListener("click", () => {
+      if (this.next) this.go([...this.cursors, this.next]);
+    });
+    this.card.addEventListener("toggle", () => this.refresh()); // also fires if it starts open
+  }
+
+  part(selector) {
+    return this.card.querySelector(selector);
+  }
+
+  /** Show the page that these cursors lead to; none for the first page. */
+  go(cursors) {
+    Object.assign(this, { cursors, next: "" });
+    this.refresh();
+  }
+
+  async refresh() {
+    clearTimeout(this.timer);
+    if (!this.card.open || !this.card.isConnected || document.hidden) return;
+    const began = performance.now();
+    const query = new URLSearchParams({
+      cluster: this.cluster,
+      consistency: "local",
+      limit: ROWS,
+      cursor: this.cursors.at(-1) ?? "",
+      prefix: this.name === "leases" ? "" : byId("prefix").value,
+    });
+    this.latest = query;
+    let page;
+    try {
+      const signal = AbortSignal.timeout(TIMEOUT_MS);
+      page = await (await fetch(`store/${this.name}?${query}`, { signal })).json();
+    } catch (error) {
+      page = { detail: error.message };
+    }
+    if (this.latest !== query) return;
+    this.card.classList.toggle("failed", !page.rows);
+    if (page.rows) this.draw(page, query.get("prefix"));
+    else setText(this.part(".message"), `Failed to load: ${page.detail}`);
+    const pause = Math.min(MAX_PAUSE_MS, PAUSE_FACTOR * (performance.now() - began));
+    this.timer = setTimeout(() => this.refresh(), Math.max(REFRESH_MS, pause));
+  }
+
+  draw({ rows, next, time }, prefix) {
+    this.next = next;
+    const isPaged = Boolean(next || this.cursors.length);
+    const empty = isPaged ? "This page is empty." : prefix ? "No name matches." : this.empty;
+    setText(this.part(".message"), rows.length ? "" : empty);
+    patch(this.part("tbody"), rows.map((row) => this.drawRow(row, time)));
+    this.part("table").hidden = !rows.length;
+    this.part("footer").hidden = !isPaged && !(rows.length && this.command);
+    this.part(".pager").hidden = !isPaged;
+    setText(this.part(".pager span"), `Page ${this.cursors.length + 1}`);
+    this.part(".previous").disabled = !this.cursors.length;
+    this.part(".next").disabled = !next;
+  }
+
+  drawRow(row, time) {
+    const element = Object.assign(make("tr"), { role: "row" });
+    this.columns.forEach(([heading, content, classes], index) => {
+      const cell = make(index ? "td" : "th", "", classes);
+      cell.role = index ? "cell" : "rowheader";
+      cell.dataset.head = heading;
+      cell.append(...[content(row, time)].flat());
+      element.append(cell);
+    });
+    return element;
+  }
+}
+
+let listings = [];
+
+function drawUsage(usage) {
+  const percent = usage.quota_used_percent;
+  const quota = usage.quota_bytes ? `${percent} % of ${size(usage.quota_bytes)}` : "none";
+  setText(byId("store-quota"), quota);
+  byId("store-quota").className = percent > QUOTA_WARNING_PERCENT ? "bad" : "";
+  Object.assign(byId("store-meter"), { value: percent ?? 0, hidden: !usage.quota_bytes });
+  setText(byId("store-size"), size(usage.size_bytes));
+  setText(byId("store-history"), size(usage.history_bytes));
+  setText(byId("store-keys"), number(usage.keys));
+  setText(byId("store-leases"), number(usage.leases));
+}
+
+/** Update the section from the status of the member that serves the page; hide it for other states. */
+export function drawStore(status) {
+  const usage = status?.store;
+  const cluster = usage?.size_bytes === undefined ? undefined : status.cluster;
+  byId("store").hidden = !cluster;
+  if (cluster !== listings[0]?.cluster) {
+    listings = Object.keys(cluster ? SECTIONS : {}).map(
+      (name) => new Listing(name, cluster, name !== "leases" || usage.leases <= MANY_LEASES),
+    );
+    byId("listings").replaceChildren(...listings.map(({ card }) => card));
+  }
+  if (!cluster) return;
+  drawUsage(usage);
+  const warning = status.master ? "" : " It has no master, so this may be out of date.";
+  setText(byId("store-source"), `As seen by member ${status.member.id}.${warning}`);
+  byId("store-source").classList.toggle("bad", !status.master);
+}
+
+byId("prefix").addEventListener("input", () => {
+  for (const listing of listings) if (listing.name !== "leases") listing.go([]);
+});
+document.addEventListener("visibilitychange", () => {
+  for (const listing of listings) listing.refresh();
+});

@@ -1,0 +1,57 @@
+"""The route ``/store/<section>``: one page of a store's locks, queues and so on, as JSON."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+from urllib.parse import parse_qsl
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+
+from clusterconsensus.errors import SettingsError
+from clusterconsensus.participant import Participant
+from clusterconsensus.store.remote.service import inspector_of
+
+HEADERS = {
+    "Cache-Control": "no-store",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+}
+
+
+class _Query(msgspec.Struct, forbid_unknown_fields=True):
+    """The query parameters. They are decoded as Latin-1, because names may be any bytes."""
+
+    cluster: str = ""
+    prefix: str = ""
+    queue: str = ""
+    cursor: str = ""
+    limit: int = 100
+    consistency: Literal["linearizable", "local"] = "linearizable"
+
+
+async def listing_response(participant: Participant[Any], request: Request) -> Response:
+    """Return the requested page.
+
+    Raises:
+        SettingsError: a parameter is invalid, or the participant does not run a store.
+        ConsensusError: the member cannot serve a read of the requested consistency.
+    """
+    inspector = inspector_of(participant)
+    if inspector is None:
+        raise SettingsError(f"cluster {participant.cluster!r} is not a store")
+    given = parse_qsl(request.scope["query_string"].decode("latin-1"), encoding="latin-1")
+    try:
+        query = msgspec.convert(dict(given), _Query, strict=False)
+    except msgspec.ValidationError as error:
+        raise SettingsError(f"invalid query parameter: {error!s:.200}") from None
+    await participant.read(lambda _: None, consistency=query.consistency)
+    page = await inspector.page(
+        request.path_params["section"],
+        prefix=query.prefix.encode("latin-1"),
+        queue=query.queue.encode("latin-1"),
+        cursor=query.cursor,
+        limit=query.limit,
+    )
+    return Response(msgspec.json.encode(page), headers=HEADERS, media_type="application/json")

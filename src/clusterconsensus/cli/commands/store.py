@@ -1,0 +1,118 @@
+"""``clusterconsensus store``: list locks, queues and schedules, and repair them."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from typing import Any
+
+from clusterconsensus.cli.connection import run_with_admin, run_with_store
+from clusterconsensus.cli.output import print_json
+from clusterconsensus.cli.store_tables import SECTIONS, listing_table, usage_line
+from clusterconsensus.cli.tables import plain_text, table_console
+from clusterconsensus.client.admin import AdminClient
+from clusterconsensus.errors import NotAppliedError, SettingsError
+from clusterconsensus.printable import printable
+from clusterconsensus.store.client import StoreClient
+from clusterconsensus.store.inspection.breaking import break_lock
+from clusterconsensus.store.inspection.rows import Listing, display
+
+NOTHING_TO_DO = 1
+
+OVERVIEW = ("locks", "leaders", "queues", "schedules", "leases")
+
+
+def run(options: argparse.Namespace) -> int:
+    """Run the command and return its exit status."""
+    match options.action:
+        case "break-lock":
+            return run_with_store(options, lambda store: _break(store, options))
+        case "requeue":
+            return run_with_store(options, lambda store: _requeue(store, options))
+        case "overview":
+            return run_with_admin(options, lambda admin: _overview(admin, options))
+        case _:
+            return run_with_admin(options, lambda admin: _list(admin, options))
+
+
+async def _fetch(admin: AdminClient, section: str, options: argparse.Namespace) -> Listing[Any]:
+    given = vars(options)
+    query = {
+        name: given[name] for name in ("prefix", "queue", "cursor", "limit") if given.get(name)
+    }
+    if options.local:
+        query["consistency"] = "local"
+    await admin.cluster()
+    try:
+        return await admin.get(f"store/{section}", query, SECTIONS[section].listing)
+    except NotAppliedError as error:
+        if options.local:
+            raise
+        raise NotAppliedError(f"{error}; without a majority, use --local") from None
+
+
+def _print_rows(section: str, page: Listing[Any]) -> None:
+    if page.rows:
+        console = table_console()
+        if not console.is_terminal:
+            console.width = 10_000  # one line per row, for grep
+        console.print(listing_table(section, page))
+    else:
+        print(f"no {section.replace('-', ' ')}{' on this page' if page.next else ''}")
+
+
+async def _list(admin: AdminClient, options: argparse.Namespace) -> int:
+    page = await _fetch(admin, options.action, options)
+    if options.json:
+        print_json(rows=page.rows, next=page.next, time=page.time)
+    else:
+        _print_rows(options.action, page)
+        if page.next:
+            print(f"more rows: repeat with --cursor {printable(page.next, 1000)}", file=sys.stderr)
+    return 0
+
+
+async def _overview(admin: AdminClient, options: argparse.Namespace) -> int:
+    pages = {section: await _fetch(admin, section, options) for section in OVERVIEW}
+    last = pages[OVERVIEW[-1]]
+    if options.json:
+        listings = {name: {"rows": page.rows, "next": page.next} for name, page in pages.items()}
+        print_json(usage=last.usage, time=last.time, **listings)
+        return 0
+    table_console().print(plain_text(f"{await admin.cluster()}: {usage_line(last.usage)}", "bold"))
+    for section, page in pages.items():
+        print()
+        _print_rows(section, page)
+        if page.next:
+            print(f"more rows: run 'store {section}'")
+    return 0
+
+
+async def _break(store: StoreClient, options: argparse.Namespace) -> int:
+    removed = await break_lock(store, options.kind, options.name, options.token)
+    owner, token = removed or (None, None)
+    label = f"{options.kind} '{display(options.name)}'"
+    if options.json:
+        print_json(broken=removed is not None, owner=owner, token=token and str(token))
+    elif removed:
+        print(f"broke {label}, which {owner or 'an unknown process'} held with token {token}")
+    else:
+        detail = f" with token {options.token}" if options.token else ", or was just released"
+        print(f"clusterconsensus: {label} is not held{detail}", file=sys.stderr)
+    return 0 if removed else NOTHING_TO_DO
+
+
+async def _requeue(store: StoreClient, options: argparse.Namespace) -> int:
+    try:
+        queue = store.queue(options.queue)
+    except ValueError as error:
+        raise SettingsError(str(error)) from None
+    count = await queue.revive()
+    label = f"queue '{display(options.queue)}'"
+    if options.json:
+        print_json(requeued=count)
+    elif count:
+        print(f"requeued {count} dead letter{'' if count == 1 else 's'} of {label}")
+    else:
+        print(f"clusterconsensus: {label} has no dead letters", file=sys.stderr)
+    return 0 if count else NOTHING_TO_DO

@@ -1,0 +1,94 @@
+"""Options of ``store``."""
+
+from __future__ import annotations
+
+import argparse
+import os
+
+from clusterconsensus.cli.parsers import values
+from clusterconsensus.cli.parsers.common import Commands, add_actions, add_command, add_json
+from clusterconsensus.cli.parsers.connection import add_connection
+
+STATUSES = (
+    "Exit status: 0 success; 1 nothing to break or requeue; 2 invalid options; 3 the cluster is "
+    "unavailable, try again later; 4 request rejected; 5 outcome unknown: the change may still be "
+    "applied."
+)
+
+LISTINGS = {
+    "overview": "show the store's size and the first rows of each listing",
+    "locks": "list locks and semaphores with their holders and waiters",
+    "leaders": "list elections with their leaders",
+    "queues": "list queues with their depth and number of dead letters",
+    "dead-letters": "list the dead letters of a queue",
+    "schedules": "list schedules with their latest and next runs",
+    "leases": "list leases with their remaining time and keys",
+}
+
+
+def add_to(commands: Commands) -> None:
+    """Add ``store`` and its actions."""
+    summary = "list locks, queues and schedules; break a lock; requeue dead letters"
+    actions = add_actions(add_command(commands, "store", summary, epilog=STATUSES))
+
+    def add(action: str, summary: str, description: str = "") -> argparse.ArgumentParser:
+        parser = add_command(actions, action, summary, description, STATUSES)
+        add_connection(parser)
+        add_json(parser)
+        return parser
+
+    for action, summary in LISTINGS.items():
+        _add_listing_options(add(action, summary), action)
+
+    parser = add(
+        "break-lock",
+        "take a lock from its holder",
+        "Take a lock from its holder. The next waiter acquires it at once, possibly before the "
+        "old holder has stopped its work.",
+    )
+    parser.add_argument("name", type=os.fsencode, metavar="NAME", help="name of the lock")
+    parser.add_argument(
+        "--kind",
+        choices=("lock", "rwlock", "semaphore", "election", "schedule"),
+        default="lock",
+        help="kind of lock (default lock); 'election' removes a leader, 'schedule' a running job",
+    )
+    parser.add_argument(
+        "--token",
+        type=values.whole_number(1, 2**63 - 1),
+        metavar="N",
+        help="remove only the holder with this fencing token; required if there are several",
+    )
+    _add_queue(add("requeue", "put all dead letters of a queue back into it"))
+
+
+def _add_queue(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("queue", type=os.fsencode, metavar="QUEUE", help="name of the queue")
+
+
+def _add_listing_options(parser: argparse.ArgumentParser, action: str) -> None:
+    if action == "dead-letters":
+        _add_queue(parser)
+    elif action not in ("overview", "leases"):
+        parser.add_argument(
+            "--prefix",
+            type=os.fsencode,
+            metavar="TEXT",
+            help="list only names that begin with TEXT",
+        )
+    parser.add_argument(
+        "--limit",
+        type=values.whole_number(1, 1000),
+        default=10 if action == "overview" else 100,
+        metavar="N",
+        help="maximum number of rows in a listing (default %(default)s, at most 1000)",
+    )
+    if action != "overview":
+        parser.add_argument(
+            "--cursor", help="continue at the cursor that the previous page printed"
+        )
+    parser.add_argument(
+        "--local",
+        action="store_true",
+        help="show one member's copy, which may be stale; works without a majority",
+    )

@@ -1,0 +1,77 @@
+"""Metrics of a store's work queues, with a bounded number of label values and a bounded cost."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+
+from clusterconsensus.monitoring.metrics import Metric
+from clusterconsensus.store.inspection.inspector import Inspector
+from clusterconsensus.store.inspection.rows import QueueRow
+
+MAX_NAMED = 50
+"""Queues that get their own label value. The remaining ones are summed under ``OTHER``."""
+
+MAX_SCANNED = 500
+"""Queues that one scrape examines."""
+
+OTHER = "(other)"
+
+
+@dataclass(frozen=True)
+class Queues:
+    """The queues that one scrape found, of which the first ``named`` are labelled by name."""
+
+    rows: list[QueueRow]
+    is_truncated: bool
+    named: int
+
+    @classmethod
+    def read(cls, inspector: Inspector, with_names: bool) -> Queues:
+        """Scan the queues. Call this in the member's event loop."""
+        return cls(*inspector.first_queues(MAX_SCANNED), MAX_NAMED if with_names else 0)
+
+    def by_label(self, field: str) -> dict[str, int]:
+        """Sum one field of the rows by label value."""
+        sums = Counter({OTHER: 0})
+        for index, row in enumerate(self.rows):
+            sums[row.name if index < self.named else OTHER] += getattr(row, field)
+        return sums
+
+
+QUEUE_METRICS: tuple[Metric[Queues], ...] = (
+    Metric(
+        "store_queue_ready_entries",
+        "gauge",
+        "Number of entries that are waiting for a consumer, by `queue`.",
+        lambda queues: queues.by_label("ready"),
+        "queue",
+    ),
+    Metric(
+        "store_queue_taken_entries",
+        "gauge",
+        "Number of entries that consumers are processing, by `queue`.",
+        lambda queues: queues.by_label("taken"),
+        "queue",
+    ),
+    Metric(
+        "store_queue_delayed_entries",
+        "gauge",
+        "Number of entries whose delay or retry backoff has not ended, by `queue`.",
+        lambda queues: queues.by_label("delayed"),
+        "queue",
+    ),
+    Metric(
+        "store_queue_dead_letters",
+        "gauge",
+        "Number of entries that have used up their tries, by `queue`.",
+        lambda queues: queues.by_label("dead"),
+        "queue",
+    ),
+    Metric(
+        "store_queues_truncated",
+        "gauge",
+        "Whether the store has too many queues for the queue metrics to include them all.",
+        lambda queues: queues.is_truncated,
+    ),
+)

@@ -1,0 +1,167 @@
+"""An embedded store, seen through the admin listener, the ``store`` command and the page."""
+
+import asyncio
+import json
+import os
+from contextlib import asynccontextmanager, closing
+
+import pytest
+
+from clusterconsensus.admin import Admin
+from clusterconsensus.cli import main as cli
+from clusterconsensus.store import LeaseLostError, Store
+from tests.admin.browser import browser
+from tests.admin.test_listener import get
+from tests.admin.test_page import CUT_OFF, needs_browser, until_shown
+from tests.participant.helpers import PATIENCE, Ports, run
+
+MARKUP = "<img src=x>[red]\x1b[2J\u202e"
+ESCAPED = "<img src=x>[red]\\x1b[2J\\u202e"
+
+
+@asynccontextmanager
+async def serving(directory, shared=False):
+    """Yield a store with one dead letter, and its admin and probe addresses."""
+    with closing(Ports()) as ports:
+        address, probes = ports.take(), ports.take()
+        options = {"members": {"a": ports.take()}, "directory": directory / "a"}
+
+        def admin(member):
+            return Admin(member, address=address, probe_address=probes)
+
+        if shared:
+            async with Store("a", shared=True, beside=admin, **options) as store:
+                yield await with_dead_letter(store), address, probes
+        else:
+            async with Store("a", **options) as store, admin(store):
+                yield await with_dead_letter(store), address, probes
+
+
+async def with_dead_letter(store):
+    queue = store.queue("mail", max_tries=1)
+    await queue.put(MARKUP)
+    await queue.put("fine")
+    with pytest.raises(KeyError):
+        async with queue.take():
+            raise KeyError
+    async with queue.take():
+        return store
+
+
+async def command(address, *arguments):
+    return await asyncio.to_thread(cli, ["store", *arguments, "--address", address])
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_commands_list_break_and_requeue(tmp_path, capsys, shared):
+    async def main():
+        async with serving(tmp_path, shared) as (store, address, _):
+            lock = store.lock(MARKUP)
+            await lock.acquire()
+            await store.lock(b"\xff +&%41").acquire()
+            assert await command(address, "overview") == 0
+            out = capsys.readouterr().out
+            for text in (ESCAPED, f":{os.getpid()}", "mail", "2.0 GiB quota", "no leaders"):
+                assert text in out
+            assert "\x1b" not in out
+
+            assert await command(address, "locks", "--limit", "1") == 0
+            cursor = capsys.readouterr().err.split()[-1]
+            for option in (("--cursor", cursor), ("--prefix", "\udcff +&%4")):
+                assert await command(address, "locks", "--json", *option) == 0
+                [row] = json.loads(capsys.readouterr().out)["rows"]
+                assert row["name"] == "\\xff +&%41"
+            assert await command(address, "locks", "--cursor", "nonsense") == 2
+
+            assert await command(address, "break-lock", MARKUP) == 0
+            assert f"{ESCAPED}', which {store._owner_name()} held" in capsys.readouterr().out
+            with pytest.raises(LeaseLostError):
+                async with lock.holding():
+                    await asyncio.Event().wait()
+            assert await command(address, "break-lock", MARKUP) == 1
+
+            assert await command(address, "dead-letters", "mail") == 0
+            assert ESCAPED in capsys.readouterr().out
+            assert await command(address, "requeue", "mail") == 0
+            assert await store.queue("mail").size() == 1
+            assert await command(address, "requeue", "mail") == 1
+            assert await command(address, "requeue", "mail/dead") == 2
+
+    run(main())
+
+
+def test_only_a_local_listing_works_without_a_majority(tmp_path, capsys):
+    async def main(members):
+        a, b = (Store(name, members=members, directory=tmp_path / name) for name in members)
+        async with a, Admin(a, address="127.0.0.1:0") as admin:
+            async with b:
+                await a.queue("mail").put("x")
+                assert await a.queue("mail").size() == 1
+            assert await command(admin.address, "queues", "--cluster=store", "--timeout=0.2") == 3
+            assert "--local" in capsys.readouterr().err
+            assert await command(admin.address, "queues", "--local") == 0
+            assert "mail" in capsys.readouterr().out
+
+    with closing(Ports()) as ports:
+        run(main({name: ports.take() for name in "ab"}))
+
+
+def test_invalid_requests_are_rejected(tmp_path):
+    async def main():
+        async with serving(tmp_path) as (_, address, _):
+            for path, reason in {
+                "keys": "no listing",
+                "locks?limit=1001": "1 to 1000",
+                "locks?limit=x": "limit",
+                "locks?limt=1": "limt",
+                "locks?cursor=abc.1": "cursor",
+                "leases?cursor=ab.1": "cursor",
+                "leases?prefix=a": "prefix",
+            }.items():
+                status, text = await get(address, f"store/{path}")
+                assert (status, reason in text) == (422, True), text
+
+    run(main())
+
+
+def test_probe_address_reveals_no_names(tmp_path):
+    async def main():
+        async with serving(tmp_path) as (store, address, probes), store.lock("job"):
+            for where, name in ((address, "mail"), (probes, "(other)")):
+                _, text = await get(where, "metrics")
+                assert f'dead_letters{{cluster="store",member="a",queue="{name}"}} 1.0' in text
+                assert 'store_lock_contenders{cluster="store",member="a"} 1.0' in text
+            assert "mail" not in text
+            assert (await get(probes, "store/locks"))[0] == 404
+
+    run(main())
+
+
+@needs_browser
+def test_page_shows_pages_and_filters_the_store(tmp_path):
+    async def main():
+        async with serving(tmp_path) as (store, address, _), browser(tmp_path / "b") as page:
+            for name in (MARKUP, "A" * 5000, *(f"job-{n}" for n in range(9))):
+                await store.lock(name, value=MARKUP, ttl=600).acquire()
+            await page.open(f"http://{address}/")
+            await until_shown(page, "#locks", ESCAPED, f":{os.getpid()}", without="job-8")
+            await until_shown(page, "#queues", "mail")
+            await until_shown(page, "#leases", "lock/job-")
+            await until_shown(page, "#store-quota", "0 % of 2.0 GiB")
+            assert await page.evaluate("document.images.length") == 0
+            for width in (1280, 768, 390):
+                await page.resize(width, 900)
+                deadline = asyncio.get_running_loop().time() + PATIENCE
+                while cut_off := await page.evaluate(CUT_OFF):
+                    assert asyncio.get_running_loop().time() < deadline, (width, cut_off)
+                    await asyncio.sleep(0.05)
+            await page.evaluate("document.querySelector('#locks .next').click()")
+            await until_shown(page, "#locks", "job-8", "Page 2", without="job-7")
+            await page.evaluate("document.getElementById('prefix').focus()")
+            await page.ask("Input.insertText", text="job-3")
+            await until_shown(page, "#locks", "job-3", without="job-4")
+            assert await command(address, "break-lock", "job-3") == 0
+            await until_shown(page, "#locks", "No name matches")
+            assert not page.complaints
+
+    asyncio.run(asyncio.wait_for(main(), 140))
