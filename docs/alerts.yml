@@ -1,5 +1,5 @@
-# Alerts for Prometheus: name this file under rule_files in prometheus.yml. Thresholds are for the
-# default settings. monitoring.md tells the cause or remedy of each.
+# Prometheus alert rules: list this file under rule_files in prometheus.yml. Thresholds are for the
+# default settings. monitoring.md gives the cause or remedy for each alert.
 groups:
   - name: clusterconsensus
     rules:
@@ -8,38 +8,38 @@ groups:
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: "Nobody leads cluster {{ $labels.cluster }}: nothing can be changed."
+          summary: "Cluster {{ $labels.cluster }} has no master and cannot accept writes."
       - alert: MemberAway
         expr: clusterconsensus_server_follower_silent_seconds > 10
         labels: {severity: warning}
         annotations:
-          summary: "Member {{ $labels.follower }} of cluster {{ $labels.cluster }} has not answered for {{ $value | humanizeDuration }}."
+          summary: "Member {{ $labels.follower }} of cluster {{ $labels.cluster }} has not responded for {{ $value | humanizeDuration }}."
       - alert: MemberLags
         expr: clusterconsensus_server_follower_lag_entries > 10000
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Member {{ $labels.follower }} of cluster {{ $labels.cluster }} lacks {{ $value }} entries."
+          summary: "Member {{ $labels.follower }} of cluster {{ $labels.cluster }} is {{ $value }} log entries behind the master."
       - alert: MastersChange
         expr: increase(clusterconsensus_server_leader_changes_seen_total[15m]) > 6
         labels: {severity: warning}
         annotations:
-          summary: "Member {{ $labels.member }} of cluster {{ $labels.cluster }} has seen {{ $value | humanize }} masters come in 15 minutes."
+          summary: "Member {{ $labels.member }} of cluster {{ $labels.cluster }} has seen {{ $value | humanize }} master changes in 15 minutes."
       - alert: SlowDisk
         expr: histogram_quantile(0.99, rate(clusterconsensus_disk_journal_sync_duration_seconds_bucket[5m])) > 0.1
         labels: {severity: warning}
         annotations:
-          summary: "One write in a hundred of member {{ $labels.member }} takes {{ $value | humanizeDuration }} or longer; every change waits for it."
+          summary: "The p99 disk sync latency of member {{ $labels.member }} is {{ $value | humanizeDuration }}, which delays writes."
       - alert: BlockedEventLoop
         expr: histogram_quantile(0.99, rate(clusterconsensus_server_event_loop_lag_seconds_bucket[5m])) > 0.1
         labels: {severity: warning}
         annotations:
-          summary: "Something in the process of member {{ $labels.member }} keeps the event loop for {{ $value | humanizeDuration }}."
+          summary: "The event loop of member {{ $labels.member }} is being blocked: its p99 lag is {{ $value | humanizeDuration }}."
       - alert: ChangesFail
         expr: rate(clusterconsensus_server_proposals_failed_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Changes that member {{ $labels.member }} was given end without an outcome."
+          summary: "Changes submitted at member {{ $labels.member }} are failing or timing out."
       - alert: DiskFull
         expr: clusterconsensus_disk_full == 1
         labels: {severity: critical}
@@ -49,7 +49,7 @@ groups:
         expr: clusterconsensus_disk_damage > 0
         labels: {severity: warning}
         annotations:
-          summary: "Damage was found on the disk of member {{ $labels.member }} of cluster {{ $labels.cluster }} since its start."
+          summary: "Corrupt data was found on the disk of member {{ $labels.member }} of cluster {{ $labels.cluster }} since its start."
       - alert: OutOfFiles
         expr: clusterconsensus_disk_out_of_files == 1
         labels: {severity: critical}
@@ -72,20 +72,26 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The store on member {{ $labels.member }} of cluster {{ $labels.cluster }} uses {{ $value }} % of its quota."
+      - alert: QueueHasDeadLetters
+        expr: clusterconsensus_store_queue_dead_letters > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Queue {{ $labels.queue }} of cluster {{ $labels.cluster }} has {{ $value }} dead letters."
       - alert: CertificateEnds
         expr: clusterconsensus_network_certificate_seconds < 604800
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of member {{ $labels.member }} of cluster {{ $labels.cluster }} is good for {{ $value | humanizeDuration }}."
+          summary: "The certificate of member {{ $labels.member }} of cluster {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}."
       - alert: TwoMasters
         expr: sum by (cluster) (clusterconsensus_server_is_leader) > 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} masters lead clusters of the name {{ $labels.cluster }}: these are several clusters."
+          summary: "{{ $value }} masters report the cluster name {{ $labels.cluster }}: separate clusters are using the same name."
       - alert: MemberStopped
         expr: clusterconsensus_server_running == 0 or clusterconsensus_server_follower_silent_seconds > 10
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Member {{ or $labels.follower $labels.member }} of cluster {{ $labels.cluster }} has stopped, or is cut off; its last log record says why."
+          summary: "Member {{ or $labels.follower $labels.member }} of cluster {{ $labels.cluster }} has stopped or is unreachable; check its log."

@@ -251,7 +251,7 @@ def test_plain_text_stays_on_this_host(tmp_path: Path) -> None:
             with pytest.raises(TransportError, match="not a loopback address"):
                 Admin(a, address="0.0.0.0:7200")
             Admin(a, address="0.0.0.0:7200", plain_text=True)
-            with pytest.raises(SettingsError, match="each of another cluster"):
+            with pytest.raises(SettingsError, match="at most one per cluster"):
                 Admin(a, held.make("b"))
             async with Admin(a, address=HERE) as admin:
                 port = parse_address(str(admin.address))[1]

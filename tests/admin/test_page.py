@@ -87,12 +87,14 @@ def test_a_failover_is_seen_as_it_happens(tmp_path: Path) -> None:
                 await until_shown(page, "#verdict", "All is well")
                 await until_shown(page, "#members", "master", "follower")
                 old = await another_leads(cluster, shown_by)
-                await until_shown(page, "#summary", f"{old.id} has led", "3 voters")
+                await until_shown(page, "#summary", f"{old.id} has been master", "3 voters")
                 await old.process.kill()
-                await until_shown(page, "#summary", "has led", without=f"{old.id} has led")
+                await until_shown(
+                    page, "#summary", "has been master", without=f"{old.id} has been master"
+                )
                 await until_shown(page, "#findings", f"{old.id} has not answered", "2 of 3 voters")
-                await until_shown(page, "#events", "leads, with ballot", "hears no master")
-                await until_shown(page, "#members", "not reached", "Connection refused")
+                await until_shown(page, "#events", "became master with ballot", "has no master")
+                await until_shown(page, "#members", "unreachable", "Connection refused")
                 await old.process.start()
                 await until_shown(page, "#verdict", "All is well")
                 assert not await page.text("#findings")

@@ -279,6 +279,6 @@ def test_top_shows_what_happens(
             last = capsys.readouterr().out
             assert "b has led for" in last
             assert "changes a second" in last
-            assert "leads, with ballot" in last
+            assert "became master with ballot" in last
 
     run(run_all())

@@ -54,13 +54,13 @@ def test_a_master_tells_who_is_away_and_what_that_means(master: Status) -> None:
     silent = {first: 12.0, second: 0.1}
     assert told(master, followers_seconds=silent) == [
         ("error", f"{first} has not answered the master for 12 s"),
-        ("error", "2 of 3 voters are left: if one more goes, nothing can be changed"),
+        ("error", "2 of 3 voters are left: one more failure will block all writes"),
     ]
     removed = {**master.followers_seconds, "removed": 100.0}
     assert told(master, followers_seconds=removed) == []
     followers = {first: 5, second: 90_005}
     assert told(master, last_sequence=90_005, followers=followers) == [
-        ("warning", f"{first} lacks 90 000 entries, and is catching up")
+        ("warning", f"{first} is 90 000 entries behind and is catching up")
     ]
     follower = replace(master, role=Role.FOLLOWER, master=Member("b", "b:1"))
     assert told(follower, followers_seconds=silent) == []
@@ -71,10 +71,10 @@ def test_the_disk_is_heard(master: Status) -> None:
     assert told(master, disk_full=True, sync_seconds=2.5, damage=("a file",)) == [
         ("error", f"{name}: its disk is full"),
         ("error", f"{name}: its disk has not finished a write for 2.5 s"),
-        ("warning", f"{name}: whole again, and was damaged since its start: a file"),
+        ("warning", f"{name}: recovered from data corruption: a file"),
     ]
     found = told(master, role=Role.FOLLOWER, recovering=True, damage=("a file",))
-    assert found[-1] == ("warning", f"{name}: damaged: a file")
+    assert found[-1] == ("warning", f"{name}: data corruption: a file")
 
 
 def test_a_log_that_grows_is_heard(master: Status) -> None:
@@ -89,7 +89,7 @@ def test_a_log_that_grows_is_heard(master: Status) -> None:
         (3, 365, [("warning", "its certificate expires in 3 d")]),
         (0.5, 1, []),
         (0.125, 1, [("warning", "its certificate expires in 3 h")]),
-        (-1, 365, [("error", "its certificate has expired 1 d ago: replace the files")]),
+        (-1, 365, [("error", "its certificate expired 1 d ago: replace the files")]),
     ],
 )
 def test_a_certificate_that_ends_is_heard(

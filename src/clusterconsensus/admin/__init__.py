@@ -1,10 +1,10 @@
-"""``Admin``: an HTTP listener for those who look after a member, in the process of the member.
+"""``Admin``: an HTTP listener for operators, which runs in a member's process.
 
-``history`` keeps the last minutes, ``probes`` answers Kubernetes, ``event_stream`` is the stream
-that
-the page (``page/``) and the commands live on, ``relay`` gets those of the other members for it,
-``listener`` ties them together. Needs ``pip install 'clusterconsensus[http]'``, and
-``[prometheus]`` for its metrics.
+``listener`` defines the routes. ``history`` records the last minutes, ``probes`` serves health
+checks, and ``store_view`` lists a store's contents. ``event_stream`` feeds the web page (``page/``)
+and the commands, and ``relay`` adds the streams of the other members to it.
+
+Needs ``pip install 'clusterconsensus[http]'``, and ``[prometheus]`` for metrics.
 """
 
 from clusterconsensus.admin.listener import Admin

@@ -1,15 +1,12 @@
-"""What a page or a terminal is told while it looks: a stream of server-sent events.
+"""The stream of server-sent events that feeds the admin page and the commands.
 
-==========  ========================================================================================
-``history``  The last minutes of one member: first of all, and whenever it is reached again.
-``state``    All that one member says of itself: each second, and after each of its events.
-``notice``   An event of one member, in words.
-``silent``   A member whose listener does not answer, and why; again after each attempt. With
-             ``findings`` where that is more than silence.
-==========  ========================================================================================
+* ``history``: a member's last minutes. Sent first, and after each reconnection to that member.
+* ``state``: a member's status. Sent every second, and after each of its events.
+* ``notice``: the description of a member's event.
+* ``silent``: why a member's listener is unreachable. Sent after each attempt, with ``findings`` if
+  the cause needs an operator.
 
-Whoever looks at one listener sees the whole cluster: ``relay`` passes on the streams of the
-other members.
+One stream covers the whole cluster, because ``relay`` forwards the other members' events.
 """
 
 from __future__ import annotations
@@ -29,17 +26,17 @@ from clusterconsensus.participant.client_handler import plain
 from clusterconsensus.transport.http.paths import KEEP_ALIVE_SECONDS
 
 Put = Callable[[bytes], Awaitable[None]]
-"""Sends one event to whoever looks."""
+"""Sends one encoded event to the client."""
 
 
 class EventStreamResponse(StreamingResponse):
-    """Tells until the client goes or the listener closes.
+    """A response that streams events until the client disconnects or the listener closes.
 
     Arguments:
-        history: The participant here.
-        relay: Passes on what the other members tell, for ever; see ``relay``.
-        closing: Done when the listener closes.
-        running: All that tell now; this one is among them as long as it does.
+        history: The history of the local participant.
+        relay: Forwards the other members' events until it is cancelled.
+        closing: Completes when the listener closes.
+        running: The set of open streams. This response is in it while it streams.
     """
 
     media_type = "text/event-stream"
@@ -58,7 +55,7 @@ class EventStreamResponse(StreamingResponse):
         self._running = running
 
     async def stream_response(self, send: Send) -> None:
-        """Send everything as it comes; whoever reads slowly makes only its own stream wait."""
+        """Send events as they occur. A slow client delays only its own stream."""
 
         async def put(event: bytes) -> None:
             await send({"type": "http.response.body", "body": event, "more_body": True})
@@ -68,48 +65,48 @@ class EventStreamResponse(StreamingResponse):
         self._running.add(self)
         try:
             async with asyncio.TaskGroup() as group:
-                telling = (
-                    group.create_task(_tell(self._history, put)),
+                senders = (
+                    group.create_task(_send_local_events(self._history, put)),
                     group.create_task(self._relay(put)),
                 )
                 await asyncio.wait({self._closing})
-                for task in telling:
+                for task in senders:
                     task.cancel()
         except* OSError:
-            pass  # the client has gone
+            pass  # the client has disconnected
         finally:
             self._running.discard(self)
         await send({"type": "http.response.body", "body": b"", "more_body": False})
 
 
-def encode(event: str, whose: Mapping[str, str], **data: object) -> bytes:
-    """One server-sent event about a member."""
-    return b"event: %s\ndata: %s\n\n" % (event.encode(), msgspec.json.encode({**whose, **data}))
+def encode(event: str, source: Mapping[str, str], **data: object) -> bytes:
+    """Encode a server-sent event. ``source`` identifies the cluster and the member."""
+    return b"event: %s\ndata: %s\n\n" % (event.encode(), msgspec.json.encode({**source, **data}))
 
 
-async def _tell(history: History, put: Put) -> None:
-    """Tell all of the participant here, from the last minutes on."""
+async def _send_local_events(history: History, put: Put) -> None:
+    """Send the local participant's history, then its status and events until cancelled."""
     participant = history.participant
-    whose = {"cluster": participant.cluster, "member": participant.member.id}
-    with history.reading() as news:
+    source = {"cluster": participant.cluster, "member": participant.member.id}
+    with history.reading() as updates:
         rows, notices = list(history.rows), list(history.notices)
         await put(
-            encode("history", whose, fields=Row.__struct_fields__, rows=rows, notices=notices)
+            encode("history", source, fields=Row.__struct_fields__, rows=rows, notices=notices)
         )
         latest: object = None
         while True:
             try:
                 status = participant.status()
             except ParticipantClosedError as error:
-                await put(encode("silent", whose, reason=str(error)))
+                await put(encode("silent", source, reason=str(error)))
             else:
                 row = latest if isinstance(latest, Row) else None
                 found = findings(status)
-                await put(encode("state", whose, status=plain(status), findings=found, row=row))
+                await put(encode("state", source, status=plain(status), findings=found, row=row))
             try:
                 async with asyncio.timeout(KEEP_ALIVE_SECONDS):
-                    latest = await news.get()
+                    latest = await updates.get()
             except TimeoutError:
                 latest = None
             if latest is not None and not isinstance(latest, Row):
-                await put(encode("notice", whose, notice=latest))
+                await put(encode("notice", source, notice=latest))

@@ -1,7 +1,7 @@
-"""What lately happened to one participant: a row of numbers each second, a notice of each event.
+"""The recent history of a participant: one row of measurements per second, and its events.
 
-Whoever looks at three in the morning wants to see how it began. So the admin listener looks all the
-time, and keeps the last minutes; a look costs a copy of some counts.
+An operator who opens the page during an incident needs to see how it began. The admin listener
+therefore samples continuously and keeps the last minutes. A sample only copies some counters.
 """
 
 from __future__ import annotations
@@ -20,25 +20,27 @@ from clusterconsensus.monitoring.event_text import Notice, notice
 from clusterconsensus.participant import Participant
 from clusterconsensus.runtime.status import Status
 
-LOOK_SECONDS = 1.0
+SAMPLE_SECONDS = 1.0
 START_SECONDS = 0.05
-"""Between two looks at a participant that is not started yet."""
+"""The polling interval while the participant has not started."""
 KEPT_ROWS = 900
 KEPT_NOTICES = 200
 MAX_UNREAD = 100
-"""What waits for one reader; a slower one loses the oldest."""
+"""Updates that are buffered per subscriber. A slow subscriber loses the oldest."""
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """About one second of a participant. Times are in seconds, a median or a 99th percentile; None
-    where nothing was measured."""
+    """The measurements of one sampling interval.
+
+    Latencies are medians or 99th percentiles in seconds, or None if nothing was measured.
+    """
 
     time: float
-    """When it ended, since the Unix epoch."""
+    """The Unix time at which the interval ended."""
     master: str
-    """Who led, as far as was known here; empty if nobody."""
+    """The id of the master known to this member; empty if there was none."""
     instance: int
-    """Of the highest ballot promised: each election raises it."""
+    """The number of the highest promised ballot. Each election raises it."""
     committed: int
     changes_per_second: float
     commit_median: float | None
@@ -47,24 +49,24 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     sync_p99: float | None
     lag_p99: float | None
     behind: dict[str, int]
-    """On a master: how many entries each other member lacks on its disk, as soon as it has said."""
+    """On the master: the replication lag in entries of each follower that has responded."""
 
 
 class History:
-    """The last minutes of one participant, which may be started later.
+    """Records the last minutes of a participant's measurements and events.
 
     Arguments:
-        participant: Whom to look at.
+        participant: The participant to sample. It may be started later.
     """
 
     def __init__(self, participant: Participant[Any]) -> None:
         self.participant = participant
         self.rows: deque[Row] = deque(maxlen=KEPT_ROWS)
         self.notices: deque[Notice] = deque(maxlen=KEPT_NOTICES)
-        self._readers: list[asyncio.Queue[Row | Notice]] = []
+        self._subscribers: list[asyncio.Queue[Row | Notice]] = []
 
     async def run(self) -> None:
-        """Look until the participant has stopped."""
+        """Sample the participant until it stops."""
         participant = self.participant
         while True:
             try:
@@ -73,49 +75,49 @@ class History:
             except ParticipantClosedError:
                 await asyncio.sleep(START_SECONDS)
         loop = asyncio.get_running_loop()
-        before, looked_at = participant.status(), loop.time()
+        before, sampled_at = participant.status(), loop.time()
         running = True
         try:
             while running:
                 try:
-                    async with asyncio.timeout_at(looked_at + LOOK_SECONDS):
+                    async with asyncio.timeout_at(sampled_at + SAMPLE_SECONDS):
                         event = await anext(stream)
-                    self._keep(notice(time.time(), participant.member.id, event))
+                    self._record(notice(time.time(), participant.member.id, event))
                     continue
                 except StopAsyncIteration:
                     running = False
                 except TimeoutError:
                     pass
-                now, seconds = participant.status(), loop.time() - looked_at
-                looked_at += seconds
-                self._keep(row_between(before, now, seconds))
+                now, seconds = participant.status(), loop.time() - sampled_at
+                sampled_at += seconds
+                self._record(row_between(before, now, seconds))
                 before = now
         finally:
             await stream.aclose()
 
-    def _keep(self, news: Row | Notice) -> None:
-        if isinstance(news, Row):
-            self.rows.append(news)
+    def _record(self, update: Row | Notice) -> None:
+        if isinstance(update, Row):
+            self.rows.append(update)
         else:
-            self.notices.append(news)
-        for reader in self._readers:
+            self.notices.append(update)
+        for reader in self._subscribers:
             if reader.full():
                 reader.get_nowait()
-            reader.put_nowait(news)
+            reader.put_nowait(update)
 
     @contextmanager
     def reading(self) -> Iterator[asyncio.Queue[Row | Notice]]:
-        """A queue of what comes from now on."""
+        """Subscribe to new rows and notices for the duration of the block."""
         reader: asyncio.Queue[Row | Notice] = asyncio.Queue(MAX_UNREAD)
-        self._readers.append(reader)
+        self._subscribers.append(reader)
         try:
             yield reader
         finally:
-            self._readers.remove(reader)
+            self._subscribers.remove(reader)
 
 
 def row_between(before: Status, now: Status, seconds: float) -> Row:
-    """What happened between two looks at one participant."""
+    """Compute the row for the interval between two statuses of one participant."""
     measured = {
         name: distribution.since(before.measures[name])
         for name, distribution in now.measures.items()

@@ -132,7 +132,9 @@ class Admin:
         )
         self._histories = {held.cluster: History(held) for held in members}
         if not members or len(self._histories) < len(members):
-            raise SettingsError("an admin listener needs participants, each of another cluster")
+            raise SettingsError(
+                "an admin listener must have at least one participant, and at most one per cluster"
+            )
         for other in (others or {}).values():
             parse_address(other)
         self._participants = members
@@ -155,10 +157,10 @@ class Admin:
             app = only_by_own_name(app) if is_here else app
             self._listeners.append(Listener(app, address, tls=tls))
         if probe_address is not None:
-            answer: ASGIApp = self._make_probes()
+            handler: ASGIApp = self._make_probes()
             if is_loopback(parse_address(probe_address)[0]):
-                answer = only_by_own_name(answer)
-            self._listeners.append(Listener(answer, probe_address, max_connections=MAX_PROBING))
+                handler = only_by_own_name(handler)
+            self._listeners.append(Listener(handler, probe_address, max_connections=MAX_PROBING))
         self._address = address
 
     @property
@@ -218,7 +220,7 @@ class Admin:
 
     def _guarded(
         self,
-        answer: Callable[[Request], Awaitable[Response]],
+        handler: Callable[[Request], Awaitable[Response]],
         like: type[Any] = calls.Status,
         *,
         members: Callable[[Request, Tls, frozenset[str]], bool] = lambda *_: False,
@@ -231,7 +233,7 @@ class Admin:
                     names = names_of(request.scope)
                     if not members(request, self._tls, names):
                         calls.demand(like, self._tls.permissions(names))
-                return await answer(request)
+                return await handler(request)
             except ConsensusError as error:
                 return failed(error)
 
@@ -239,7 +241,7 @@ class Admin:
 
     def _is_member(self, request: Request, tls: Tls, names: frozenset[str]) -> bool:
         """Return whether a certificate is issued to a member of the requested cluster."""
-        seats = _members_of(self._asked(request).participant)
+        seats = _members_of(self._requested(request).participant)
         return any(tls.speaks_for(names, seat.id) for seat in seats)
 
     async def _livez(self, request: Request) -> Response:
@@ -256,7 +258,7 @@ class Admin:
         return metrics_response(self._participants, request, queue_names=False)
 
     async def _store(self, request: Request) -> Response:
-        return await listing_response(self._asked(request).participant, request)
+        return await listing_response(self._requested(request).participant, request)
 
     async def _status(self, request: Request) -> Response:
         found = []
@@ -273,12 +275,12 @@ class Admin:
             raise DeniedError(
                 "a browser requested this on behalf of another page, which is not allowed"
             )
-        participant = self._asked(request).participant
+        participant = self._requested(request).participant
         await participant.ping_master()  # so that the snapshot has every acknowledged change
         taken = await participant.snapshot()
         return FileResponse(taken.path, media_type="application/octet-stream")
 
-    def _asked(self, request: Request) -> History:
+    def _requested(self, request: Request) -> History:
         """Return the history of the requested cluster, by default the first.
 
         Raises:
@@ -291,8 +293,8 @@ class Admin:
         return self._histories[name]
 
     async def _watch(self, request: Request) -> Response:
-        asked = request.query_params
-        history = self._asked(request)
+        query = request.query_params
+        history = self._requested(request)
         if self._closing is None or self._closing.done() or len(self._watches) >= MAX_WATCHING:
             text = (
                 f"{len(self._watches)} streams are already open, or the listener is not running\n"
@@ -300,7 +302,7 @@ class Admin:
             return PlainTextResponse(text, 503)
 
         async def relay(put: Put) -> None:
-            if "alone" in asked:
+            if "alone" in query:
                 return
             relaying = await asyncio.to_thread(_relaying)  # without blocking the member
             others = partial(self._streams_of, history.participant)
@@ -313,12 +315,12 @@ class Admin:
         scheme = "http" if self._tls is None else "https"
         found = {}
         for seat in _members_of(participant):
-            address = self._others.get(seat.id) or self._beside(seat.address)
+            address = self._others.get(seat.id) or self._default_admin_address(seat.address)
             if seat.id != participant.member.id and address:
                 found[seat.id] = f"{scheme}://{address}/watch"
         return found
 
-    def _beside(self, member_address: str) -> str:
+    def _default_admin_address(self, member_address: str) -> str:
         """Return a member's host with this listener's port, or "" if either is unknown."""
         if self.address is None:
             return ""
@@ -374,13 +376,13 @@ def metrics_response(
     return Response(encode(registry), media_type=kind)
 
 
-def probe_response(wrong: list[str]) -> Response:
+def probe_response(problems: list[str]) -> Response:
     """Return the response to a probe: 503 with the problems, or 200 if there are none."""
-    return PlainTextResponse("\n".join(wrong or ["ok"]) + "\n", 503 if wrong else 200)
+    return PlainTextResponse("\n".join(problems or ["ok"]) + "\n", 503 if problems else 200)
 
 
 def _always(response: Response) -> Callable[[Request], Awaitable[Response]]:
-    async def answer(request: Request) -> Response:
+    async def handler(request: Request) -> Response:
         return response
 
-    return answer
+    return handler

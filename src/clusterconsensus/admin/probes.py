@@ -1,10 +1,10 @@
-"""Probes, for Kubernetes and for load balancers: ``/livez`` and ``/readyz``.
+"""Health probes for Kubernetes and load balancers: ``/livez`` and ``/readyz``.
 
-* Alive is whoever need not be started anew. Without a master, without a majority, with a full disk
-  a member is alive: a new start would make nothing better, and take one more member away.
-* Ready is whoever can serve now: a majority has just answered, and this member holds all that had
-  been acknowledged before the probe. That is the proof of a linearizable read, and costs as much,
-  once for all probes within ``TOGETHER_SECONDS``.
+* A member is alive unless it must be restarted. It stays alive without a master, without a majority
+  or with a full disk: a restart would not help, and would take one more member offline.
+* A member is ready if a majority has just responded and the member has every change that was
+  acknowledged before the probe. This costs one linearizable read, which all probes within
+  ``TOGETHER_SECONDS`` share.
 """
 
 from __future__ import annotations
@@ -19,15 +19,18 @@ from clusterconsensus.monitoring.health import why_not_alive, why_not_ready
 from clusterconsensus.participant import Participant
 
 READY_SECONDS = 0.8
-"""How long a majority may take; with ``TOGETHER_SECONDS`` it is below the second that Kubernetes
-waits for a probe by default."""
+"""The timeout of a readiness check. Even with ``TOGETHER_SECONDS`` added, it is below Kubernetes'
+default probe timeout of one second.
+"""
 TOGETHER_SECONDS = 0.1
-"""No majority is asked again before this has passed; who probes meanwhile waits for it."""
+"""The minimum interval between readiness checks. Probes in between wait for the next check."""
 
 
 def alive(participants: Sequence[Participant[Any]]) -> list[str]:
-    """What is wrong, one line for each participant that must be started anew. One that is not
-    started yet is alive: it may have a long log to read."""
+    """Return one line for each participant that must be restarted, with the reason.
+
+    A participant that has not started yet counts as alive, because it may be replaying a long log.
+    """
     found = []
     for participant in participants:
         try:
@@ -40,25 +43,24 @@ def alive(participants: Sequence[Participant[Any]]) -> list[str]:
 
 
 class Readiness:
-    """Asks a majority on behalf of whoever probes, and once for all who probe within a short time:
-    however often that is, it costs the cluster no more."""
+    """Checks readiness. Concurrent probes share one check, which bounds the load on the cluster."""
 
     def __init__(self, participants: Sequence[Participant[Any]]) -> None:
         self._participants = participants
         self._next: asyncio.Task[list[str]] | None = None
-        """Who comes before it has begun hears its answer."""
+        """The next check. All probes that arrive before it starts receive its result."""
         self._running: set[asyncio.Task[list[str]]] = set()
         self._began_at = -math.inf
 
     async def why_not(self) -> list[str]:
-        """What is wrong, one line for each participant that cannot serve."""
+        """Return one line for each participant that cannot serve requests, with the reason."""
         if self._next is None:
-            self._next = asyncio.get_running_loop().create_task(self._ask())
+            self._next = asyncio.get_running_loop().create_task(self._check())
             self._running.add(self._next)
             self._next.add_done_callback(self._running.discard)
         return await asyncio.shield(self._next)
 
-    async def _ask(self) -> list[str]:
+    async def _check(self) -> list[str]:
         loop = asyncio.get_running_loop()
         await asyncio.sleep(self._began_at + TOGETHER_SECONDS - loop.time())
         self._next = None
@@ -67,7 +69,7 @@ class Readiness:
         return [why for why in found if why]
 
     async def stop(self) -> None:
-        """Ask no more."""
+        """Cancel the pending checks and wait for them to end."""
         self._next = None
         for task in self._running:
             task.cancel()

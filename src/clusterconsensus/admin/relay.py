@@ -1,7 +1,7 @@
-"""Passes on what the listeners of the other members tell.
+"""Forwards the event streams of the other members' admin listeners.
 
-They are asked for their own streams (``event_stream``). So a browser speaks to one host only, and
-nobody is asked while nobody looks. To import this takes long, because aiohttp does.
+A browser thus needs only one host, and the other members are contacted only while a client is
+connected. Importing this module is slow, because it imports aiohttp.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.monitoring.health import Finding
 from clusterconsensus.transport.tls import Tls
 
-AGAIN_SECONDS = 1.0
-"""Between two attempts to reach a listener, and between two looks at who is a member."""
+RETRY_SECONDS = 1.0
+"""The interval between connection attempts, and between checks for membership changes."""
 
 _CLUSTER_ID = re.compile(rb'"cluster_id":"([^"]*)"')
 
@@ -37,12 +37,12 @@ async def relay_all(
     context: ssl.SSLContext | None,
     put: Put,
 ) -> None:
-    """Pass on the streams of all other members, whoever these are, for ever.
+    """Forward the event streams of all other current members until cancelled.
 
     Arguments:
-        history: The participant here.
-        others: The addresses of the other members' streams, by id; asked again and again, because
-            members come and go.
+        history: The history of the local participant.
+        others: Returns the URLs of the other members' streams, by id. It is called repeatedly,
+            because the membership can change.
         tls, context: See ``session_to_members``.
     """
     cluster = history.participant.cluster
@@ -60,51 +60,53 @@ async def relay_all(
             for gone in relays.keys() - wanted:
                 relays.pop(gone).cancel()
             for member, url in wanted - relays.keys():
-                whose = {"cluster": cluster, "member": member}
-                relays[member, url] = group.create_task(_relay(session, url, whose, put, own_id))
-            await asyncio.sleep(AGAIN_SECONDS)
+                source = {"cluster": cluster, "member": member}
+                relays[member, url] = group.create_task(_relay(session, url, source, put, own_id))
+            await asyncio.sleep(RETRY_SECONDS)
 
 
 def _other_cluster(state: bytes, own_id: str) -> str:
-    """The id of the cluster that a member speaks of, if it is another than here."""
+    """Return the cluster id in a ``state`` event if it differs from ``own_id``, else an empty
+    string.
+    """
     found = _CLUSTER_ID.search(state)
-    told = "" if found is None else found[1].decode()
-    return told if own_id and told != own_id else ""
+    text = "" if found is None else found[1].decode()
+    return text if own_id and text != own_id else ""
 
 
 async def _relay(
     session: aiohttp.ClientSession,
     url: str,
-    whose: Mapping[str, str],
+    source: Mapping[str, str],
     put: Put,
     own_id: Callable[[], str],
 ) -> None:
-    """Pass on what the listener of another member tells of that member, and try again for ever.
+    """Forward one member's events until cancelled, and reconnect after each failure.
 
     Arguments:
-        own_id: The id of the cluster here: another one may have the same name.
+        own_id: Returns the local cluster's id, to detect another cluster with the same name.
     """
-    beginning = b"data: " + msgspec.json.encode(whose).removesuffix(b"}")
+    beginning = b"data: " + msgspec.json.encode(source).removesuffix(b"}")
     address = urlsplit(url).netloc
     while True:
         reason, found = "the connection was closed", []
         early: list[bytes] | None = []
         try:
-            async for event in follow(session, url, {"cluster": whose["cluster"], "alone": "1"}):
+            async for event in follow(session, url, {"cluster": source["cluster"], "alone": "1"}):
                 if beginning not in event:
                     raise FollowError(
-                        "another member answers there: tell this listener where that of "
-                        f"{whose['member']} is (others=, serve --others)"
+                        "a different member responded: specify the admin address of "
+                        f"{source['member']} (others=, serve --others)"
                     )
                 if early is None:
                     await put(event)
                     continue
                 early.append(event)
                 if event.startswith(b"event: history\n"):
-                    continue  # it does not say of which cluster it is
+                    continue  # a history event has no cluster id, so wait for the first state
                 if other := _other_cluster(event, own_id()):
-                    reason = f"this is a member of another cluster {whose['cluster']!r} ({other})"
-                    found = [Finding("error", f"{whose['member']} at {address}: {reason}")]
+                    reason = f"this is a member of another cluster {source['cluster']!r} ({other})"
+                    found = [Finding("error", f"{source['member']} at {address}: {reason}")]
                     break
                 for held in early:
                     await put(held)
@@ -112,7 +114,7 @@ async def _relay(
         except FollowError as error:
             reason = str(error)
             if isinstance(error, ExpiredError):
-                told = f"{whose['member']}: its certificate has expired: replace the files"
-                found = [Finding("error", told)]
-        await put(encode("silent", whose, reason=f"{address}: {reason}", findings=found))
-        await asyncio.sleep(AGAIN_SECONDS)
+                text = f"{source['member']}: its certificate has expired: replace the files"
+                found = [Finding("error", text)]
+        await put(encode("silent", source, reason=f"{address}: {reason}", findings=found))
+        await asyncio.sleep(RETRY_SECONDS)

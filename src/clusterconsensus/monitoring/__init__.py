@@ -1,7 +1,6 @@
-"""How a participant is seen from outside.
+"""Metrics, traces and health checks of a participant.
 
-``metrics`` is the table of what is measured, ``prometheus`` the same for a Prometheus registry,
-``tracing`` is for OpenTelemetry. ``health`` says what a status means, and ``event_text`` what an
-event means, to a person. Each module needs only its own extra, and is imported only by who asks for
-it.
+``metrics`` and ``queue_metrics`` define the metrics, ``prometheus`` exports them, and ``tracing``
+creates OpenTelemetry spans. ``health`` and ``event_text`` describe statuses and events for
+operators. Import each module separately: it needs only its own extra.
 """

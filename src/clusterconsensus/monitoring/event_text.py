@@ -1,4 +1,4 @@
-"""Events, as a person is told of them."""
+"""Describes participant events in text for operators."""
 
 from __future__ import annotations
 
@@ -26,51 +26,51 @@ Level = Literal["error", "warning", "info"]
 
 
 class Notice(msgspec.Struct, frozen=True, kw_only=True):
-    """One event of one member, at a time in seconds since the Unix epoch."""
+    """The description of one member's event, with its Unix time."""
 
     time: float
     member: str
     event: str
-    """The name of its class."""
+    """The name of the event's class."""
     level: Level
     text: str
 
 
 def notice(time: float, member: str, event: ParticipantEvent) -> Notice:
-    """What to tell of an event."""
-    level, text = _told(event)
+    """Return the notice that describes an event."""
+    level, text = _describe(event)
     return Notice(time=time, member=member, event=type(event).__name__, level=level, text=text)
 
 
-def _told(event: ParticipantEvent) -> tuple[Level, str]:
+def _describe(event: ParticipantEvent) -> tuple[Level, str]:
     match event:
         case BecameMaster(ballot):
-            return "info", f"leads, with ballot {ballot}"
+            return "info", f"became master with ballot {ballot}"
         case LostMaster(reason):
-            return "warning", f"leads no more: {reason}"
+            return "warning", f"is no longer master: {reason}"
         case MasterChanged(master):
-            return ("info", f"follows {master.id}") if master else ("warning", "hears no master")
+            return ("info", f"follows {master.id}") if master else ("warning", "has no master")
         case MembershipChanged(configuration, committed):
-            return "info", f"members{'' if committed else ', not committed yet'}: " + _named(
+            return "info", f"members{'' if committed else ', not committed yet'}: " + _member_list(
                 configuration
             )
         case CatchUp(member, sequence, target):
-            return "info", f"{member.id} is at {sequence} of {target}"
+            return "info", f"{member.id} has caught up to sequence {sequence} of {target}"
         case Removed():
             return "error", "was removed from the cluster"
         case SnapshotTaken(sequence, size):
-            return "info", f"took a snapshot at {sequence}, {size} bytes"
+            return "info", f"took a snapshot at sequence {sequence}, {size} bytes"
         case SnapshotInstalled(sequence):
-            return "info", f"got the whole state from the master, at {sequence}"
+            return "info", f"installed a snapshot from the master at sequence {sequence}"
         case Recovered(sequence):
-            return "info", f"is whole again, at {sequence}"
+            return "info", f"has recovered its lost data, up to sequence {sequence}"
         case Trouble(code, detail):
             return "error", f"{code}: {detail}"
         case Committed(sequence):
-            return "info", f"applied {sequence}"
+            return "info", f"applied sequence {sequence}"
 
 
-def _named(configuration: Configuration) -> str:
+def _member_list(configuration: Configuration) -> str:
     return ", ".join(
         seat.id if seat.standing is Standing.VOTER else f"{seat.id} ({seat.standing})"
         for seat in configuration.seats

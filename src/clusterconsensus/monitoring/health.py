@@ -1,7 +1,7 @@
-"""What a status means: whether a member lives, whether it can serve, and what somebody should know.
+"""Derives liveness, readiness and a list of problems from a member's status.
 
-One place for it, so that probes, the page and the commands never disagree. Each finding is one
-sentence that a person understands without having read the protocol.
+The probes, the admin page and the commands all use this module, so they never disagree. Each
+finding is one sentence that needs no knowledge of the protocol.
 """
 
 from __future__ import annotations
@@ -22,19 +22,20 @@ QUOTA_WARNING_PERCENT = 80
 SLOW_SECONDS = 1.0
 CERTIFICATE_SECONDS = 7 * 86_400.0
 CERTIFICATE_PART = 0.2
-"""A certificate that has less left than this, and than this part of its time, should have been
-renewed."""
+"""A certificate is due for renewal when its remaining time is below both ``CERTIFICATE_SECONDS``
+and this fraction of its lifetime.
+"""
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """Something that somebody should know: an ``error`` needs a person now, a ``warning`` soon."""
+    """A problem for an operator. An ``error`` needs action now, a ``warning`` soon."""
 
     level: Literal["error", "warning"]
     text: str
 
 
 def why_not_alive(status: Status) -> str:
-    """What only a new start of the process can end; empty if there is nothing."""
+    """Return why the process must be restarted, or an empty string if it need not be."""
     if status.stopped:
         return f"it has stopped: {status.stopped}"
     if status.diverged:
@@ -43,23 +44,22 @@ def why_not_alive(status: Status) -> str:
 
 
 def why_not_ready(status: Status) -> str:
-    """What keeps a member from serving, as far as it can tell without asking anybody; empty if
-    there is nothing."""
-    if trouble := why_not_alive(status):
-        return trouble
+    """Return why a member cannot serve, judging by its local status alone, or an empty string."""
+    if reason := why_not_alive(status):
+        return reason
     if status.role is Role.REMOVED:
         return "it was removed from its cluster"
     if status.role is Role.UNJOINED and not status.recovering:
         return "it belongs to no cluster yet"
     if status.recovering:
-        return "it has lost data and gets it back from the others"
+        return "it has lost data and is recovering it from the other members"
     if status.master is None:
         return f"no master for {duration(status.master_unchanged_seconds)}"
     return ""
 
 
 def findings(status: Status) -> list[Finding]:
-    """What one member knows of trouble, the worst first; of the others, if it leads."""
+    """Return a member's problems, the most serious first. A master also reports its followers'."""
     found: list[Finding] = []
     name = status.member.id
     serious = status.role is not Role.UNJOINED and not status.recovering
@@ -83,49 +83,49 @@ def findings(status: Status) -> list[Finding]:
         found.append(Finding("error", f"{name}: {why}"))
     if (percent := status.store.get("quota_used_percent", 0)) > QUOTA_WARNING_PERCENT:
         found.append(Finding("warning", f"{name}: the store uses {percent} % of its quota"))
-    found += _of_certificate(status)
+    found += _certificate_findings(status)
     if status.role is Role.MASTER:
-        found += _of_others(status)
-    # What was found is told until the process ends, also when it is mended.
-    now = "damaged" if status.recovering else "whole again, and was damaged since its start"
+        found += _follower_findings(status)
+    # Corruption is reported until the process exits, even after it was repaired.
+    now = "data corruption" if status.recovering else "recovered from data corruption"
     found += [Finding("warning", f"{name}: {now}: {damage}") for damage in status.damage]
     return found
 
 
-def _of_certificate(status: Status) -> list[Finding]:
+def _certificate_findings(status: Status) -> list[Finding]:
     seconds = status.transport.get("now_certificate_seconds")
     if seconds is None:
         return []
-    name, whole = status.member.id, status.transport["now_certificate_whole_seconds"]
+    name, lifetime = status.member.id, status.transport["now_certificate_whole_seconds"]
     if seconds <= 0:
-        text = f"{name}: its certificate has expired {duration(-seconds)} ago: replace the files"
+        text = f"{name}: its certificate expired {duration(-seconds)} ago: replace the files"
         return [Finding("error", text)]
-    if seconds < min(CERTIFICATE_SECONDS, CERTIFICATE_PART * whole):
+    if seconds < min(CERTIFICATE_SECONDS, CERTIFICATE_PART * lifetime):
         return [Finding("warning", f"{name}: its certificate expires in {duration(seconds)}")]
     return []
 
 
-def _of_others(status: Status) -> list[Finding]:
+def _follower_findings(status: Status) -> list[Finding]:
     found: list[Finding] = []
     voters = [seat.id for seat in status.members if seat.standing is Standing.VOTER]
-    away = {
+    unreachable = {
         name: silent
         for name, silent in status.followers_seconds.items()
         if silent > SILENT_SECONDS and any(seat.id == name for seat in status.members)
     }
-    for name, silent in away.items():
+    for name, silent in unreachable.items():
         found.append(Finding("error", f"{name} has not answered the master for {duration(silent)}"))
-    living = sum(name not in away for name in voters)
-    if away and living <= majority_size(len(voters)):
+    reachable = sum(name not in unreachable for name in voters)
+    if unreachable and reachable <= majority_size(len(voters)):
         found.append(
             Finding(
                 "error",
-                f"{living} of {len(voters)} voters are left: if one more goes, nothing can be "
-                "changed",
+                f"{reachable} of {len(voters)} voters are left: one more failure will block all "
+                "writes",
             )
         )
     for name, entries in status.behind().items():
-        if name not in away and entries > BEHIND_ENTRIES:
-            lacks = f"{entries:,} entries".replace(",", " ")
-            found.append(Finding("warning", f"{name} lacks {lacks}, and is catching up"))
+        if name not in unreachable and entries > BEHIND_ENTRIES:
+            lag = f"{entries:,} entries".replace(",", " ")
+            found.append(Finding("warning", f"{name} is {lag} behind and is catching up"))
     return found

@@ -1,4 +1,4 @@
-"""Spans of OpenTelemetry for what an application asks of its participant.
+"""OpenTelemetry spans for an application's calls to its participant.
 
 ::
 
@@ -6,10 +6,10 @@
 
     participant = TracedParticipant(cluster="shop", ...)  # instead of Participant
 
-A call gets a span if it is made within a span that is recorded: of a request that is traced one
-sees where its time went, and all others cost a look at the context. So the sampler that decides on
-requests decides on their changes too, and no span is made to be thrown away. An ordinary
-``Participant`` does not even look. Needs ``pip install 'clusterconsensus[otel]'``.
+A call gets a span only inside a span that is being recorded; other calls cost one context lookup.
+The sampling decision for a request therefore also covers its changes, and no span is created only
+to be discarded. A plain ``Participant`` has no tracing overhead. Needs
+``pip install 'clusterconsensus[otel]'``.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class TracedParticipant(Participant[StateT]):
     """A participant whose ``submit``, ``submit_all``, ``retry`` and ``read`` are traced."""
 
     async def submit(self, change: Any, *, timeout: float | None = None) -> Any:
-        """As ``Participant.submit``, in a span."""
+        """Call ``Participant.submit`` in a span."""
         if not trace.get_current_span().is_recording():
             return await super().submit(change, timeout=timeout)
         with self._span("submit", changes=1):
@@ -43,14 +43,14 @@ class TracedParticipant(Participant[StateT]):
     async def submit_all(
         self, changes: Sequence[Any], *, timeout: float | None = None
     ) -> list[Any]:
-        """As ``Participant.submit_all``, in one span."""
+        """Call ``Participant.submit_all`` in one span."""
         if not trace.get_current_span().is_recording():
             return await super().submit_all(changes, timeout=timeout)
         with self._span("submit", changes=len(changes)):
             return await super().submit_all(changes, timeout=timeout)
 
     async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> Any:
-        """As ``Participant.retry``, in a span."""
+        """Call ``Participant.retry`` in a span."""
         if not trace.get_current_span().is_recording():
             return await super().retry(error, timeout=timeout)
         with self._span("retry"):
@@ -64,21 +64,21 @@ class TracedParticipant(Participant[StateT]):
         max_staleness_seconds: float | None = None,
         timeout: float | None = None,
     ) -> AnswerT:
-        """As ``Participant.read``, in a span."""
-        ask = super().read(
+        """Call ``Participant.read`` in a span."""
+        reading = super().read(
             query,
             consistency=consistency,
             max_staleness_seconds=max_staleness_seconds,
             timeout=timeout,
         )
         if not trace.get_current_span().is_recording():
-            return await ask
+            return await reading
         with self._span("read", consistency=consistency):
-            return await ask
+            return await reading
 
     @contextmanager
     def _span(self, name: str, **attributes: str | int) -> Iterator[None]:
-        """A span around one call; tells what is known of it at its end, and who leads then."""
+        """Trace one call, and record its outcome and the current master when it ends."""
         with trace.get_tracer("clusterconsensus").start_as_current_span(
             PREFIX + name,
             kind=SpanKind.CLIENT,
@@ -89,7 +89,7 @@ class TracedParticipant(Participant[StateT]):
             },
             record_exception=False,
         ) as span:
-            outcome = Outcome.UNKNOWN  # where the caller was cancelled
+            outcome = Outcome.UNKNOWN  # stays so if the caller is cancelled
             try:
                 yield
                 outcome = Outcome.APPLIED

@@ -1,4 +1,4 @@
-// The last minutes as lines, a point for each second, from what every member has kept.
+// Line charts of the members' recent history, with one point per second.
 
 import uPlot from "./uplot.js";
 
@@ -7,14 +7,14 @@ const SHORTEST_SECONDS = 60;
 const HEIGHT = 150;
 const NARROWEST = 3;
 const FRESH_SECONDS = 3;
-/** Seconds between the labels of the time: so many that there is one with which two labels fit. */
+/** Possible seconds between time labels, dense enough that two labels always fit. */
 const CLOCK_STEPS = [5, 10, 15, 20, 30, 45, 60, 90, 120, 180, 240, 300, 360];
-/** Between the labels of an axis whose values are whole numbers. */
+/** Possible steps between the labels of an integer axis. */
 const WHOLE_STEPS = Array.from({ length: 16 }, (_, power) =>
   [1, 2, 5].map((digit) => digit * 10 ** power),
 ).flat();
 
-/** A time in the unit that a person reads best. */
+/** Format a duration in the most readable unit. */
 export function duration(seconds) {
   if (seconds === null || seconds === undefined) return "–";
   if (seconds === 0) return "0";
@@ -27,7 +27,7 @@ export function duration(seconds) {
   return `${Math.floor(seconds / 86400)} d`;
 }
 
-/** A whole number, with thin spaces between thousands. */
+/** Format an integer, with thin spaces between thousands. */
 export function number(value) {
   if (value === null || value === undefined) return "–";
   return Math.round(value)
@@ -35,21 +35,21 @@ export function number(value) {
     .replace(/\B(?=(\d{3})+$)/g, "\u2009");
 }
 
-/** What all members noted, by the second. */
+/** The measurements of all members, indexed by second. */
 export class Times {
   constructor() {
     this.seconds = new Map();
   }
 
-  /** Keep one row of one member. */
+  /** Record one row of a member's measurements. */
   add(member, row) {
     const second = Math.round(row.time);
     if (!this.seconds.has(second)) this.seconds.set(second, {});
     this.seconds.get(second)[member] = row;
   }
 
-  /** The seconds up to the latest, at most `span` and no more than there are, each with a row of every member that had one then. Nobody looks
-   * exactly once a second, so a row stands in for the next second where that has none. */
+  /** Return the members' rows for each of the last `span` seconds, or fewer if the history is
+ *   shorter. Sampling is not exact, so a second without a row uses that of the second before. */
   latest(span) {
     if (!this.seconds.size) return [];
     const last = Math.max(...this.seconds.keys());
@@ -62,32 +62,32 @@ export class Times {
     return Array.from({ length: length + 1 }, (_, index) => {
       const second = last - length + index;
       const rows = { ...this.seconds.get(second - 1), ...this.seconds.get(second) };
-      const said = Object.values(rows);
-      const master = said.find((row) => row.master)?.master;
-      const latest = Math.max(0, ...said.map((row) => row.instance));
+      const reported = Object.values(rows);
+      const master = reported.find((row) => row.master)?.master;
+      const latest = Math.max(0, ...reported.map((row) => row.instance));
       const elected = instance > 0 && latest > instance;
       instance = Math.max(instance, latest);
-      return { second, rows, master, isUnsettled: elected || (said.length > 0 && !master) };
+      return { second, rows, master, isUnsettled: elected || (reported.length > 0 && !master) };
     });
   }
 }
 
-/** Of the cluster: the highest that any member says. */
+/** Return a function that reads a field's maximum over all members. */
 const most = (key) => (moment) => {
   const found = Object.values(moment.rows).map((row) => row[key]);
   return found.some((value) => value !== null) ? Math.max(...found) : null;
 };
-/** As the master applies them, or else the slowest: who was started anew applies old ones again. */
+/** Return the master's apply rate, or else the lowest: a restarted member replays old changes. */
 export const changesPerSecond = ({ rows, master }) => {
-  const said = rows[master] ? [rows[master]] : Object.values(rows);
-  return said.length ? Math.min(...said.map((row) => row.changes_per_second)) : null;
+  const reported = rows[master] ? [rows[master]] : Object.values(rows);
+  return reported.length ? Math.min(...reported.map((row) => row.changes_per_second)) : null;
 };
 const own = (key) => (id) => (moment) => moment.rows[id]?.[key];
 const behind = (id) => (moment) =>
   id === moment.master ? 0 : moment.rows[moment.master]?.behind[id];
 
-/** `lines` are for the cluster: a name, a colour, where the value is, perhaps a scale of its own;
- * `each` is for every member. */
+/** The charts. `lines` are cluster-wide series, as [name, colour, value function, optional scale].
+ * `each` creates one series per member. */
 const CHARTS = [
   {
     title: "Changes per second",
@@ -95,7 +95,7 @@ const CHARTS = [
     lines: [["", "--text", changesPerSecond]],
   },
   {
-    title: "Commit: from appended to chosen",
+    title: "Commit latency",
     format: duration,
     lines: [
       ["median", "--soft", most("commit_median")],
@@ -104,20 +104,20 @@ const CHARTS = [
   },
   { title: "Entries behind the master", format: number, each: behind },
   {
-    title: "Sequence, and instance of the ballot",
+    title: "Committed sequence and ballot number",
     format: number,
     lines: [
       ["sequence", "--text", most("committed")],
-      ["instance", "--member-1", most("instance"), "instance"],
+      ["ballot", "--member-1", most("instance"), "instance"],
     ],
   },
-  { title: "Disk: a write with its sync, p99", format: duration, each: own("sync_p99") },
-  { title: "How late the event loop is, p99", format: duration, each: own("lag_p99") },
+  { title: "Disk write and sync, p99", format: duration, each: own("sync_p99") },
+  { title: "Event loop lag, p99", format: duration, each: own("lag_p99") },
 ];
 
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(name);
 
-/** Shade the seconds in which nobody led or another one was elected. */
+/** Shade the seconds without a master or with an election. */
 function shade(plot, moments) {
   const { ctx, bbox } = plot;
   ctx.save();
@@ -132,7 +132,7 @@ function shade(plot, moments) {
 }
 
 class Chart {
-  constructor(place, description, members) {
+  constructor(element, description, members) {
     this.description = description;
     this.moments = [];
     this.lines =
@@ -153,9 +153,9 @@ class Chart {
       return value;
     });
     this.canvas = document.createElement("div");
-    this.canvas.setAttribute("aria-hidden", "true"); // the legend tells the values
+    this.canvas.setAttribute("aria-hidden", "true"); // the legend has the values as text
     this.card.append(title, this.legend, this.canvas);
-    place.append(this.card);
+    element.append(this.card);
     this.plot = new uPlot(this.options(), [[], ...this.lines.map(() => [])], this.canvas);
   }
 
@@ -199,7 +199,7 @@ class Chart {
       ],
       hooks: {
         drawClear: [(plot) => shade(plot, this.moments)],
-        setCursor: [() => this.tell()],
+        setCursor: [() => this.updateLegend()],
       },
     };
   }
@@ -215,22 +215,22 @@ class Chart {
     if (this.plot.width !== this.width()) {
       this.plot.setSize({ width: this.width(), height: HEIGHT });
     }
-    this.tell();
+    this.updateLegend();
   }
 
-  /** The values under the cursor, or the latest. */
-  tell() {
+  /** Show the values under the cursor in the legend, or else the latest ones. */
+  updateLegend() {
     const at = this.plot?.cursor.idx ?? null;
-    this.values.forEach((place, index) => {
+    this.values.forEach((element, index) => {
       const column = this.plot?.data[index + 1] ?? [];
       const value = at === null ? column.at(-1) : column[at];
       const text = this.description.format(value);
-      if (place.textContent !== text) place.textContent = text;
+      if (element.textContent !== text) element.textContent = text;
     });
   }
 }
 
-/** Not every second has a value: each stands for a few more, and then there is a gap. */
+/** Fill gaps of up to FRESH_SECONDS with the previous value. */
 function bridged(column) {
   let known = -Infinity;
   return column.map((value, at) => {
@@ -249,10 +249,10 @@ function around(low, high) {
   return [Math.max(0, low - room), high + room];
 }
 
-/** All charts; made anew when other members are there. */
+/** All charts. They are rebuilt when the membership changes. */
 export class Charts {
-  constructor(place) {
-    this.place = place;
+  constructor(element) {
+    this.element = element;
     this.charts = [];
     this.known = "";
   }
@@ -261,8 +261,8 @@ export class Charts {
     const names = members.map(({ id }) => id).join();
     if (names !== this.known || !this.charts.length) {
       this.known = names;
-      this.place.replaceChildren();
-      this.charts = CHARTS.map((description) => new Chart(this.place, description, members));
+      this.element.replaceChildren();
+      this.charts = CHARTS.map((description) => new Chart(this.element, description, members));
     }
     if (moments.length) for (const chart of this.charts) chart.draw(moments);
   }

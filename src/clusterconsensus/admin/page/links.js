@@ -1,4 +1,4 @@
-// Who hears whom: the members on a circle, with a line from the master to each that answers it.
+// The connectivity diagram: the members on a circle, with a line from the master to each follower.
 
 import { duration } from "./charts.js";
 
@@ -14,10 +14,10 @@ function shape(name, attributes, text = "") {
   return made;
 }
 
-/** Numbers, words, and what stands between them. */
+/** Split an id into numbers, words and separators. */
 const parts = (id) => id.match(/\d+|\p{L}+|./gu);
 
-/** The ids without the parts that all of them begin or end with. */
+/** Return the ids without their common prefix and suffix. */
 function differences(ids) {
   const left = ids.map(parts);
   for (const [end, cut] of [[0, "shift"], [-1, "pop"]]) {
@@ -32,8 +32,8 @@ const begin = (id) => (id.length > LETTERS ? `${id.slice(0, LETTERS - 1)}…` : 
 const end = (id) => (id.length > LETTERS ? `…${id.slice(1 - LETTERS)}` : id);
 
 /**
- * What fits into a circle and still tells the members apart: how their ids begin, where they
- * differ, how they end, or else their places in the table.
+ * Return short, distinct labels for the members. Tries the starts of the ids, their differing parts
+ * and their ends, and falls back to their row numbers in the table.
  *
  * @param {string[]} ids
  * @returns {string[]}
@@ -47,34 +47,34 @@ export function labels(ids) {
 /**
  * Draw the members.
  *
- * @param {SVGElement} place where to
- * @param {{id: string, colour: string}[]} members in their order
- * @param {?{id: string, heard: Object<string, number>}} master who leads, and how many seconds ago
- *     each of the others answered it
- * @returns {string} the same in words
+ * @param {SVGElement} element the element to draw in
+ * @param {{id: string, colour: string}[]} members in display order
+ * @param {?{id: string, lastContact: Object<string, number>}} master the master, with the seconds
+ *     since each follower's last response
+ * @returns {string} a description for screen readers
  */
-export function drawLinks(place, members, master) {
+export function drawLinks(element, members, master) {
   const at = {};
   members.forEach(({ id }, index) => {
-    const turn = (2 * Math.PI * index) / members.length - Math.PI / 2;
+    const angle = (2 * Math.PI * index) / members.length - Math.PI / 2;
     const radius = members.length > 1 ? RADIUS : 0;
     at[id] = {
-      x: MIDDLE.x + radius * 1.3 * Math.cos(turn),
-      y: MIDDLE.y + radius * Math.sin(turn) + (members.length === 3 ? 14 : 0),
+      x: MIDDLE.x + radius * 1.3 * Math.cos(angle),
+      y: MIDDLE.y + radius * Math.sin(angle) + (members.length === 3 ? 14 : 0),
     };
   });
   const lines = [];
   const silent = {};
   const words = [];
   for (const { id } of master ? members : []) {
-    const seconds = master.heard[id];
+    const seconds = master.lastContact[id];
     if (id === master.id || seconds === undefined || !at[master.id]) continue;
     const broken = seconds > SILENT_SECONDS;
     const [from, to] = [at[master.id], at[id]];
     const ends = { x1: from.x, y1: from.y, x2: to.x, y2: to.y };
-    lines.push(shape("line", { ...ends, class: broken ? "broken" : "heard" }));
+    lines.push(shape("line", { ...ends, class: broken ? "broken" : "connected" }));
     if (broken) silent[id] = duration(seconds);
-    words.push(`${id} ${broken ? `has been silent for ${silent[id]}` : "answers"}`);
+    words.push(`${id} ${broken ? `has been silent for ${silent[id]}` : "is connected"}`);
   }
   const texts = labels(members.map(({ id }) => id));
   const nodes = members.map(({ id, colour }, index) => {
@@ -89,6 +89,6 @@ export function drawLinks(place, members, master) {
     if (silent[id]) node.append(shape("text", { x, y: y + 9, class: "time" }, silent[id]));
     return node;
   });
-  place.replaceChildren(...lines, ...nodes);
-  return master ? `${master.id} leads. ${words.join(", ")}.` : "Nobody leads.";
+  element.replaceChildren(...lines, ...nodes);
+  return master ? `${master.id} is master. ${words.join(", ")}.` : "There is no master.";
 }

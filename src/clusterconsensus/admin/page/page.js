@@ -1,5 +1,5 @@
-// The page: hears the stream of its listener, which tells of all members, and shows it.
-// Whatever comes from there is put into the page as text, never as markup.
+// The admin page: displays the listener's event stream, which covers all members.
+// All received data is inserted as text, never as markup.
 
 import { Charts, Times, changesPerSecond, duration, number } from "./charts.js";
 import { byId, make, setText } from "./dom.js";
@@ -8,7 +8,7 @@ import { drawStore } from "./store.js";
 
 const KEPT_NOTICES = 200;
 const STALE_SECONDS = 12;
-const AGAIN_SECONDS = 2;
+const RETRY_SECONDS = 2;
 const GONE_SECONDS = 20;
 const SAME_SECONDS = 2;
 const COLOURS = 9;
@@ -23,10 +23,10 @@ let notices = [];
 let source = null;
 /** The id of the member that serves this page. Its events come first in a stream. */
 let localId = null;
-let heardAt = Date.now();
+let receivedAt = Date.now();
 let isBroken = false;
 
-// -- what comes
+// -- receiving events
 
 function member(id) {
   if (!members.has(id)) members.set(id, { id, fields: [], findings: [] });
@@ -37,7 +37,7 @@ function addRow(from, values) {
   times.add(from.id, Object.fromEntries(from.fields.map((name, at) => [name, values[at]])));
 }
 
-const take = {
+const handlers = {
   history(from, { fields, rows, notices: old }) {
     from.fields = fields;
     for (const row of rows) addRow(from, row);
@@ -59,25 +59,25 @@ function listen(cluster) {
   source?.close();
   localId = null;
   source = new EventSource(cluster ? `watch?cluster=${encodeURIComponent(cluster)}` : "watch");
-  for (const [name, put] of Object.entries(take)) {
+  for (const [name, put] of Object.entries(handlers)) {
     source.addEventListener(name, (event) => {
-      heardAt = Date.now();
+      receivedAt = Date.now();
       isBroken = false;
       const data = JSON.parse(event.data);
       setText(byId("cluster"), data.cluster);
       localId ??= data.member;
       const from = member(data.member);
-      from.heardAt = heardAt;
+      from.receivedAt = receivedAt;
       put(from, data);
       drawSoon();
     });
   }
-  // A browser tries again by itself, but not after a refusal, such as of a host that is starting.
+  // Browsers reconnect automatically, except after an HTTP error, as from a starting member.
   source.addEventListener("error", ({ target }) => {
     isBroken = true;
     drawSoon();
     if (target.readyState === EventSource.CLOSED && target === source) {
-      setTimeout(() => target === source && listen(cluster), AGAIN_SECONDS * 1000);
+      setTimeout(() => target === source && listen(cluster), RETRY_SECONDS * 1000);
     }
   });
 }
@@ -87,18 +87,18 @@ function change(cluster) {
   listen(cluster);
 }
 
-// -- what is shown
+// -- rendering
 
-/** All members in the order of their ids, each with its seat and its colour; who has none and tells
- * nothing any more was removed. */
-function everybody() {
+/** Return all members sorted by id, with their configuration entries and colours. A member that is
+ * not in the configuration and sends no more events was removed, and is dropped. */
+function allMembers() {
   const seats = {};
   const master = masterOf([...members.values()]);
   for (const { status } of master ? [master] : members.values()) {
     for (const seat of status?.members ?? []) seats[seat.id] = seat;
   }
   for (const [id, held] of members) {
-    if (!(id in seats) && heardAt - held.heardAt > GONE_SECONDS * 1000) members.delete(id);
+    if (!(id in seats) && receivedAt - held.receivedAt > GONE_SECONDS * 1000) members.delete(id);
   }
   const ids = [...new Set([...Object.keys(seats), ...members.keys()])].sort();
   return ids.map((id, index) => {
@@ -108,66 +108,66 @@ function everybody() {
   });
 }
 
-/** Who leads, as the member itself says; where two say so, who has the higher ballot. */
+/** Return the member that reports being master; if several do, the one with the highest ballot. */
 function masterOf(all) {
   const masters = all.filter(({ status }) => status?.role === "master");
   return masters.sort((a, b) => b.status.ballot.instance - a.status.ballot.instance)[0];
 }
 
-const VERDICTS = { error: "Needs somebody now", warning: "Needs a look", good: "All is well" };
+const VERDICTS = { error: "Action required", warning: "Needs attention", good: "All is well" };
 
 function drawHead(all, master, changes) {
-  const wrong = all.flatMap(({ findings }) => findings);
-  wrong.sort((a, b) => (a.level > b.level) - (a.level < b.level)); // errors before warnings
+  const problems = all.flatMap(({ findings }) => findings);
+  problems.sort((a, b) => (a.level > b.level) - (a.level < b.level)); // errors before warnings
   const known = master?.status ?? all.find(({ status }) => status)?.status;
   const leader = known?.master?.id;
-  const level = leader ? (wrong[0]?.level ?? "good") : "error";
+  const level = leader ? (problems[0]?.level ?? "good") : "error";
   const voters = all.filter(({ seat }) => seat?.standing === "voter").length;
   byId("headline").className = `headline ${known ? level : ""}`;
-  setText(byId("verdict"), !known ? "Looking …" : leader ? VERDICTS[level] : "Nobody leads");
+  setText(byId("verdict"), !known ? "Loading …" : leader ? VERDICTS[level] : "No master");
   if (known) {
     const since = duration(known.master_unchanged_seconds);
-    const who = leader ? `${leader} has led for ${since}` : `for ${since}`;
-    const people = voters === 1 ? "1 voter" : `${voters} voters`;
-    setText(byId("summary"), `${who} · ${people} · ${number(changes)} changes a second`);
+    const who = leader ? `${leader} has been master for ${since}` : `for ${since}`;
+    const voterCount = voters === 1 ? "1 voter" : `${voters} voters`;
+    setText(byId("summary"), `${who} · ${voterCount} · ${number(changes)} changes per second`);
   }
   document.title = `${level === "good" ? "" : "⚠ "}${byId("cluster").textContent}: ${
     byId("verdict").textContent
   }`;
   const list = byId("findings");
-  const texts = wrong.map(({ text }) => text).join("\n");
+  const texts = problems.map(({ text }) => text).join("\n");
   if (list.dataset.texts !== texts) {
     list.dataset.texts = texts;
-    list.replaceChildren(...wrong.map((finding) => make("li", finding.text, finding.level)));
+    list.replaceChildren(...problems.map((finding) => make("li", finding.text, finding.level)));
   }
 }
 
-function heard(one, leader) {
+function masterContact(one, leader) {
   const { role, master, master_seconds: seconds } = one.status;
   if (role === "master") return ["itself", false];
-  if (!master) return ["nobody", true];
-  if (seconds === null) return [`${master.id}, not now`, true]; // it was lost a moment ago
+  if (!master) return ["no master", true];
+  if (seconds === null) return [`${master.id}, contact lost`, true];
   const who = master.id === leader?.id ? "" : `${master.id}, `;
   return [`${who}${duration(seconds)} ago`, seconds > 1];
 }
 
-/** The cells of a member's row: the head of the column, the text, and whether that is bad. */
+/** Return the cells of a member's row, each as [heading, text, whether it shows a problem]. */
 function cells(one, master) {
-  const held = master?.status.followers[one.id]; // 0 until it has said
-  const lacks = one === master ? 0 : held ? master.status.last_sequence - held : null;
-  const behind = ["Behind", number(lacks), lacks > BEHIND];
+  const held = master?.status.followers[one.id]; // 0 until the follower has responded
+  const lag = one === master ? 0 : held ? master.status.last_sequence - held : null;
+  const behind = ["Behind", number(lag), lag > BEHIND];
   if (!one.status) {
     const seconds = master?.status.followers_seconds[one.id];
-    const heard = seconds === undefined ? "–" : `silent for ${duration(seconds)}`;
-    return [["Master heard", heard, seconds > SILENT_SECONDS], behind];
+    const contact = seconds === undefined ? "–" : `silent for ${duration(seconds)}`;
+    return [["Master seen", contact, seconds > SILENT_SECONDS], behind];
   }
   const row = [...times.seconds.values()].findLast((rows) => one.id in rows)?.[one.id];
   return [
-    ["Master heard", ...heard(one, master)],
+    ["Master seen", ...masterContact(one, master)],
     behind,
     ["Committed", number(one.status.commit_sequence), false],
-    ["Disk, p99", duration(row?.sync_p99), row?.sync_p99 > SLOW_SECONDS],
-    ["Loop late, p99", duration(row?.lag_p99), row?.lag_p99 > SLOW_SECONDS],
+    ["Disk p99", duration(row?.sync_p99), row?.sync_p99 > SLOW_SECONDS],
+    ["Loop lag p99", duration(row?.lag_p99), row?.lag_p99 > SLOW_SECONDS],
     ["Running for", duration(one.status.running_seconds), false],
   ];
 }
@@ -175,23 +175,23 @@ function cells(one, master) {
 function drawMember(one, master) {
   const row = make("tr", "");
   const name = make("th", "");
-  [row.role, name.role] = ["row", "rowheader"]; // which a phone's layout would take from them
+  [row.role, name.role] = ["row", "rowheader"]; // the narrow layout removes implicit table roles
   const dot = make("span", "", "dot");
   dot.style.setProperty("--own", one.colour);
   name.append(dot, one.id, " ", make("small", one.seat?.address ?? ""));
   const role = make("td", "");
   role.role = "cell";
-  const word = one.status?.stopped ? "stopped" : (one.status?.role ?? "not reached");
-  role.append(make("span", word, `role ${word.replace(" ", "-")}`));
+  const word = one.status?.stopped ? "stopped" : (one.status?.role ?? "unreachable");
+  role.append(make("span", word, `role ${word}`));
   row.append(name, role);
   for (const [head, text, bad] of cells(one, master)) {
-    const cell = make("td", text, `${head === "Master heard" ? "" : "number"} ${bad ? "bad" : ""}`);
+    const cell = make("td", text, `${head === "Master seen" ? "" : "number"} ${bad ? "bad" : ""}`);
     cell.dataset.head = head;
     cell.role = "cell";
     row.append(cell);
   }
   if (!one.status) {
-    const why = make("td", one.silent ? `it does not tell: ${one.silent}` : "", "why");
+    const why = make("td", one.silent ? `no status: ${one.silent}` : "", "why");
     why.colSpan = 4;
     why.role = "cell";
     row.append(why);
@@ -199,51 +199,51 @@ function drawMember(one, master) {
   return row;
 }
 
-/** The newest notices first; what several members say at nearly the same time is said once. */
-function together() {
+/** Return the notices, newest first. Equal, nearly simultaneous notices of members are merged. */
+function mergedNotices() {
   notices = notices.sort((a, b) => b.time - a.time).slice(0, KEPT_NOTICES);
-  const told = [];
+  const merged = [];
   for (const notice of notices) {
-    const same = told.find(
+    const same = merged.find(
       ({ text, time }) => text === notice.text && time - notice.time < SAME_SECONDS,
     );
     if (same) same.ids.add(notice.member);
-    else told.push({ ...notice, ids: new Set([notice.member]) });
+    else merged.push({ ...notice, ids: new Set([notice.member]) });
   }
-  return told;
+  return merged;
 }
 
-/** Who says something; of a large cluster rather who does not. */
-function speakers(ids, all) {
+/** Name the members that reported a notice, as "all" or "all but x" where that is shorter. */
+function reporters(ids, all) {
   const others = all.map(({ id }) => id).filter((id) => !ids.has(id));
   if (ids.size > 2 && others.length < 2) return ["all", ...others].join(" but ");
   return [...ids].sort().join(", ");
 }
 
 function drawNotices(all) {
-  const told = together();
+  const merged = mergedNotices();
   const list = byId("events");
   const latest = `${notices[0]?.time} ${notices.length} ${all.length}`;
   if (list.dataset.latest === latest) return;
   list.dataset.latest = latest;
   list.replaceChildren(
-    ...told.map(({ time, ids, level, text }) => {
+    ...merged.map(({ time, ids, level, text }) => {
       const line = make("li", "");
       const when = new Date(1000 * time);
       const clock = make("time", when.toLocaleTimeString("en-GB"));
       clock.dateTime = when.toISOString();
-      line.append(clock, make("b", speakers(ids, all)), make("span", text, level));
+      line.append(clock, make("b", reporters(ids, all)), make("span", text, level));
       return line;
     }),
   );
 }
 
 function draw() {
-  const all = everybody();
+  const all = allMembers();
   const master = masterOf(all);
   const moments = times.latest(Number(document.forms.spans.span.value));
   drawHead(all, master, moments.length ? changesPerSecond(moments.at(-1)) : null);
-  const links = master && { id: master.id, heard: master.status.followers_seconds };
+  const links = master && { id: master.id, lastContact: master.status.followers_seconds };
   setText(byId("links-text"), drawLinks(byId("links"), all, links));
   byId("members").replaceChildren(...all.map((one) => drawMember(one, master)));
   charts.draw(moments, all);
@@ -263,9 +263,9 @@ function drawSoon() {
   }, 100);
 }
 
-/** What is old must not look well. */
+/** Show the connection's state. Stale data must never look healthy. */
 function drawConnection() {
-  const stale = isBroken || Date.now() - heardAt > STALE_SECONDS * 1000;
+  const stale = isBroken || Date.now() - receivedAt > STALE_SECONDS * 1000;
   document.body.classList.toggle("stale", stale);
   if (!stale) {
     setText(byId("connection"), "live");
@@ -273,8 +273,8 @@ function drawConnection() {
   }
   byId("headline").className = "headline";
   setText(byId("verdict"), "No connection to this member");
-  const since = new Date(heardAt).toLocaleTimeString("en-GB");
-  setText(byId("connection"), `all of this is from ${since}`);
+  const since = new Date(receivedAt).toLocaleTimeString("en-GB");
+  setText(byId("connection"), `last updated at ${since}`);
   document.title = `⚠ ${byId("cluster").textContent}: no connection`;
 }
 

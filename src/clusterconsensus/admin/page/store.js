@@ -6,7 +6,7 @@ import { byId, make, patch, setText } from "./dom.js";
 const ROWS = 10;
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 15000;
-/** A slow listing pauses this many times as long as it took, which limits the member's load. */
+/** A listing that is slow twice in a row pauses this many times as long, to limit the load. */
 const PAUSE_FACTOR = 20;
 const MAX_PAUSE_MS = 30000;
 /** Each page of leases examines all lease ids, so with more leases the listing starts collapsed. */
@@ -65,7 +65,7 @@ const SECTIONS = {
   locks: {
     title: "Locks",
     empty: "No lock is held.",
-    command: "break-lock NAME",
+    hint: ["To break a lock: ", "clusterconsensus store break-lock NAME"],
     columns: [
       ["Name", (row) => line(row.name, KINDS[row.kind])],
       ["Holder", holders, "wide"],
@@ -86,7 +86,7 @@ const SECTIONS = {
   queues: {
     title: "Queues",
     empty: "All queues are empty.",
-    command: "requeue NAME",
+    hint: ["To requeue dead letters: ", "clusterconsensus store requeue NAME"],
     columns: [
       ["Name", (row) => row.name],
       ["Ready", (row) => number(row.ready), "number"],
@@ -124,7 +124,7 @@ class Listing {
     this.card = byId("listing").content.firstElementChild.cloneNode(true);
     Object.assign(this.card, { id: name, open: isOpen });
     this.part("summary").textContent = this.title;
-    if (this.command) this.part("code").textContent = `clusterconsensus store ${this.command}`;
+    if (this.hint) this.part(".hint").append(this.hint[0], make("code", this.hint[1]));
     for (const [heading, , classes] of this.columns) {
       this.part("thead tr").append(Object.assign(make("th", heading, classes), { scope: "col" }));
     }
@@ -168,7 +168,9 @@ class Listing {
     this.card.classList.toggle("failed", !page.rows);
     if (page.rows) this.draw(page, query.get("prefix"));
     else setText(this.part(".message"), `Failed to load: ${page.detail}`);
-    const pause = Math.min(MAX_PAUSE_MS, PAUSE_FACTOR * (performance.now() - began));
+    const took = performance.now() - began;
+    const pause = Math.min(MAX_PAUSE_MS, PAUSE_FACTOR * Math.min(took, this.took ?? 0));
+    this.took = page.rows ? took : 0;
     this.timer = setTimeout(() => this.refresh(), Math.max(REFRESH_MS, pause));
   }
 
@@ -179,7 +181,7 @@ class Listing {
     setText(this.part(".message"), rows.length ? "" : empty);
     patch(this.part("tbody"), rows.map((row) => this.drawRow(row, time)));
     this.part("table").hidden = !rows.length;
-    this.part("footer").hidden = !isPaged && !(rows.length && this.command);
+    this.part("footer").hidden = !isPaged && !(rows.length && this.hint);
     this.part(".pager").hidden = !isPaged;
     setText(this.part(".pager span"), `Page ${this.cursors.length + 1}`);
     this.part(".previous").disabled = !this.cursors.length;
@@ -217,7 +219,7 @@ function drawUsage(usage) {
 export function drawStore(status) {
   const usage = status?.store;
   const cluster = usage?.size_bytes === undefined ? undefined : status.cluster;
-  byId("store").hidden = !cluster;
+  byId("store").hidden = byId("store-link").hidden = !cluster;
   if (cluster !== listings[0]?.cluster) {
     listings = Object.keys(cluster ? SECTIONS : {}).map(
       (name) => new Listing(name, cluster, name !== "leases" || usage.leases <= MANY_LEASES),
