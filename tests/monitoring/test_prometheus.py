@@ -53,6 +53,9 @@ def test_a_scrape_tells_what_happened(tmp_path: Path) -> None:
             # From a thread of its own, as prometheus_client.start_http_server does it.
             text = await asyncio.to_thread(generate_latest, registry)
             assert samples(text.decode())["server_event_loop_lag_seconds_count"] >= 1
+            await held["a"].submit_all([["x", 1]] * 5)
+            await held["a"].submit(["x", 1])
+            assert samples(generate_latest(registry).decode())["server_entry_changes_sum"] == 9
 
     run(main())
 

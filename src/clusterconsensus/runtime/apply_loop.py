@@ -172,7 +172,8 @@ class ApplyLoop:
         self, seq: int, place: int, session: int, first: int, found: Sequence[bytes | None]
     ) -> None:
         """Deliver the outcomes of a group to its submitter."""
-        self.entry_sizes.on_group(len(found))
+        self.entry_sizes.on_group(len(found) + self._applier.batch_surplus)
+        self._applier.batch_surplus = 0
         if session == self._submits.session:
             if found[0] is None:
                 self._submits.on_session_ended()

@@ -116,18 +116,18 @@ class CommitTimes:
 
 
 class EntrySizes:
-    """A histogram of the number of requests per applied entry."""
+    """A histogram of the number of changes per applied entry."""
 
     def __init__(self) -> None:
         self.changes = Histogram(CHANGES)
         self._changes = 0
 
     def on_group(self, count: int) -> None:
-        """Add ``count`` applied requests to the current entry."""
+        """Add ``count`` applied changes to the current entry."""
         self._changes += count
 
     def on_entry(self) -> None:
-        """Record the request count of an entry that is now fully applied."""
+        """Record the change count of an entry that is now fully applied."""
         if self._changes:
             self.changes.add(self._changes)
             self._changes = 0
