@@ -241,6 +241,11 @@ class Failover:
     ) -> ConsensusError:
         """Return the most informative error for the failures at each address."""
         errors = [failure for failure in failures.values() if isinstance(failure, ConsensusError)]
+        # A closed member can restart, and a removed one says nothing about the others. Their errors
+        # would make an outage look permanent, and end the waits that should outlast it.
+        gone = (RemovedError, DivergedError)
+        if not all(isinstance(failures.get(each), gone) for each in self.addresses):
+            errors = [e for e in errors if not isinstance(e, (ParticipantClosedError, *gone))]
         errors.sort(key=lambda error: not isinstance(error, WrongClusterError))
         if errors and (errors[-1].outcome is Outcome.UNKNOWN or not was_lost):
             return errors[-1]

@@ -27,7 +27,7 @@ from clusterconsensus.client.failover import (
     UPLOAD_BYTES_PER_SECOND,
     Failover,
 )
-from clusterconsensus.errors import ConsensusError, NotAppliedError, ParticipantClosedError
+from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.store.limits import MAX_INTEGER
 from clusterconsensus.store.operations import Event
 from clusterconsensus.store.remote import wire
@@ -129,8 +129,6 @@ class WatchFeed:
                 return
         if now >= self._report_at:
             error = failover.summarize(WATCH_VERB, self._failures, was_lost=False)
-            if isinstance(error, ParticipantClosedError):  # the member is closed, not this client
-                error = NotAppliedError(str(error))
             self.subscriptions.report_outage(error)
             self._report_at, self._has_reported = now + self._outage_seconds, True
         rounds, rest = divmod(self._attempts, len(failover.addresses))
