@@ -1,6 +1,7 @@
 """The examples of the pages on web applications, schedules and maps run, and stay short."""
 
 import contextlib
+import os
 import queue
 import re
 import textwrap
@@ -9,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from clusterconsensus.cli import main
+from clusterconsensus.store import LeaseLostError
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.store.virtual import at_levels
@@ -93,6 +96,23 @@ def test_expiring_key_and_rate_limit(store):
     assert store.get("session/42") == b"ada"
     store.expire_leases()
     assert (store.get("session/42"), is_allowed()) == (None, True)
+
+
+def test_see_and_break_a_lock(tmp_path, monkeypatch, capsys):
+    def operate(lock):
+        for command in example(heading, 2, language="sh").splitlines():
+            assert lock.held
+            assert main(command.replace("127.0.0.1:7200", address).split()[1:]) == 0
+            assert f":{os.getpid()}" in capsys.readouterr().out
+
+    monkeypatch.chdir(tmp_path)
+    heading = "See who holds a lock, and break it"
+    with contextlib.closing(Ports()) as ports:
+        address = ports.take()
+        source = example(heading, 9).replace("127.0.0.1:7200", address)
+        shared = run(source, HOST="a", MEMBERS={"a": ports.take()})["store"]
+        with shared, pytest.raises(LeaseLostError), shared.lock("import") as lock:
+            operate(lock)
 
 
 @pytest.mark.parametrize(
