@@ -320,12 +320,12 @@ TROUBLE = (
 def failure(error: ConsensusError) -> Failure:
     """Convert an error to data."""
     if isinstance(error, OutcomeUnknownError) and error.refusal is not None:
-        told = reason(error)
+        reported = reason(error)
         return Failure(
-            code=told.code,
+            code=reported.code,
             detail=str(error),
             outcome=error.outcome,
-            retryable=told.retryable,
+            retryable=reported.retryable,
             without_effect=True,
         )
     detail, kind = str(error), ""
@@ -340,21 +340,21 @@ def failure(error: ConsensusError) -> Failure:
     )
 
 
-def error(told: Failure) -> ConsensusError:
+def error(reported: Failure) -> ConsensusError:
     """Rebuild an error. An unknown code, from a later version, becomes an ``OutcomeUnknownError``
     unless the failure states that nothing was applied.
     """
-    kind = _BY_CODE.get(told.code) or _kind_of(told.code, ConsensusError)
+    kind = _BY_CODE.get(reported.code) or _kind_of(reported.code, ConsensusError)
     if kind is ApplyError:
-        return ApplyError(told.kind, told.detail)
-    if kind is ReadFailedError and not told.retryable:
+        return ApplyError(reported.kind, reported.detail)
+    if kind is ReadFailedError and not reported.retryable:
         kind = QueryError
-    if told.without_effect is True:
+    if reported.without_effect is True:
         if kind is SessionExpiredError:
-            return SessionExpiredError(told.detail, refusal=NotAppliedError(told.detail))
+            return SessionExpiredError(reported.detail, refusal=NotAppliedError(reported.detail))
         known = kind is not None and kind.outcome is Outcome.NOT_APPLIED
-        refusal = kind(told.detail) if kind and known else NotAppliedError(told.detail)
-        return OutcomeUnknownError(told.detail, refusal=refusal)
+        refusal = kind(reported.detail) if kind and known else NotAppliedError(reported.detail)
+        return OutcomeUnknownError(reported.detail, refusal=refusal)
     if kind is None:
-        kind = ConsensusError if told.outcome is Outcome.NOT_APPLIED else OutcomeUnknownError
-    return kind(told.detail)
+        kind = ConsensusError if reported.outcome is Outcome.NOT_APPLIED else OutcomeUnknownError
+    return kind(reported.detail)

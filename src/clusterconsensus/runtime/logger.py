@@ -50,11 +50,11 @@ class LogBackoff:
         first_seconds: How long the condition must last before it is first logged.
     """
 
-    __slots__ = ("_next_seconds", "told")
+    __slots__ = ("_next_seconds", "logged")
 
     def __init__(self, first_seconds: float) -> None:
         self._next_seconds = first_seconds
-        self.told = False
+        self.logged = False
         """Whether the condition has been logged at least once."""
 
     def is_due(self, seconds: float) -> bool:
@@ -62,13 +62,13 @@ class LogBackoff:
         if seconds < self._next_seconds:
             return False
         self._next_seconds = seconds + min(seconds * (GROWTH - 1), LONGEST_SECONDS)
-        self.told = True
+        self.logged = True
         return True
 
 
-def because(told: str, why: str) -> str:
+def because(message: str, why: str) -> str:
     """Return the message with the reason appended, if there is one."""
-    return f"{told}: {why}" if why else told
+    return f"{message}: {why}" if why else message
 
 
 def duration(seconds: float) -> str:

@@ -152,14 +152,16 @@ class MembershipTracker:
             parts.environment.wall_seconds(), parts.member.address, None, others
         )
         whom = f" with {', '.join(seat.id for seat in others)}" if others else ""
-        told = f"bootstrapping cluster {cluster_id}{whom}, on the empty directory {parts.directory}"
-        self._become(cluster_id, parts.found, told, bootstrap)
+        message = (
+            f"bootstrapping cluster {cluster_id}{whom}, on the empty directory {parts.directory}"
+        )
+        self._become(cluster_id, parts.found, message, bootstrap)
 
     def _become(
         self,
         cluster_id: str,
         make_durable: Callable[[str], None],
-        told: str,
+        message: str,
         then: events.Event | None,
     ) -> None:
         """Persist and adopt a cluster id, then post the event ``then``."""
@@ -178,7 +180,7 @@ class MembershipTracker:
             self._envelopes.cluster_id = cluster_id
             self._local.cluster_id = cluster_id
             self._messenger.forget_routes()
-            self._parts.logger.info("%s", told)
+            self._parts.logger.info("%s", message)
             if then is not None:
                 self._founded = isinstance(then, events.Bootstrap)
                 self._host.post(then)
@@ -225,12 +227,12 @@ class MembershipTracker:
         if self._local.role is not Role.MASTER:
             return
         log, progress = self._local.log, self._parts.replica.master.progress
-        told, self._catch_up_reported_at = self._catch_up_reported_at, {}
+        previous, self._catch_up_reported_at = self._catch_up_reported_at, {}
         for seat in log.configuration.seats:
             name = seat.incarnation
             if not seat.promoting or name not in progress:
                 continue
-            self._catch_up_reported_at[name] = reported_at = told.get(name, -math.inf)
+            self._catch_up_reported_at[name] = reported_at = previous.get(name, -math.inf)
             if now >= reported_at + TELL_OF_CATCH_UP_SECONDS:
                 self._catch_up_reported_at[name] = now
                 self._host.publish(CatchUp(seat.member, progress[name].match, log.last_seq))

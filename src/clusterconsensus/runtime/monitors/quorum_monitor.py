@@ -223,7 +223,7 @@ class QuorumMonitor:
             self._log_no_master(now - since)
         else:
             self._heard_at.clear()
-            if self._leaderless is not None and self._leaderless.told:
+            if self._leaderless is not None and self._leaderless.logged:
                 self._logger.warning("there is a master again")
             self._leaderless = None
         if self._local.leads:
@@ -252,7 +252,7 @@ class QuorumMonitor:
                     continue
                 absence = Absence(progress.contact_at)
             elif progress.contact_at > absence.since:
-                level = logging.WARNING if absence.reminder.told else logging.INFO
+                level = logging.WARNING if absence.reminder.logged else logging.INFO
                 away = duration(progress.contact_at - absence.since)
                 self._logger.log(level, "member %s is back after %s", member, away)
                 continue

@@ -371,8 +371,8 @@ class ClientRequests:
 
     def _late(self, key: tuple[int, int] | str, waiting: _Waiting) -> ConsensusError:
         if not waiting.was_sent or isinstance(key, str):
-            told = "a client's request timed out before a master accepted it"
-            return NoMasterError(because(told, self._host.why_no_master()))
+            message = "a client's request timed out before a master accepted it"
+            return NoMasterError(because(message, self._host.why_no_master()))
         return OutcomeUnknownError(
             f"request {key[1]} timed out; repeat it under the same number to learn its outcome"
         )
