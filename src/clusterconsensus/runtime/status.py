@@ -1,4 +1,4 @@
-"""What an operator asks first, and what an application is told."""
+"""The status report, the events and the event handler of a participant."""
 
 from __future__ import annotations
 
@@ -11,103 +11,106 @@ from clusterconsensus.runtime.monitors.histograms import Distribution
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
-    """One participant at one instant."""
+    """The status of one participant at one instant."""
 
     cluster: str
     """The cluster's name."""
     cluster_id: str
-    """Made when the cluster was founded; empty before this member belongs to it."""
+    """The id generated at bootstrap; empty until this member has joined a cluster."""
     member: Member
     """This member."""
     disk_id: str
-    """Made with the directory."""
+    """The id generated when the data directory was initialized."""
     role: Role
-    """What this member is doing."""
+    """This member's current role."""
     ballot: Ballot
-    """That of the master that this member follows, or its own."""
+    """The ballot of the latest known master, which may be this member."""
     promised: Ballot
     """The highest ballot that this member has promised."""
     master: Member | None
-    """Who leads, as far as is known here."""
+    """The master as known to this member, or None."""
     master_seconds: float | None
-    """How long ago the master was heard; 0 on the master itself, None if never."""
+    """Seconds since the last contact with a master; 0 on the master, None if there was none."""
     master_unchanged_seconds: float
-    """For how long ``master`` has been what it is, somebody or None."""
+    """Seconds since ``master`` last changed, including to or from None."""
     running_seconds: float
     """How long ago this participant was started."""
     stopped: str
-    """Why it runs no more, empty while it does."""
+    """Why the participant stopped; empty while it is running."""
     last_sequence: int
-    """The end of the log."""
+    """The sequence of the last log entry."""
     durable_sequence: int
-    """Up to where the log is on this member's disk."""
+    """The last sequence that is synced to this member's disk."""
     commit_sequence: int
-    """Up to where the log is known to be committed."""
+    """The last sequence known to be committed."""
     applied_sequence: int
-    """Up to where it is applied to the state."""
+    """The last sequence applied to the state."""
     checksum: int
-    """Of all that is applied; equal on members with the same ``applied_sequence``."""
+    """The rolling checksum of applied entries; equal for equal ``applied_sequence``."""
     replicated_time: float
     """``Context.time`` of the newest applied entry."""
     members: tuple[Seat, ...]
-    """The configuration in force."""
+    """The members in the current configuration."""
     configuration_sequence: int
-    """The entry that holds it."""
+    """The sequence of the log entry that holds the current configuration."""
     configuration_committed: bool
-    """Whether that entry is committed."""
+    """Whether the current configuration is committed."""
     sessions: int
-    """How many are in the replicated table."""
+    """The number of open sessions in the cluster."""
     pending_changes: int
-    """Those that wait here for an outcome, of the application and of clients."""
+    """The number of local and client changes that await an outcome on this member."""
     sync_seconds: float
     """How long the oldest unfinished sync has taken so far, 0 if none waits."""
     disk_full: bool
-    """Whether a write waits for space."""
+    """Whether a write is blocked by a full disk."""
     diverged: bool
     """Whether this member's state differs from the majority's, so that it serves nothing (R9)."""
     log_cache_bytes: int
-    """Log entries in memory."""
+    """The size of the log entries cached in memory."""
     first_sequence: int
     """The first sequence that is still in the log; what was before is in a snapshot."""
     snapshot_sequence: int
-    """What the newest snapshot covers, 0 if there is none."""
+    """The last sequence that the newest snapshot covers; 0 if there is none."""
     feature_level: int
-    """What all members know, as far as this one can tell: see docs/operations.md."""
+    """The feature level that all members are known to support; see docs/operations.md."""
     recovering: bool
-    """Whether this member has lost what it acknowledged, and has no vote until it is whole (W4)."""
+    """Whether this member lost acknowledged entries and cannot vote until it has them again
+    (W4).
+    """
     recovery_target_sequence: int
-    """Up to where it must be whole, 0 while no master has said."""
+    """The sequence that recovery must reach; 0 until a master has supplied it."""
     damage: tuple[str, ...]
-    """What was found damaged since the start, and where; the oldest of many are left out."""
+    """Descriptions of the most recent corruption found since the start."""
     holds_lease: bool
-    """Whether a lease read would be answered here at once."""
+    """Whether this member can serve a lease read without a round trip."""
     staleness_seconds: float | None
-    """Everything that was acknowledged anywhere up to this long ago is applied here; None where
-    that is not known."""
+    """An upper bound on how outdated the local state is, or None if unknown."""
     snapshots: dict[str, int]
-    """Counters, and what is on its way: ``received_bytes`` of ``expected_bytes``."""
+    """Snapshot counters and transfer progress (``received_bytes`` of ``expected_bytes``)."""
     scrubbing: dict[str, int]
-    """Counters of what was read again to find damage."""
+    """Counters of the background check for corruption."""
     followers: dict[str, int]
-    """On a master: what each other member holds durably, by id; 0 until it has said."""
+    """On a master: each follower's last durable sequence, by id; 0 until it has responded."""
     followers_seconds: dict[str, float]
-    """On a master: how long ago what each other member last acknowledged was sent."""
+    """On a master: the age of the latest heartbeat that each follower acknowledged, by id."""
     elections: dict[str, int]
-    """Since the start: how often this member stood for election (``stood``) and led (``won``), and
-    how often another master than before was heard of (``masters_seen``)."""
+    """Counts since the start: candidacies (``stood``), elections won (``won``), and changes of
+    master (``masters_seen``).
+    """
     failed_changes: int
-    """Calls to change something that ended without a result since the start, cancelled ones not
-    counted."""
+    """The number of changes that ended without a result since the start, except cancelled ones."""
     queues: dict[str, int]
-    """What waits now: ``reads`` of this member's application, ``submits_bytes`` of its changes, and
-    on a master ``staged_bytes`` of entries that are not committed yet."""
+    """Current queue sizes: pending ``reads``, ``submits_bytes`` of pending changes and, on a
+    master, ``staged_bytes`` of uncommitted entries.
+    """
     measures: dict[str, Distribution]
-    """What was measured since the start, in seconds: ``sync_seconds`` (each write to the journal),
-    ``commit_seconds`` (on a master, from appending to chosen), ``submit_seconds`` (from a call to
-    its outcome, one call of each turn), ``apply_seconds`` (each slice), ``lag_seconds`` (how late
-    the event loop is), ``snapshot_seconds``; and ``entry_changes``, the changes in each entry."""
+    """Histograms since the start: ``sync_seconds`` (journal writes), ``commit_seconds`` (append to
+    commit, on a master), ``submit_seconds`` (call to outcome, sampled), ``apply_seconds`` (per
+    slice), ``lag_seconds`` (event loop lag), ``snapshot_seconds``, and ``entry_changes`` (changes
+    per entry).
+    """
     dropped: dict[str, int]
-    """Messages that were not for this member, by reason."""
+    """The number of invalid or misaddressed messages that were dropped, by reason."""
     transport: dict[str, int]
     """Counters of the transport."""
     journal: dict[str, int]
@@ -115,14 +118,15 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     out_of_files: bool = False
     """Whether a write waits because no more files can be opened."""
     obstacle: str = ""
-    """Why nobody leads, as far as this member knows, and what to do; empty while somebody does, and
-    in the first seconds."""
+    """Why there is no master, and the remedy. Empty if there is a master, and for the first seconds
+    without one.
+    """
 
     rival: str = ""
-    """Which other cluster of the same name is heard here, and what to do; empty if none is."""
+    """A description of another cluster with the same name, if one was detected."""
 
     snapshot_trouble: str = ""
-    """Why no snapshot can be taken, until one is: meanwhile the log grows."""
+    """The last snapshot error, until a snapshot succeeds. The log grows meanwhile."""
 
     store: dict[str, int] = {}
     """For a store: ``keys``, ``leases``, ``revision``, ``lock_contenders``, ``size_bytes``,
@@ -130,20 +134,19 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     Empty for other states."""
 
     def behind(self) -> dict[str, int]:
-        """On a master: how many entries each other member lacks on its disk, by id, as soon as it
-        has said what it has."""
+        """On a master, return the lag in entries of each follower that has responded, by id."""
         held = self.followers.items()
         return {name: self.last_sequence - sequence for name, sequence in held if sequence}
 
 
 class BecameMaster(msgspec.Struct, frozen=True):
-    """This member leads, and its first own entry is committed."""
+    """This member became master and committed the first entry of its ballot."""
 
     ballot: Ballot
 
 
 class LostMaster(msgspec.Struct, frozen=True):
-    """This member leads no more."""
+    """This member is no longer master."""
 
     reason: str
 
@@ -155,26 +158,30 @@ class MasterChanged(msgspec.Struct, frozen=True):
 
 
 class MembershipChanged(msgspec.Struct, frozen=True):
-    """Another configuration is in force; ``committed`` tells whether for good."""
+    """A new configuration took effect. It can be rolled back until it is ``committed``."""
 
     configuration: Configuration
     committed: bool
 
 
 class CatchUp(msgspec.Struct, frozen=True):
-    """Told on the master, at most once a second for each member that is to become a voter: how far
-    that one is, and how far it would have to be now."""
+    """The progress of a learner that awaits promotion.
+
+    Published on the master, at most once a second per learner.
+    """
 
     member: Member
     sequence: int
-    """The end of its log."""
+    """The end of the learner's log."""
     target_sequence: int
     """The end of the master's log."""
 
 
 class Removed(msgspec.Struct, frozen=True):
-    """This member was removed from its cluster, for good. It changes and serves nothing any more;
-    to come back it needs an empty directory."""
+    """This member was permanently removed from its cluster and has stopped serving.
+
+    It needs an empty directory to rejoin.
+    """
 
 
 class SnapshotTaken(msgspec.Struct, frozen=True):
@@ -193,22 +200,24 @@ class SnapshotInstalled(msgspec.Struct, frozen=True):
 
 
 class Recovered(msgspec.Struct, frozen=True):
-    """This member had lost what it had acknowledged; it is whole again and has its vote back."""
+    """This member has recovered the acknowledged entries that it lost, and votes again."""
 
     sequence: int
 
 
 class Trouble(msgspec.Struct, frozen=True):
-    """Something an operator should look at. ``code`` is that of an error: ``disk_full``,
-    ``out_of_files``, ``damaged``, ``snapshot``, ``diverged``; or ``events_dropped``, where this
-    reader fell more than ``max_events`` behind."""
+    """A problem that needs an operator's attention.
+
+    ``code`` is an error code (``disk_full``, ``out_of_files``, ``damaged``, ``snapshot``,
+    ``diverged``), or ``events_dropped`` if this reader lagged by more than ``max_events``.
+    """
 
     code: str
     detail: str
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """An entry was applied here. Only for those who ask for it: ``events(commits=True)``.
+    """An entry was applied on this member. Delivered only by ``events(commits=True)``.
 
     ``results`` holds an ``ApplyError`` in the place of each failed change.
     """
@@ -234,21 +243,21 @@ ParticipantEvent = (
 
 
 class EventHandler:
-    """What a participant calls in its event loop; override what you need. Must not block.
+    """Callbacks that run in the participant's event loop. Overrides must not block.
 
-    An exception closes the participant with it: an application that cannot take up its duties must
-    not keep the mastership from others. A process that is killed calls nothing.
+    An exception in a callback closes the participant, so that a broken application does not remain
+    master. No callback runs if the process is killed.
     """
 
     def on_become_master(self) -> None:
-        """This member leads now."""
+        """Called when this member becomes master."""
 
     def on_lose_master(self) -> None:
-        """This member leads no more; also when a master closes, or trouble stops it."""
+        """Called when this member stops being master, including on shutdown or a fatal error."""
 
     def on_commit(self, sequence: int, changes: list[Any], results: list[Any]) -> None:
-        """The changes of one entry were applied here; ``results`` stand in the same order.
+        """Called after an entry is applied, with one result for each of its changes.
 
-        Not called for a snapshot, nor for what a start applies again. After a crash the last
-        entries may come a second time: go by ``sequence``.
+        Not called for installed snapshots or for the log replay at startup. After a crash, the last
+        entries may be delivered again: deduplicate by ``sequence``.
         """
