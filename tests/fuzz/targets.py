@@ -42,6 +42,7 @@ from clusterconsensus.transport.frames import (
 from clusterconsensus.transport.peer import Peer
 from clusterconsensus.transport.tcp.incoming import IncomingConnection, TcpServer
 from clusterconsensus.transport.tcp.outgoing import OutgoingConnection
+from tests.fuzz import machine
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import SMALL
 
@@ -554,6 +555,24 @@ async def store_snapshot() -> AsyncIterator[Target]:
     yield Target(feed_snapshot, snapshots())
 
 
+@asynccontextmanager
+async def machine_interface() -> AsyncIterator[Target]:
+    """The interface of another member's Machine class."""
+    yield Target(machine.feed_interface, machine.interface_samples())
+
+
+@asynccontextmanager
+async def machine_snapshot() -> AsyncIterator[Target]:
+    """The snapshot of a Machine, with repairs."""
+    yield Target(machine.feed_snapshot, machine.snapshot_samples())
+
+
+@asynccontextmanager
+async def replay_records() -> AsyncIterator[Target]:
+    """The files of the replay check."""
+    yield Target(machine.feed_record, machine.record_samples())
+
+
 TARGETS: dict[str, Callable[[], AbstractAsyncContextManager[Target]]] = {
     made.__name__: made
     for made in (
@@ -572,6 +591,9 @@ TARGETS: dict[str, Callable[[], AbstractAsyncContextManager[Target]]] = {
         requests,
         etcd,
         etcd_json,
+        machine_interface,
+        machine_snapshot,
+        replay_records,
         responses,
         store_frames,
         store_snapshot,

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from clusterconsensus import ApplyError, InvalidChangeError, Participant
 from clusterconsensus.machine.interface import interface_of
+from clusterconsensus.runtime.replay.deploy_gate import DeployGate
 from clusterconsensus.runtime.replay.fingerprint import fingerprint
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http import HttpTransport
@@ -140,6 +141,20 @@ def test_call_made_before_the_first_election_keeps_its_signature(tmp_path):
             await trade(shop, app)
         changed = version(*RETURNS_ORDERS, *NEW_FIELD, "copies: int = 1", "copies: int = 2")
         assert await reopen(tmp_path, changed.Shop()) == TRADED
+
+    run(main())
+
+
+def test_caller_keeps_its_defaults_if_its_announcement_is_lost(tmp_path, monkeypatch):
+    new = version("copies: int = 1", "copies: int = 10")
+
+    async def main():
+        async with cluster(tmp_path) as members:
+            await form_cluster(members, version())
+            monkeypatch.setattr(DeployGate, "announce", lambda self: None)
+            await deploy(members, "c", new.Shop())
+            await members["c"].call(new.Shop.place, new.Order(1))
+            assert await members["c"].call(new.Shop.count) == 10
 
     run(main())
 

@@ -78,6 +78,12 @@ class MachineApplication:
 
     async def work(self):
         await trade(self.participant, self.app)
+        await self.submit_invalid()
+
+    async def submit_extra_field(self):
+        await self.participant.call(self.app.Shop.place, {"cents": 1, "note": "", "via": "web"})
+
+    async def submit_invalid(self):
         session = await self.participant.open_session(f"careless-{self.participant.member.id}")
         invalid = [["typo", [], {}], ["pay", ["ten", 0], {}], "nonsense"]
         results = await self.participant.submit_in_session(session, 1, invalid)

@@ -66,7 +66,22 @@ def test_released_directory_opens_with_all_its_data(tmp_path, released, kind, ha
 
 
 @pytest.mark.search
-def test_released_library_stops_instead_of_skipping_calls_of_level_4(tmp_path, released):
+def test_invalid_calls_and_extra_fields_after_a_snapshot_do_not_refuse_a_start(tmp_path, released):
+    async def story(group):
+        await start_released(group, "machine")
+        for command in ("work", "snapshot", "submit_invalid", "submit_extra_field"):
+            await ask(group, "a", command)
+        before = await ask(group, "a", "dump")
+        await group.kill("a")
+        group.sources["a"] = SOURCE
+        await group.start("a")
+        assert await ask(group, "a", "dump") == before
+
+    run(tmp_path, "a", released, story)
+
+
+@pytest.mark.search
+def test_released_library_replays_calls_of_level_4(tmp_path, released):
     async def story(group):
         await start_released(group, "machine")
         await ask(group, "a", "work")
@@ -74,13 +89,11 @@ def test_released_library_stops_instead_of_skipping_calls_of_level_4(tmp_path, r
         for _ in range(2):
             await ask(group, "a", "work")
         await group.kill("a")
-        group.sources["a"] = released
-        with pytest.raises(ConnectionError):
+        for source in (released, SOURCE):
+            group.sources["a"] = source
             await group.start("a")
-        assert "cannot decode" in group.logs()
-        group.sources["a"] = SOURCE
-        await group.start("a")
-        assert set(await ask(group, "a", "rounds")) == {3}
+            assert set(await ask(group, "a", "rounds")) == {3}
+            await group.running.pop("a").leave()
 
     run(tmp_path, "a", released, story)
 

@@ -17,11 +17,6 @@ LOOKS = 100
 changes skip the cost.
 """
 
-LEVEL_4_PREFIX = b"\xc1"
-"""Marks a change that versions below feature level 4 would misinterpret. The byte is invalid in
-MessagePack, so they stop at the change instead. ``decode_change`` skips it.
-"""
-
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -87,8 +82,6 @@ class MsgpackCodec:
         Raises:
             Exception: the data is invalid or does not match ``change_type``.
         """
-        if data[:1] == LEVEL_4_PREFIX:
-            data = data[1:]
         try:
             return self._decode_change(data)
         except RecursionError:

@@ -6,7 +6,7 @@ would lose or rewrite the data of an earlier one, and ``interface`` describes a 
 """
 
 from clusterconsensus.machine.base import Machine, call, check_machine
-from clusterconsensus.machine.guard import screen, without_signature
+from clusterconsensus.machine.guard import screen
 from clusterconsensus.machine.methods import Method
 
-__all__ = ["Machine", "Method", "call", "check_machine", "screen", "without_signature"]
+__all__ = ["Machine", "Method", "call", "check_machine", "screen"]

@@ -16,7 +16,7 @@ import msgspec
 from clusterconsensus.codec.models import encode
 from clusterconsensus.errors import InvalidChangeError, SettingsError
 from clusterconsensus.machine.attributes import Attributes, Loaded
-from clusterconsensus.machine.methods import SIGNATURE_KEY, Arguments, Method, decode_signature
+from clusterconsensus.machine.methods import Arguments, Method, decode_signature
 from clusterconsensus.printable import printable
 from clusterconsensus.state import Context, Readable
 
@@ -167,8 +167,8 @@ def snapshot_steps(machine: Machine) -> Generator[None, None, list[bytes]]:
     return attributes_of(type(machine)).encode(vars(machine), loaded_by(machine))
 
 
-def resolve(machine: Machine, change: Any) -> tuple[Method, Arguments]:
-    """Return the method and arguments of a call, and remove its logged signature.
+def resolve(machine: Machine, change: Any, signature: bytes = b"") -> tuple[Method, Arguments]:
+    """Return the method and arguments of a call, given the caller's signature if known.
 
     Raises:
         Exception: the call is invalid. One of ``BIND_ERRORS``, unless a validator raised another.
@@ -177,11 +177,9 @@ def resolve(machine: Machine, change: Any) -> tuple[Method, Arguments]:
     if name == REJECTED:
         raise RejectedCallError(*args)
     method = method_of(type(machine), name)
-    if type(named) is dict and type(named.get(SIGNATURE_KEY)) is bytes:
-        signature = named.pop(SIGNATURE_KEY)
-        if signature != method.encoded_signature:
-            written = decode_signature(signature)
-            return method.for_caller(written), method.bind_as(written, machine, args, named)
+    if signature and signature != method.encoded_signature:
+        written = decode_signature(signature)
+        return method.for_caller(written), method.bind_as(written, machine, args, named)
     return method, method.bind(machine, args, named)
 
 

@@ -158,7 +158,7 @@ def check_fields(
                 raise TypeError(f"the default of the field {owner}.{key} has changed")
             continue
         if written is None:
-            is_lost = bool(dropped)
+            is_lost = bool(dropped) and owner != "TypedDict"  # which can hold undeclared keys
         else:
             is_lost = len(before) > len(now) and encode_default(dropped) not in before
         if is_lost and f"{owner}.{key}" not in retired:
@@ -166,6 +166,12 @@ def check_fields(
                 f"{owner} has no field {key!r}, so its value would be lost (to discard it, declare "
                 f'the machine class with retired=["{owner}.{key}"])'
             )
+
+
+def may_have_renamed_field(data: Any, value: Any) -> bool:
+    """Return whether converting ``data`` both dropped and defaulted fields of one record type."""
+    found = {(owner, part is dataclasses.MISSING) for owner, _, part in _unmatched(data, value)}
+    return any((owner, not is_omitted) in found for owner, is_omitted in found)
 
 
 def _unmatched(data: Any, value: Any) -> Iterator[tuple[str, str, Any]]:

@@ -10,34 +10,32 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
 
 import msgspec
 
 from clusterconsensus.checksum import crc32
 from clusterconsensus.codec.models import decoder, encode_canonical
-from clusterconsensus.codec.msgpack import LEVEL_4_PREFIX, MsgpackCodec
 from clusterconsensus.errors import ReplayError
 from clusterconsensus.machine import base
 from clusterconsensus.machine.attributes import DECODE_ERRORS
 from clusterconsensus.machine.base import CHECKED_LEVEL, REJECTED, Machine, RejectedCallError
 from clusterconsensus.machine.encoder import Columns
 from clusterconsensus.machine.fields import encode_default, layout_of
-from clusterconsensus.machine.methods import SIGNATURE_KEY, Method, Signature
+from clusterconsensus.machine.methods import Method, Signature
 from clusterconsensus.printable import printable
 from clusterconsensus.state import Codec, Context
 
 MAX_REASON_CHARACTERS = 500
 
 
-def screen(state: Machine, codec: Codec, data: bytes, level: int, max_bytes: int) -> bytes:
-    """Return what to log for an encoded change: a call with its signature, or its rejection."""
+def screen(state: Machine, codec: Codec, data: bytes) -> bytes:
+    """Return what to log for an encoded change: the call itself, or its rejection."""
     if type(state).apply is not Machine.apply:
         return data
     try:
         name, args, named = codec.decode_change(data)
-        if SIGNATURE_KEY in named:
-            raise TypeError(f"the argument name {SIGNATURE_KEY!r} is reserved")
         method = base.method_of(type(state), name)
         method.bind(state, args, named)
     except Exception as error:
@@ -47,36 +45,20 @@ def screen(state: Machine, codec: Codec, data: bytes, level: int, max_bytes: int
             codec.decode_change(data)
         except Exception:
             raise base.invalid_call(state, RejectedCallError(error)) from None
-        return data
-    if level < CHECKED_LEVEL:
-        return data
-    signed = sign(codec, data, method.encoded_signature)
-    return signed if len(signed) <= max_bytes else data
-
-
-def sign(codec: Codec, data: bytes, signature: bytes) -> bytes:
-    """Add an encoded signature to a call, unless it has one or the codec cannot carry it."""
-    if type(codec) is MsgpackCodec:
-        with contextlib.suppress(*DECODE_ERRORS):  # a codec with a narrow change_type
-            name, args, named = _split_call(data)
-            # Without the prefix, an older library would skip the call and save the loss.
-            signed = LEVEL_4_PREFIX + _encode([name, args, {**named, SIGNATURE_KEY: signature}])
-            if SIGNATURE_KEY in codec.decode_change(signed)[2]:
-                return signed
     return data
 
 
-def without_signature(data: bytes) -> bytes:
-    """Undo ``sign``."""
-    if not data.startswith(LEVEL_4_PREFIX):
-        return data
-    name, args, named = _split_call(data[1:])
-    del named[SIGNATURE_KEY]
-    return _encode([name, args, named])
+@lru_cache(maxsize=64)
+def _decode_signatures(data: bytes) -> dict[str, bytes]:
+    return msgspec.msgpack.decode(data, type=dict[str, bytes])
 
 
-_encode = msgspec.msgpack.Encoder().encode
-_split_call = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw, dict[str, msgspec.Raw]]).decode
+def _signature(change: Any, signatures: bytes) -> bytes:
+    """Return the signature that was logged with a call's group, or b""."""
+    match change:
+        case [str(name), _, _] if signatures:
+            return _decode_signatures(signatures).get(name, b"")
+    return b""
 
 
 class Description(msgspec.Struct, frozen=True):
@@ -110,24 +92,27 @@ class Guard:
         self.previous: Description | None = None
         """The class that last ran on this directory, if known."""
         self._called: set[str] = set()
+        self._called_earlier: set[str] = set()
         self._suspects: dict[str, tuple[Any, Any, ReplayError]] = {}
         """By method name, a call of an external client that does not fit."""
 
-    def apply(self, change: Any, context: Context) -> Any:
-        """Apply a change like ``Machine.apply``."""
+    def apply(self, change: Any, context: Context, signatures: bytes, *, verify: bool) -> Any:
+        """Apply a change like ``Machine.apply``. Without ``verify``, skip it if it does not fit."""
         try:
-            method, bound = base.resolve(self._machine, change)
+            method, bound = base.resolve(self._machine, change, _signature(change, signatures))
         except MemoryError:
             raise
         except Exception as error:
-            if context.level >= CHECKED_LEVEL and is_call(change):
+            if verify and context.level >= CHECKED_LEVEL and is_call(change):
                 raise self._mismatch(change[0], error) from error
             if isinstance(error, base.BIND_ERRORS):
                 raise base.invalid_call(self._machine, error) from None
             raise
         return base.execute(self._machine, method, bound, context)
 
-    def check_call(self, change: Any, level: int, session: int, has_checksum: bool) -> None:
+    def check_call(
+        self, change: Any, signatures: bytes, level: int, session: int, has_checksum: bool
+    ) -> None:
         """Check a logged call at startup, after the program may have changed. Applies nothing.
 
         Arguments:
@@ -136,10 +121,10 @@ class Guard:
         if not is_call(change):
             return
         name, args, named = change
-        is_signed = SIGNATURE_KEY in named
+        signature = _signature(change, signatures)
         written = None if self.previous is None else self.previous.methods.get(name)
         try:
-            method, _ = base.resolve(self._machine, change)
+            method, _ = base.resolve(self._machine, change, signature)
         except Exception as error:
             if level < CHECKED_LEVEL and has_checksum:
                 return
@@ -148,7 +133,7 @@ class Guard:
             self._suspects.setdefault(name, (args, named, self._mismatch(name, error)))
             return
         self._called.add(name)
-        if is_signed or written == method.signature:
+        if signature or written == method.signature:
             return
         try:
             if written is not None and (changed := method.changed_defaults(written, args, named)):
@@ -158,13 +143,25 @@ class Guard:
         except base.BIND_ERRORS as error:
             raise self._mismatch(name, error) from error
 
+    @property
+    def has_suspects(self) -> bool:
+        """Whether some call may either have been invalid or indicate a changed class."""
+        return bool(self._suspects.keys() - self._called - self._called_earlier)
+
+    def note_earlier_call(self, change: Any) -> None:
+        """Count a call from before the snapshot as evidence that its method is unchanged."""
+        with contextlib.suppress(Exception):
+            base.resolve(self._machine, change)
+            self._called_earlier.add(change[0])
+
     def check_log(self) -> None:
         """Finish the startup check, after ``check_call`` has seen every logged call."""
         # Old members logged the calls of external clients unvalidated. Such a call indicates a
         # changed class if no call of its method fits, or if an unused method may be its new name.
-        unused = [method for name, method in self._methods.items() if name not in self._called]
+        called = self._called | self._called_earlier
+        unused = [method for name, method in self._methods.items() if name not in called]
         for name, (args, named, error) in self._suspects.items():
-            if name not in self._called and (
+            if name not in called and (
                 name in self._methods or any(self._fits(each, args, named) for each in unused)
             ):
                 raise error

@@ -1,7 +1,7 @@
 """The methods of a ``Machine``: typed arguments and results, and the signature logged with a call.
 
 A call is ``[method, arguments, named arguments]``, plain data in any codec. From feature level 4
-the named arguments also hold the caller's ``Signature``, so that another version of the class can
+the log entry also holds the caller's ``Signature``, so that another version of the class can
 give the call its original meaning, or detect that it cannot.
 """
 
@@ -25,12 +25,10 @@ from clusterconsensus.machine.fields import (
     encode_default,
     fields_in,
     hints_of,
+    may_have_renamed_field,
     types_in,
 )
 from clusterconsensus.machine.results import Records, records_in, with_fields
-
-SIGNATURE_KEY = "\0"
-"""The named argument that holds the encoded signature. No parameter can have this name."""
 
 _decode = msgspec.msgpack.Decoder().decode
 
@@ -143,7 +141,9 @@ class Method:
         fields = None if written is None else written.fields
         for name, value in self._convert(bound).arguments.items():
             data = list(plain[name]) if type(plain[name]) is tuple else plain[name]
-            check_fields(data, value, fields, self.signature.fields, self._retired)
+            # An unchanged class also drops fields: those of a subclass, or extra keys of a dict.
+            if written is not None or may_have_renamed_field(data, value):
+                check_fields(data, value, fields, self.signature.fields, self._retired)
         return bound.args, bound.kwargs
 
     def changed_defaults(

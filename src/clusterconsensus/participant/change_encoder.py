@@ -73,8 +73,7 @@ class ChangeEncoder:
             except NestingError as error:
                 raise InvalidChangeError(f"{what}: {error}: {_shortened(change)}") from error
         if isinstance(self._state, machine.Machine):
-            limit = self._max_bytes
-            return machine.screen(self._state, self._codec, data, self._feature_level(), limit)
+            return machine.screen(self._state, self._codec, data)
         return data
 
     def encode_batch(self, changes: Sequence[Any]) -> tuple[Request, int]:
@@ -85,9 +84,6 @@ class ChangeEncoder:
         ]
         # Count the framing too, or many small changes could exceed the message size limit.
         size = sum(map(len, data)) + CHANGE_OVERHEAD_BYTES * len(data)
-        if size > self._max_bytes and isinstance(self._state, machine.Machine):
-            data = list(map(machine.without_signature, data))  # the limit is for the caller's data
-            size = sum(map(len, data)) + CHANGE_OVERHEAD_BYTES * len(data)
         if size > self._max_bytes:
             raise InvalidChangeError(
                 f"the batch of {len(data)} changes has {size} bytes encoded; max_change_bytes is "

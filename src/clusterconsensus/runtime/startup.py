@@ -264,7 +264,7 @@ async def _open(
             head = await _install(applier, store, snapshot, reader)
             configuration = (head.configuration_seq, head.configuration)
         commit = known_commit(recovered.commit_hint, recovered.last_seq, snapshot)
-        rest = await replay.run(commit, recovered.last_seq, verify=settings.verify_replay)
+        rest = await replay.run(commit, recovered, verify=settings.verify_replay)
     except Exception:
         await call(workers.writer, journal.abandon)
         raise

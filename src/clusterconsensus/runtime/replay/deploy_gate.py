@@ -5,7 +5,7 @@ interfaces of their classes, and the master replaces a call by a rejection unles
 voters accepts it, or no voter is known to object. This protects availability only. While all
 interfaces are equal, no call is checked.
 
-The master also signs calls that were submitted before their member knew the feature level.
+The master also adds the submitter's method signatures to each group of calls (``SignedGroup``).
 """
 
 from __future__ import annotations
@@ -17,18 +17,25 @@ from functools import partial
 
 import msgspec
 
-from clusterconsensus.codec.msgpack import LEVEL_4_PREFIX, MsgpackCodec
+from clusterconsensus.codec.msgpack import MsgpackCodec
 from clusterconsensus.consensus.messages import Group, MachineInterface
 from clusterconsensus.consensus.quorum import majority_size
 from clusterconsensus.consensus.replica_state import OLDEST_LEVEL
-from clusterconsensus.consensus.sessions import decode_requests, encode_requests, is_well_formed
-from clusterconsensus.consensus.types import Incarnation
+from clusterconsensus.consensus.sessions import (
+    SignedGroup,
+    decode_requests,
+    encode_requests,
+    is_well_formed,
+)
+from clusterconsensus.consensus.types import ITSELF, Incarnation
 from clusterconsensus.machine.base import CHECKED_LEVEL, REJECTED, Machine, resolve
-from clusterconsensus.machine.guard import MAX_REASON_CHARACTERS, is_call, sign
+from clusterconsensus.machine.guard import MAX_REASON_CHARACTERS, is_call
 from clusterconsensus.machine.interface import Interface, interface_of
-from clusterconsensus.machine.methods import SIGNATURE_KEY, decode_signature
 from clusterconsensus.printable import printable
 from clusterconsensus.runtime.host import Host
+
+_encode = msgspec.msgpack.Encoder().encode
+_split_call = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw, msgspec.Raw]).decode
 
 
 class DeployGate:
@@ -36,6 +43,7 @@ class DeployGate:
 
     def __init__(self, host: Host) -> None:
         self._host = host
+        self._max_bytes = max(host.settings.max_batch_bytes, host.settings.max_change_bytes)
         self._local = host.parts.replica.local
         self._applier = applier = host.parts.applier
         state = applier.state
@@ -46,22 +54,16 @@ class DeployGate:
         self._known: set[Incarnation] = set()
         self._informed: set[Incarnation] = set()
         """The members that have confirmed this member's interface."""
+        self._ballot = self._local.promised
         self._timer: asyncio.TimerHandle | None = None
 
     def announce(self) -> None:
         """Send the interface to each member that has not confirmed it, now and periodically."""
         if self._machine is None:
             return
-        local, applied_level = self._local, self._applier.level
-        level = (
-            self._host.parts.replica.master.feature_level if local.leads else local.cluster_level
-        )
-        everyone = local.log.configuration.everyone
-        # Older versions would report the message as garbled.
-        if (level if level > OLDEST_LEVEL else applied_level or CHECKED_LEVEL) >= CHECKED_LEVEL:
-            for name in everyone:
-                if name != local.name and name not in self._informed:
-                    self._host.messenger.send(name, MachineInterface(self._encoded, False))
+        everyone = self._local.log.configuration.everyone
+        for name in everyone:
+            self._inform(name)
         self._known.intersection_update(everyone)
         self._informed.intersection_update(everyone)
         self._differing = {name: each for name, each in self._differing.items() if name in everyone}
@@ -69,6 +71,32 @@ class DeployGate:
             self._timer.cancel()
         seconds = self._host.settings.retry_seconds
         self._timer = asyncio.get_running_loop().call_later(seconds, self.announce)
+
+    def _inform(self, member: Incarnation) -> None:
+        local = self._local
+        if member == local.name or member in self._informed:
+            return
+        level = (
+            self._host.parts.replica.master.feature_level if local.leads else local.cluster_level
+        )
+        # Older versions would report the message as garbled.
+        if (
+            level if level > OLDEST_LEVEL else self._applier.level or CHECKED_LEVEL
+        ) >= CHECKED_LEVEL:
+            self._host.messenger.send(member, MachineInterface(self._encoded, False))
+
+    def before_submit(self, master: Incarnation, group: Group) -> Group:
+        """Return the group to submit. Until the master confirms this member's interface, send it
+        ahead of every group, so that no call is signed with the interface of an earlier version.
+        """
+        if master == ITSELF:
+            return self.screen(group)
+        if self._machine is not None:
+            if self._ballot != self._local.promised:  # the master may have restarted
+                self._ballot = self._local.promised
+                self._informed.discard(master)
+            self._inform(master)
+        return group
 
     def stop(self) -> None:
         """Stop announcing."""
@@ -99,17 +127,12 @@ class DeployGate:
         if self._machine is None or not self._local.leads or not is_well_formed(group):
             return group
         caller = self._interface(source or self._local.name)
-        if (
-            caller
-            and type(self._applier.codec) is MsgpackCodec
-            and self._host.parts.replica.master.rules_level() >= CHECKED_LEVEL
-        ):
-            group = self._rewrite(group, partial(self._sign, caller)) or group
         if self._differing:
             for characters in (MAX_REASON_CHARACTERS, 0):  # omit the reasons if they do not fit
                 if screened := self._rewrite(group, partial(self._screen, caller, characters)):
-                    return screened
-        return group
+                    group = screened
+                    break
+        return self._sign(group, caller) if caller else group
 
     def _interface(self, member: Incarnation) -> Interface | None:
         is_known = member == self._local.name or member in self._known
@@ -123,16 +146,26 @@ class DeployGate:
                 for request in decode_requests(group.body)
             ]
         )
-        if len(body) > max(len(group.body), self._host.settings.max_batch_bytes):
+        if len(body) > max(len(group.body), self._max_bytes):
             return None
         return msgspec.structs.replace(group, body=body)
 
-    def _sign(self, caller: Interface, data: bytes) -> bytes:
-        if not data.startswith(LEVEL_4_PREFIX):
-            with contextlib.suppress(Exception):  # a rejection, or not a call at all
-                method = caller[self._applier.codec.decode_change(data)[0]]
-                return sign(self._applier.codec, data, msgspec.msgpack.encode(method.signature))
-        return data
+    def _sign(self, group: Group, caller: Interface) -> Group:
+        if type(self._applier.codec) is not MsgpackCodec:
+            return group
+        names: dict[str, None] = {}
+        with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
+            for request in decode_requests(group.body):
+                for data in [request] if isinstance(request, bytes) else request:
+                    names[_split_call(data)[0]] = None
+        signatures = _encode(
+            {name: _encode(caller[name].signature) for name in names if name in caller}
+        )
+        if len(group.body) + len(signatures) > self._max_bytes:
+            return group
+        return SignedGroup(
+            group.session, group.acked_below, group.first, group.count, group.body, signatures
+        )
 
     def _screen(self, caller: Interface | None, characters: int, data: bytes) -> bytes:
         codec, voters = self._applier.codec, self._local.log.voters
@@ -160,17 +193,16 @@ class DeployGate:
     def _objection(self, interface: Interface, caller: Interface | None, data: bytes) -> str:
         """Return why a member with this interface would not accept a call, or ""."""
         name, args, named = change = self._applier.codec.decode_change(data)
-        theirs = interface.get(name)
+        theirs, written = interface.get(name), (caller or {}).get(name)
         if theirs is None:
             return f"it has no method {name!r}"
         try:
             if self._machine is not None and theirs == self._own.get(name):
-                resolve(self._machine, change)
+                resolve(self._machine, change, _encode((written or theirs).signature))
                 return ""
-            signed = named.pop(SIGNATURE_KEY, None)
-            theirs.check(decode_signature(signed) if signed else theirs.signature, args, named)
+            theirs.check((written or theirs).signature, args, named)
         except Exception as error:
             return str(error) or type(error).__name__
-        if caller and name in caller and caller[name].type_error(args, named):
+        if written and written.type_error(args, named):
             return ""  # the caller's class accepted the call, so a validator converts the value
         return theirs.type_error(args, named)

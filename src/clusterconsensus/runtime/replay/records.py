@@ -43,7 +43,9 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
 def read(files: Files, path: str, kind: type[RecordT]) -> RecordT | None:
     """Read a file; return None if it is missing or corrupt."""
-    with contextlib.suppress(OSError, struct.error, msgspec.MsgspecError, ValueError):
+    with contextlib.suppress(
+        OSError, struct.error, msgspec.MsgspecError, ValueError, RecursionError
+    ):
         data = files.read(path)
         size, crc = _HEADER.unpack_from(data)
         body = data[_HEADER.size : _HEADER.size + size]

@@ -12,13 +12,14 @@ The check must never lock out a healthy cluster, so:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
 
-from clusterconsensus.consensus.sessions import CLIENT, decode_groups, decode_requests
+from clusterconsensus.consensus.sessions import CLIENT, AppliedGroup, decode_groups, decode_requests
 from clusterconsensus.consensus.types import Entry, EntryKind
 from clusterconsensus.errors import DamagedError, ReplayError
 from clusterconsensus.machine import Machine
@@ -32,6 +33,7 @@ from clusterconsensus.runtime.worker import Worker, call
 from clusterconsensus.state import Codec, Context
 from clusterconsensus.storage.files import Files
 from clusterconsensus.storage.journal import Journal
+from clusterconsensus.storage.journal_scan import ScanResult
 
 logger = logging.getLogger("clusterconsensus.runtime")
 
@@ -42,6 +44,10 @@ REMEDY = (
     "No data was changed. Start the version of the program that wrote these entries and take a "
     "snapshot (a clean close takes one) before deploying this version. To accept the difference "
     "instead, start once with the setting verify_replay=False and take a snapshot"
+)
+UNKNOWN_PREDECESSOR = (
+    ". If only the library was upgraded, the call had already failed for its caller, and "
+    "verify_replay=False loses nothing"
 )
 
 
@@ -78,15 +84,15 @@ class Replay:
             self._program = Program(fingerprint(state), description)
             self.recorder = Recorder(files, directory, reader, applier, self._guard)
 
-    async def run(self, commit: int, last_seq: int, *, verify: bool) -> list[Entry]:
+    async def run(self, commit: int, scan: ScanResult, *, verify: bool) -> list[Entry]:
         """Apply the entries known to be committed, and return the remaining ones.
 
         Raises:
             ReplayError: this program cannot reproduce the history.
         """
-        program = self._program
+        program, last_seq = self._program, scan.last_seq
         if program is None:
-            return await self._replay(commit, last_seq)
+            return await self._replay(commit, scan)
         previous = await self._load(last_seq)
         if previous is not None and previous == msgspec.structs.replace(
             program, since_seq=previous.since_seq
@@ -104,10 +110,11 @@ class Replay:
             self._guard.previous = None if previous is None else previous.machine
             self._install_guard(self._guard, 0 if verify else last_seq)
         try:
-            remaining = await self._replay(commit, last_seq)
+            remaining = await self._replay(commit, scan)
         except ReplayError as error:
             raise ReplayError(
                 f"cannot replay the log in {self._directory}: {error}. {REMEDY}"
+                + (UNKNOWN_PREDECESSOR if previous is None else "")
             ) from error
         if program is not previous:
             await call(self._reader, lambda: self._save(program))
@@ -117,11 +124,10 @@ class Replay:
         applier = self._applier
 
         def apply(change: Any, context: Context) -> Any:
-            if applier.applied < unchecked_seq:
-                return applier.state.apply(change, context)
-            return guard.apply(change, context)
+            verify = applier.applied >= unchecked_seq
+            return guard.apply(change, context, applier.signatures, verify=verify)
 
-        applier.guarded_apply = apply if unchecked_seq else guard.apply
+        applier.guarded_apply = apply
 
     def _is_client(self, number: int) -> bool:
         session = self._applier.sessions.get(number)
@@ -156,7 +162,8 @@ class Replay:
             raise DamagedError(f"{self._directory}: entries {first} to {last} cannot be read back")
         return entries
 
-    async def _replay(self, commit: int, last_seq: int) -> list[Entry]:
+    async def _replay(self, commit: int, scan: ScanResult) -> list[Entry]:
+        snapshot_seq, last_seq = self._applier.applied, scan.last_seq
         for checkpoint in self._checkpoints:
             if self._applier.applied <= checkpoint.seq <= commit:
                 await self._apply_up_to(checkpoint.seq)
@@ -166,10 +173,21 @@ class Replay:
         while commit + len(remaining) < last_seq:
             remaining += await self._read(commit + len(remaining) + 1, last_seq)
         for entry in remaining:  # these may have been acknowledged, too
-            self._checked(entry)
+            # After a clean close, only another member can have applied them, and the members will
+            # compare their checksums (R9).
+            self._checked(entry, has_checksum=scan.clean)
         if self._is_strict and self._guard is not None:
+            await self._note_earlier_calls(self._guard, scan.base.seq + 1, snapshot_seq)
             self._guard.check_log()
         return remaining
+
+    async def _note_earlier_calls(self, guard: Guard, first: int, last: int) -> None:
+        with contextlib.suppress(DamagedError, ReplayError):  # the snapshot covers these entries
+            while guard.has_suspects and first <= last:
+                for entry in await self._read(first, last):
+                    first = entry.seq + 1
+                    for _, change in self._changes(entry):
+                        guard.note_earlier_call(change)
 
     async def _apply_up_to(self, seq: int) -> None:
         entries: dict[int, Entry] = {}
@@ -184,20 +202,26 @@ class Replay:
                 finished = self._applier.run(entry_at, last)
                 await asyncio.sleep(0)
 
-    def _checked(self, entry: Entry) -> Entry:
-        if self._is_strict and self._guard is not None and entry.kind == EntryKind.CHANGES:
-            has_checksum = any(entry.seq <= each.seq for each in self._checkpoints)
-            for group in decode_groups(entry.payload):
-                for request in decode_requests(group.body):
-                    for data in [request] if isinstance(request, bytes) else request:
-                        try:
-                            change = self._decode_change(data)
-                        except Exception as error:
-                            raise ReplayError(
-                                f"the codec failed to decode a change: {error}"
-                            ) from error
-                        self._guard.check_call(change, group.level, group.session, has_checksum)
+    def _checked(self, entry: Entry, *, has_checksum: bool = False) -> Entry:
+        if self._is_strict and self._guard is not None:
+            has_checksum |= any(entry.seq <= each.seq for each in self._checkpoints)
+            for group, change in self._changes(entry):
+                self._guard.check_call(
+                    change, group.signatures, group.level, group.session, has_checksum
+                )
         return entry
+
+    def _changes(self, entry: Entry) -> Iterator[tuple[AppliedGroup, Any]]:
+        for group in decode_groups(entry.payload) if entry.kind == EntryKind.CHANGES else ():
+            for request in decode_requests(group.body):
+                for data in [request] if isinstance(request, bytes) else request:
+                    try:
+                        change = self._decode_change(data)
+                    except Exception as error:
+                        raise ReplayError(
+                            f"the codec failed to decode a change: {error}"
+                        ) from error
+                    yield group, change
 
     def _compare(self, checkpoint: Checkpoint) -> None:
         differing = [] if self._applier.checksum == checkpoint.checksum else ["the results"]

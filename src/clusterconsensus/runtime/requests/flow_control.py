@@ -43,7 +43,9 @@ class SendWindow:
     """
 
     def __init__(
-        self, host: Host, screen: Callable[[messages.Group], messages.Group] = lambda group: group
+        self,
+        host: Host,
+        screen: Callable[[Incarnation, messages.Group], messages.Group] = lambda _, group: group,
     ) -> None:
         settings = host.settings
         self._host = host
@@ -64,8 +66,9 @@ class SendWindow:
 
     def send(self, leader: Incarnation, attempt: int, group: messages.Group, size: int) -> None:
         """Send a group of requests to the master, which may be the local core."""
+        group = self._screen(leader, group)
         if leader == ITSELF:
-            self._host.enter(events.SubmitLocal(attempt, self._screen(group)))
+            self._host.enter(events.SubmitLocal(attempt, group))
         else:
             self._host.messenger.send(leader, messages.Submit(attempt, group))
         self._sent += size

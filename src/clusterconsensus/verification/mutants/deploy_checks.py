@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 from clusterconsensus.errors import ApplyError, ConsensusError, ReplayError
@@ -18,7 +19,7 @@ from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.settings import KIB, Settings
 from clusterconsensus.simulation.report.trace import Trace
 from clusterconsensus.simulation.world.disk import Disk, PowerFailure
-from clusterconsensus.simulation.world.loop import World
+from clusterconsensus.simulation.world.loop import SimulatedLoop, World
 from clusterconsensus.simulation.world.network import Network
 from clusterconsensus.simulation.world.worker import SimulatedWorker
 from clusterconsensus.verification.mutants.unit_checks import expect
@@ -27,14 +28,26 @@ SETTINGS = Settings(
     segment_bytes=64 * KIB,
     snapshot_entries=25,
     keep_log_entries=5,
-    apply_slice_seconds=1e-30,  # encoding takes no virtual time, so end a slice after each step
 )
+
+
+@dataclass(frozen=True)
+class Delay:
+    """Takes virtual time to decode, which ends a slice of the snapshot that verifies it."""
+
+    def __post_init__(self) -> None:
+        with suppress(RuntimeError):  # no loop is running
+            loop = asyncio.get_running_loop()
+            if isinstance(loop, SimulatedLoop) and loop is not loop.world.outside:
+                loop.spend(SETTINGS.apply_slice_seconds)
 
 
 class Ledger(Machine):
     """The first version."""
 
     tokens: list[int] = []  # noqa: RUF012
+    first_delay: Delay = Delay()
+    second_delay: Delay = Delay()
     numbers: list[int] = []  # noqa: RUF012
     total: int = 0
 
@@ -224,6 +237,8 @@ async def incompatible_deploys(cluster: Deployment) -> None:
     error = await cluster.deploy("c", Rewriting)
     expect(isinstance(error, ReplayError), "R8", "a version that rewrites the state has started")
     await cluster.deploy("c", Compatible)
+    await asyncio.sleep(5)
+    await cluster.processes["a"].run(lambda member: member.transfer_master("c"))
     error = await cluster.processes["c"].run(lambda member: member.submit(["book", [None], {}]))
     expect(isinstance(error, ApplyError), "R8", "a call that stops the majority was logged")
 

@@ -1,0 +1,87 @@
+"""Fuzz targets for the interfaces, snapshots and replay records of a Machine."""
+
+import io
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone
+from http import HTTPStatus
+from typing import Any, Literal
+
+import msgspec
+
+from clusterconsensus import Machine, ReplayError
+from clusterconsensus.machine.attributes import DECODE_ERRORS
+from clusterconsensus.machine.guard import Guard
+from clusterconsensus.machine.interface import Interface, interface_of
+from clusterconsensus.runtime.replay import records
+from clusterconsensus.simulation.world.disk import Disk
+
+encode = msgspec.msgpack.encode
+
+
+@dataclass
+class Node:
+    children: list["Node | None"]
+    labels: dict[str, tuple[int, Literal["a", "b"]]]
+    weight: float = 0
+
+
+class Forest(Machine):
+    trees: list[Node] = []  # noqa: RUF012
+    extra: Any = None
+
+    def plant(self, tree: Node, copies: int = 2) -> Node:
+        self.trees += [tree] * copies
+        return tree
+
+
+TREE = {"children": [None, {"children": [], "labels": {}}], "labels": {"x": [1, "a"]}}
+
+
+def interface_samples():
+    return [encode(interface_of(Forest))]
+
+
+async def feed_interface(data):
+    try:
+        interface = msgspec.msgpack.decode(data, type=Interface)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return
+    for method in interface.values():
+        assert isinstance(method.type_error([TREE], {}), str)
+        with suppress(TypeError, ValueError):
+            method.check(method.signature, [TREE], {})
+
+
+def snapshot_samples():
+    forest = Forest()
+    forest.plant(Node([], {}))
+    moment = datetime(2020, 1, 1, tzinfo=timezone(timedelta(hours=1)))
+    forest.extra = {1: (2, bytearray(b"x")), "at": moment, "status": HTTPStatus.OK}
+    return [forest.snapshot()]
+
+
+async def feed_snapshot(data):
+    forest = Forest()
+    try:
+        forest.install(io.BytesIO(data))
+    except (*DECODE_ERRORS, OverflowError, RecursionError):
+        assert vars(forest) == vars(Forest())
+
+
+def record_samples():
+    guard = Guard(Forest(), bool)
+    checkpoint = records.Checkpoint(1, 2, 3, guard.digests(100))
+    return [encode(records.Program(b"code", guard.description)), encode([checkpoint])]
+
+
+async def feed_record(data):
+    disk, guard = Disk(), Guard(Forest(), bool)
+    disk.make_directory("/data")
+    records.write(disk, "/data", "file", msgspec.Raw(data), sync=False)
+    records.read(disk, "/data/file", list[records.Checkpoint])
+    if program := records.read(disk, "/data/file", records.Program):
+        guard.previous = program.machine
+        with suppress(ReplayError):
+            guard.check_call(["plant", [TREE], {}], b"", 3, 1, has_checksum=False)
+            guard.check_log()
