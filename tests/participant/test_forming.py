@@ -259,7 +259,7 @@ def test_a_newcomer_is_told_how_to_come_in(tmp_path: Path, members: Members) -> 
 @pytest.mark.parametrize(
     ("member", "members", "complaint"),
     [
-        ("a", None, "'a' is on none"),
+        ("a", None, "got 'a' without"),
         ("a", {}, "members must be a dict"),
         ("a", ["a", "b"], "members must be a dict"),
         ("a", {str(number): f"h:{number + 1}" for number in range(101)}, "1 to 100"),

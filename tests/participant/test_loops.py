@@ -60,7 +60,7 @@ def test_a_call_from_another_loop_does_nothing(tmp_path: Path) -> None:
         async with make(tmp_path) as a:
             await a.init_master()
             for call in CALLS:
-                with pytest.raises(WrongLoopError, match="that of thread 'MainThread'; nothing"):
+                with pytest.raises(WrongLoopError, match="that of thread 'MainThread'; the call"):
                     await elsewhere(lambda call=call: call(a))
             with pytest.raises(WrongLoopError, match=r"clusterconsensus\.sync\.Participant"):
                 await asyncio.to_thread(a.events)
@@ -98,7 +98,7 @@ def test_a_participant_outlives_no_loop(tmp_path: Path) -> None:
 def test_a_client_belongs_to_its_loop() -> None:
     async def main() -> None:
         async with Client("127.0.0.1:1", "shop") as client:
-            with pytest.raises(WrongLoopError, match="this client lives in another event loop"):
+            with pytest.raises(WrongLoopError, match="this client runs in another event loop"):
                 await elsewhere(lambda: client.submit(1))
 
     asyncio.run(main())

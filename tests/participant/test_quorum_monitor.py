@@ -336,7 +336,7 @@ def test_a_master_that_is_lost_and_heard_again_is_named_once(tmp_path, log):
                 held.cuts.cut("b", "a")
                 held.cuts.cut("b", "c")
                 await until(lambda: held["b"].status().elections["masters_seen"] > seen)  # noqa: B023
-            told = [line for line in log(logging.INFO) if line.startswith("b: follows a")]
+            told = [line for line in log(logging.INFO) if line.startswith("b: following master a")]
             assert len(told) == 1
 
     run(main())
