@@ -86,18 +86,16 @@ KEPT = frozenset(
         "Applier.applied_bytes",
         "Applier.result_bytes",
         "ApplyLoop._look_at_bytes",
-        "Messenger._max_reply_bytes",
         "Snapshotter._newest_bytes",
         "Snapshotter._since_bytes",
-        "SnapshotStore._max_snapshot_bytes",
         # completes when the member stops
         "Participant._ended",
     )
 )
 """Attributes that may hold data while the member is idle."""
 
-GAUGE = re.compile(r"bytes|count$|installs|pending")
-"""Matches the names of counters of in-flight work."""
+GAUGE = re.compile(r"^(?!_?max_).*(bytes|count$|installs|pending)")
+"""Matches the names of counters of in-flight work, but not of their limits."""
 
 IN_PROGRESS = frozenset(
     (
