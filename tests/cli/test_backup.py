@@ -256,20 +256,20 @@ def test_whatever_is_wrong_is_one_sentence_and_leaves_nothing(
     cases = [
         (["snapshot", "save", missing, made], 2, missing),
         (["snapshot", "save", str(empty), made], 2, f"{empty} holds neither"),
-        (["snapshot", "save", str(directory), file], 2, f"{file}: exists already"),
+        (["snapshot", "save", str(directory), file], 2, f"{file}: already exists"),
         (["snapshot", "save", str(directory), f"{missing}/file"], 2, "cannot be written"),
         (["snapshot", "inspect", missing], 2, f"{missing}: cannot be read"),
         (["snapshot", "inspect", str(empty)], 2, f"{empty}: cannot be read"),
-        (["snapshot", "inspect", str(text)], 1, f"{text}: is no snapshot"),
+        (["snapshot", "inspect", str(text)], 1, f"{text}: is not a snapshot"),
         (["snapshot", "inspect", str(cut)], 1, f"{cut}: at offset"),
         (["snapshot", "restore", missing, made, *MEMBER], 2, f"{missing}: cannot be read"),
-        (["snapshot", "restore", str(text), made, *MEMBER], 1, f"{text}: is no snapshot"),
+        (["snapshot", "restore", str(text), made, *MEMBER], 1, f"{text}: is not a snapshot"),
         (["snapshot", "restore", str(cut), made, *MEMBER], 1, f"{cut}: at offset"),
         (["snapshot", "restore", file, str(directory), *MEMBER], 2, "is not empty"),
-        (["snapshot", "restore", file, file, *MEMBER], 2, f"directory {file} cannot be made"),
-        (["snapshot", "restore", file, f"{file}/a", *MEMBER], 2, "cannot be made"),
+        (["snapshot", "restore", file, file, *MEMBER], 2, f"directory {file} cannot be created"),
+        (["snapshot", "restore", file, f"{file}/a", *MEMBER], 2, "cannot be created"),
         (["recover", missing, made, *MEMBER, "--accept-loss"], 2, missing),
-        (["recover", str(directory), file, *MEMBER, "--accept-loss"], 2, "cannot be made"),
+        (["recover", str(directory), file, *MEMBER, "--accept-loss"], 2, "cannot be created"),
     ]
     capsys.readouterr()
     for arguments, status, words in cases:
@@ -289,7 +289,7 @@ def test_of_a_member_that_runs_nothing_is_recovered(
         assert main([*arguments, "--accept-loss"]) == 2
 
     run(grown(tmp_path, running=refused))
-    assert f"is in use by process {os.getpid()}: its member lives" in capsys.readouterr().err
+    assert f"is in use by process {os.getpid()}: stop the member first" in capsys.readouterr().err
 
 
 def test_a_full_disk(

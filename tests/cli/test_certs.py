@@ -91,7 +91,7 @@ def test_nothing_is_overwritten_unasked(tmp_path: Path, capsys: Output) -> None:
         (["member", "{}", "a", "--host", "bücher.example"], "cannot hold 'bücher"),
         (["member", "{}", "a", "--days", "9999"], "the CA certificate expires on"),
         (["member", "{}/nowhere", "a"], r"authority\.pem cannot be read: No such file"),
-        (["show", "{}/authority.key"], "it holds no certificate but: private key"),
+        (["show", "{}/authority.key"], "it holds no certificate, only: private key"),
     ],
 )
 def test_what_cannot_be_is_refused_and_nothing_written(

@@ -77,9 +77,9 @@ async def raw_call(to: Member, *contents: bytes) -> AsyncIterator[RawCall]:
 @pytest.mark.parametrize(
     ("said", "counter", "reason"),
     [
-        (b"GET / HTTP/1.1", "fault_malformed", "are no parcel"),
-        (parcel(b"\xff"), "fault_malformed", "are no parcel"),
-        (parcel(b""), "fault_malformed", "the first parcel has no hello"),
+        (b"GET / HTTP/1.1", "fault_malformed", "not a valid Parcel"),
+        (parcel(b"\xff"), "fault_malformed", "not a valid Parcel"),
+        (parcel(b""), "fault_malformed", "the first batch has no hello"),
         (pb.Parcel(content=b"x", crc32=1).SerializeToString(), "fault_checksum", "its checksum"),
     ],
 )
@@ -103,7 +103,7 @@ def test_a_second_hello_is_malformed() -> None:
         a = member("a")
         hello = HELLO.SerializeToString()
         async with attached(a), raw_call(a, hello, hello) as raw:
-            assert await raw.end() == ("INVALID_ARGUMENT", "a second hello")
+            assert await raw.end() == ("INVALID_ARGUMENT", "received a second hello")
 
     run(main())
 
@@ -290,7 +290,7 @@ def test_a_peer_that_does_not_hear_is_called_anew(monkeypatch: pytest.MonkeyPatc
                 await until(lambda: len(heard) == calls)
                 assert heard[-1].ask
                 assert left.statistics()["connected"] == calls
-                timeout = opened[-1]._patience
+                timeout = opened[-1]._deadline
                 timeout.reschedule(timeout.when() - outgoing.ANSWER_SECONDS)
                 await until(lambda: left.statistics()["now_connected"] == 0)
 

@@ -221,7 +221,7 @@ def test_a_request_that_waits_makes_room_for_the_next(monkeypatch: pytest.Monkey
 @pytest.mark.parametrize(
     ("word", "body", "proof", "cluster", "status", "reason"),
     [
-        ("accept", b"{}", "none", "shop", 400, "the body is no 'accept'"),
+        ("accept", b"{}", "none", "shop", 400, "invalid body for 'accept'"),
         ("accept", body_of(ACCEPT_BY_HAND), None, "shop", 400, "Clusterconsensus-Checksum: none"),
         ("accept", body_of(ACCEPT_BY_HAND), "0badc0de", "shop", 400, "fails its checksum"),
         ("accept", body_of(ACCEPT_BY_HAND), "none", "bank", 404, "'bank' is not attached here"),
@@ -257,7 +257,9 @@ def test_a_client_is_no_member_whatever_it_sends(tmp_path: Path) -> None:
                 b"POST /_clusterc/shop/messages HTTP/1.1\r\nContent-Length: 6000000\r\n\r\n["
             )
             assert "403 Forbidden" in await said.head()
-            assert await said.reader.readexactly(36) == b"the certificate speaks for no member"
+            assert (
+                await said.reader.readexactly(43) == b"the certificate is not a member certificate"
+            )
             await said.say(b"1," * 2_999_999 + b"]" + b"GET /x HTTP/1.1\r\n\r\n")
             assert "400 Bad Request" in await said.head()
             assert not b.messages

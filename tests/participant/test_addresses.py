@@ -149,7 +149,7 @@ def test_who_does_not_answer_is_told_apart(tmp_path: Path) -> None:
                     await until_told(b, there, "none of its clusters is called 'shop'")
                 async with make(tmp_path, "http", there, transport=HttpTransport(there)) as c:
                     await c.init_master()
-                    await until_told(b, there, "cannot be believed")
+                    await until_told(b, there, "sent an invalid response")
                 async with make(tmp_path, "lost", nobody, transport=TcpTransport(there)) as d:
                     await d.init_master()
                     told = f"member lost ({nobody}) sent a message but is unreachable"
@@ -166,6 +166,6 @@ def test_plain_text_and_tls_do_not_understand_each_other(tmp_path: Path) -> None
             async with make(tmp_path, "a", there) as a:
                 await a.init_master()
                 async with make(tmp_path, "b", here, transport=TcpTransport(here, tls=tls)) as b:
-                    assert "the other side speaks plain text" in await failure_to_join(b, there)
+                    assert "the peer uses plain text" in await failure_to_join(b, there)
 
     run(main())

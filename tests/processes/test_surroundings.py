@@ -114,8 +114,8 @@ asyncio.run(main())
 """
     [said] = run(program, tmp_path / "a")
     assert "in use by process " in said
-    assert "which is this very process: another Participant of this program has it" in said
-    assert "as when a notebook's cell ran twice" in said
+    assert "which is the current process: another Participant in this program has it" in said
+    assert "because a notebook cell ran twice" in said
 
 
 @pytest.mark.skipif(not has_namespaces(), reason="needs Linux and root")
@@ -162,5 +162,5 @@ print(main(["snapshot", "save", sys.argv[1], sys.argv[1] + ".snap"]))
         os.chmod(parent, 0o755)
         said, status = run(program, Path(parent, "data"))
     assert "data cannot be read: [Errno 13] Permission denied" in said
-    assert said.endswith("do it as the user whose member it is")
+    assert said.endswith("run this as the user who owns the directory")
     assert status == "2"

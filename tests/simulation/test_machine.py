@@ -250,7 +250,7 @@ def test_a_disk_that_does_not_tell_what_was_promised_is_replaced() -> None:
         c.is_paranoid = True
         c.start()
         assert await cluster.until(lambda: c.is_lost, 10)
-        assert "cannot be known" in c.reason
+        assert "cannot be recovered" in c.reason
         assert operators.absent() == [c]
         assert await operators.replace(a, c) == "ok"
         assert cluster.is_sound(cluster.voters()[-1])

@@ -249,10 +249,10 @@ def test_the_log_may_begin_behind_the_snapshot() -> None:
     assert seqs(files, FILE) == [21, 22]
     # An older snapshot does not reach the log.
     files.flip(snapshot_path(PATH, 20), 300, 1)
-    with pytest.raises(DamagedError, match="up to 22 are known to be chosen, but only those up to"):
+    with pytest.raises(DamagedError, match="up to 22 are committed, but the log ends at"):
         save(files, PATH, f"{FILE}2")
     files.flip(snapshot_path(PATH, 5), 300, 1)
-    with pytest.raises(DamagedError, match="the log begins behind sequence 20, and there is no"):
+    with pytest.raises(DamagedError, match="the log starts after sequence 20, and no valid"):
         save(files, PATH, f"{FILE}2")
 
 
@@ -267,9 +267,9 @@ def test_what_cannot_be_saved() -> None:
     with pytest.raises(SnapshotError, match="/var/empty: holds nothing yet"):
         save(files, "/var/empty", FILE)
     save(files, PATH, FILE)
-    with pytest.raises(SnapshotError, match=f"{FILE}: exists already and is not overwritten"):
+    with pytest.raises(SnapshotError, match=f"{FILE}: already exists and was not overwritten"):
         save(files, PATH, FILE)
-    with pytest.raises(SnapshotError, match=f"{PATH}: exists already"):
+    with pytest.raises(SnapshotError, match=f"{PATH}: already exists"):
         save(files, PATH, PATH)
     with pytest.raises(SnapshotError, match="the backup cannot be written"):
         save(files, PATH, "/nowhere/file")
@@ -314,7 +314,7 @@ def test_entries_that_make_no_log_are_found() -> None:
         (model.entries(7, 1), "follows sequence 5"),
         ((Entry.make(6, Ballot(0, Incarnation("")), EntryKind.NOOP, 1.0),), "below 1:a before it"),
         ((good, good), "follows sequence 6"),
-        ((msgspec.structs.replace(good, crc=good.crc ^ 1),), "is damaged"),
+        ((msgspec.structs.replace(good, crc=good.crc ^ 1),), "is corrupt"),
         ((model.entry(6, 1, b"\xc1", EntryKind.CONFIG),), "holds no configuration"),
     ]
     for entries, words in wrong:
@@ -679,7 +679,7 @@ def test_an_entry_that_was_damaged_before_it_was_written_ends_the_history() -> N
     files.after_process_crash()
     found = survey(files, PATH)
     assert found.last_seq == 12
-    assert "the entry of sequence 13 was damaged before it was written" in found.damage[0]
+    assert "the entry of sequence 13 was corrupt before it was written" in found.damage[0]
     assert recovered(files).last_seq == 14
 
 
@@ -711,7 +711,7 @@ def test_a_member_that_was_being_repaired_is_told() -> None:
 def test_of_a_living_member_nothing_is_recovered() -> None:
     files = made(running=True)
     for call in (survey, lambda files, path: recovered(files)):
-        with pytest.raises(DirectoryInUseError, match="its member lives"):
+        with pytest.raises(DirectoryInUseError, match="stop the member first"):
             call(files, PATH)
     assert not files.is_directory(NEW)
 
@@ -759,7 +759,7 @@ def test_a_log_that_no_snapshot_reaches_is_damage() -> None:
     files.remove(snapshot_path(PATH, 20))
     report = inspect(PATH, files)
     assert report.verdict == DAMAGED
-    assert "begins behind sequence 20, and there is no whole snapshot" in report.damage[0]
+    assert "starts after sequence 20, and no valid snapshot" in report.damage[0]
 
 
 def test_snapshots_that_cannot_be_read_are_told_or_passed_over() -> None:

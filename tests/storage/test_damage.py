@@ -219,7 +219,7 @@ def test_a_torn_write_still_proves_what_was_durable_before_it() -> None:
     end = used(files, FIRST)
     torn = changed(files, FIRST, end - 30, bytes(30))
     assert open_journal(copy(torn)).recovered.last_seq == 5
-    with pytest.raises(DamagedError, match="follows sequence 3"):
+    with pytest.raises(DamagedError, match="after sequence 3"):
         open_journal(changed(torn, FIRST, start + 20, b"\xff"))
 
 
@@ -308,7 +308,7 @@ def test_a_read_error_is_damage() -> None:
 def test_a_damaged_identity_is_refused() -> None:
     files = made()
     files.names[f"{PATH}/{IDENTITY}"].cached[12] ^= 1
-    with pytest.raises(DamagedError, match="identity is damaged"):
+    with pytest.raises(DamagedError, match="identity is corrupt"):
         open_directory(files, PATH, "shop", "a", DISK)
 
 
@@ -327,7 +327,7 @@ def test_damage_before_a_segment_whose_first_write_was_torn() -> None:
     # ... and the last batch of the first segment is damaged too.
     damaged = changed(torn, FIRST, end - 20, b"\xff\xff\xff\xff")
     before = contents(damaged)
-    with pytest.raises(DamagedError, match=r"00000001\.log: no valid batch .*00000002\.log is in"):
+    with pytest.raises(DamagedError, match=r"00000001\.log: corrupt journal.*00000002\.log is in"):
         open_journal(damaged)
     assert contents(damaged) == before
 
@@ -342,13 +342,13 @@ FORGED: dict[str, tuple[str, Callable[[Encoder], None]]] = {
     "a gap": ("holds sequence 5 after 3", lambda e: e.entry(entry(5))),
     "an entry twice": ("holds sequence 3 after 3", lambda e: e.entry(entry(3))),
     "a beginning in the middle": (
-        "a segment starts here",
+        "exactly one START",
         lambda e: e.start(ballot(2), Position(ballot(1), 3)),
     ),
-    "a write that began before": ("began elsewhere", lambda e: began(e, HEADER_BYTES)),
-    "a write that begins behind": ("began elsewhere", lambda e: began(e, e.offset + 8)),
-    "another batch": ("closes batch 9", lambda e: setattr(e, "number", 8)),
-    "another history": ("with other content", lambda e: setattr(e, "chain", e.chain ^ 1)),
+    "a write that began before": ("write offset", lambda e: began(e, HEADER_BYTES)),
+    "a write that begins behind": ("write offset", lambda e: began(e, e.offset + 8)),
+    "another batch": ("trailer of batch 9", lambda e: setattr(e, "number", 8)),
+    "another history": ("match the preceding records", lambda e: setattr(e, "chain", e.chain ^ 1)),
 }
 
 
@@ -381,7 +381,7 @@ def test_a_whole_record_that_belongs_elsewhere_is_damage(what: str) -> None:
 
 @pytest.mark.parametrize(
     ("number", "with_start", "problem"),
-    [(0, True, ""), (5, True, "continues from batch 5"), (0, False, "a segment starts here")],
+    [(0, True, ""), (5, True, "continues from batch 5"), (0, False, "exactly one START")],
 )
 def test_the_first_segment_begins_with_nothing(number: int, with_start: bool, problem: str) -> None:
     files = Disk()
@@ -447,5 +447,5 @@ def test_a_flip_in_a_journal_that_begins_later_is_never_believed() -> None:
     assert found["refused"] > 6_000
     # Nor is the first write to the first segment that there is taken for torn, if it is the last.
     torn = changed(files, SECOND, HEADER_BYTES, bytes(4096))
-    with pytest.raises(DamagedError, match="not segment 1"):
+    with pytest.raises(DamagedError, match="earlier segments were removed"):
         open_journal(torn)

@@ -75,7 +75,7 @@ def test_each_failure_has_its_number(tmp_path: Path) -> None:
             assert seconds is None
             assert error.errno == (number or errno.ENOSPC)
             if file is gone:
-                assert "deleted by somebody" in str(error)
+                assert "deleted while it was in use" in str(error)
             file.close()
         disk.close()
 

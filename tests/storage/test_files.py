@@ -279,7 +279,7 @@ def test_a_file_that_somebody_deletes_is_not_durable(path: str) -> None:
     file.pwrite(DATA, 0)
     file.datasync()
     os.remove(path)
-    with pytest.raises(OSError, match="deleted by somebody"):
+    with pytest.raises(OSError, match="deleted while it was in use"):
         file.datasync()
     file.close()
 

@@ -109,20 +109,20 @@ def test_a_journal_without_identity_is_refused() -> None:
     open_directory(files, PATH, "shop", "a", DISK).close()
     open_journal(files)
     del files.names[f"{PATH}/{IDENTITY}"]
-    with pytest.raises(DamagedError, match="whose promises it keeps"):
+    with pytest.raises(DamagedError, match="owner is unknown"):
         open_directory(files, PATH, "shop", "a", DISK)
 
 
 def test_a_member_of_a_cluster_without_journal_is_refused() -> None:
     files = Disk()
     directory = open_directory(files, PATH, "shop", "a", DISK)
-    with pytest.raises(BrokenInvariantError, match="journal must be made first"):
+    with pytest.raises(BrokenInvariantError, match="journal must be created first"):
         directory.join("c1")
     open_journal(files)
     directory.join("c1")
     directory.close()
     del files.names[f"{PATH}/journal-00000001.log"]
-    with pytest.raises(DamagedError, match="what this member promised is lost"):
+    with pytest.raises(DamagedError, match="votes and log are lost"):
         open_directory(files, PATH, "shop", "a", DISK)
 
 
@@ -194,7 +194,7 @@ def test_the_lock_dies_with_its_process(tmp_path: Path, how: signal.Signals | No
             open_directory(RealFiles(), path, "shop", "a", DISK)
         assert path in str(raised.value)
         assert str(holder.pid) in str(raised.value)
-        assert "this member runs already" in str(raised.value)
+        assert "this member is already running" in str(raised.value)
         if how is not None:
             holder.send_signal(how)
         else:
@@ -212,11 +212,11 @@ def test_the_lock_dies_with_its_process(tmp_path: Path, how: signal.Signals | No
 
 def test_nobody_is_without_a_name() -> None:
     files = Disk()
-    with pytest.raises(BrokenInvariantError, match="disk's id is never empty"):
+    with pytest.raises(BrokenInvariantError, match="disk id must not be empty"):
         open_directory(files, PATH, "shop", "a", "")
     directory = open_directory(files, PATH, "shop", "a", DISK)  # and the lock was given back
     open_journal(files)
-    with pytest.raises(BrokenInvariantError, match="cluster's id is never empty"):
+    with pytest.raises(BrokenInvariantError, match="cluster id must not be empty"):
         directory.join("")
     assert directory.identity.cluster_id == ""
     directory.join("c1")
@@ -261,7 +261,7 @@ def test_an_identity_that_reads_back_otherwise_is_not_used() -> None:
             return bytes(len(data)) if path.endswith(".new") else data
 
     files = Forgetful()
-    with pytest.raises(StoragePoisonedError, match="reads back other"):
+    with pytest.raises(StoragePoisonedError, match="read back differs"):
         open_directory(files, PATH, "shop", "a", DISK)
     assert IDENTITY not in files.list_directory(PATH)
 
@@ -278,5 +278,5 @@ def test_a_well_sealed_identity_of_another_shape_is_damage() -> None:
     open_directory(files, PATH, "shop", "a", DISK).close()
     line = b'{"format_version":1,"cluster":5}\n'
     files.names[f"{PATH}/{IDENTITY}"].cached[:] = line + f"{crc32(line):08x}\n".encode()
-    with pytest.raises(DamagedError, match=r"identity is damaged.* member replace ID ADDRESS"):
+    with pytest.raises(DamagedError, match=r"identity is corrupt.* member replace ID ADDRESS"):
         open_directory(files, PATH, "shop", "a", DISK)

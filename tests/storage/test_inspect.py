@@ -92,7 +92,7 @@ def test_a_torn_write_is_told_and_left(tmp_path: Path) -> None:
     before = content(tmp_path)
     report = inspect(str(tmp_path))
     assert report.verdict == TORN
-    assert "crash tore" in report.torn
+    assert "torn write" in report.torn
     assert report.last_seq == 5
     assert content(tmp_path) == before
     assert main(["inspect", str(tmp_path)]) == 0
@@ -237,7 +237,7 @@ def test_an_entry_that_was_damaged_before_it_was_written() -> None:
     journal.append([Persist(2, None, None, (msgspec.structs.replace(good, crc=good.crc ^ 1),))])
     report = inspect(PATH, files)
     assert report.verdict == DAMAGED
-    assert "sequence 6 was already damaged" in report.damage[0]
+    assert "sequence 6 was already corrupt" in report.damage[0]
 
 
 def test_what_this_version_does_not_know_is_shown_as_it_is() -> None:

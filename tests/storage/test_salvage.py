@@ -185,7 +185,7 @@ def test_a_shortened_or_unreadable_end_is_refused() -> None:
         salvage(files)
     emptied = {**image.files, path: bytes(len(image.files[path]))}
     files = Disk(Image(image.directories, emptied))
-    with pytest.raises(DamagedError, match=r"journal-00000002\.log is damaged at offset 0"):
+    with pytest.raises(DamagedError, match=r"journal-00000002\.log is corrupt at offset 0"):
         salvage(files)
 
 
@@ -269,7 +269,7 @@ def test_a_journal_of_which_only_what_was_set_aside_is_left_is_damaged() -> None
     files.flip(segment_path(PATH, 1), HEADER_BYTES + 300, 1)
     salvage(files)
     files.remove(segment_path(PATH, 3))
-    with pytest.raises(DamagedError, match="there is no journal"):
+    with pytest.raises(DamagedError, match="the journal is missing"):
         open_journal(files)
 
 

@@ -63,7 +63,7 @@ def test_any_flipped_byte_and_any_truncation_is_found() -> None:
         with pytest.raises(DamagedError, match=r"some\.snap"):
             examine(files, path)
     write_raw(files, path, data + b"\0")
-    with pytest.raises(DamagedError, match=f"offset {len(data)}: bytes stand behind the end"):
+    with pytest.raises(DamagedError, match=f"offset {len(data)}: unexpected data after the end"):
         examine(files, path)
 
 
@@ -169,20 +169,20 @@ def test_bytes_that_fit_their_checksum_and_make_no_sense(monkeypatch: pytest.Mon
     ]
     for case in cases:
         write_raw(files, path, case())
-        with pytest.raises(DamagedError, match="contradicts itself"):
+        with pytest.raises(DamagedError, match="inconsistent sequences"):
             examine(files, path)
     with monkeypatch.context() as other:
         other.setattr(snapshot_format, "_encode_head", lambda head: b"\xc1")
         write_raw(files, path, file_bytes(7))
-    with pytest.raises(DamagedError, match="the head is damaged"):
+    with pytest.raises(DamagedError, match="the header is corrupt"):
         examine(files, path)
     write_raw(files, path, b"#!/bin/sh\n" * 10)
-    with pytest.raises(DamagedError, match="is no snapshot"):
+    with pytest.raises(DamagedError, match="is not a snapshot"):
         examine(files, path)
     with monkeypatch.context() as other:
         other.setattr(snapshot_format, "PIECE_BYTES", 2 * 1024 * 1024)
         write_raw(files, path, file_bytes(7, bytes(2 * 1024 * 1024)))
-    with pytest.raises(DamagedError, match="no piece begins"):
+    with pytest.raises(DamagedError, match="invalid chunk header"):
         examine(files, path)
 
 
@@ -209,5 +209,5 @@ def test_pieces_in_another_order_are_damage_though_their_checksums_fit() -> None
             chain = crc32(content, crc32(checked, chain))
             data += checked + struct.pack("<I", chain) + content
         write_raw(files, path, data)
-        with pytest.raises(DamagedError, match="stands where it does not belong"):
+        with pytest.raises(DamagedError, match=r"out of order|invalid continuation flag"):
             examine(files, path)

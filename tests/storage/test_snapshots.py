@@ -115,7 +115,7 @@ def nothing() -> bytes:
     ("sessions", "state", "words"),
     [
         ([], raising(), "the state's snapshot raised KeyError: 'the account'"),
-        ([], numbers(), "the state's snapshot gave a int where bytes belong"),
+        ([], numbers(), "the state's snapshot must yield bytes, got int"),
         ([], nothing(), "the state's snapshot cannot be read: TypeError"),
         (raising(), b"", "the sessions raised KeyError"),
     ],
@@ -174,7 +174,7 @@ def test_what_reads_back_other_than_it_was_written_is_not_kept() -> None:
             content.cached[-1] ^= 1
 
     files.before = rot
-    with pytest.raises(SnapshotError, match="of no use"):
+    with pytest.raises(SnapshotError, match="failed verification"):
         store.write(head(1), SESSIONS, STATE)
     assert files.list_directory(PATH) == []
 
@@ -231,7 +231,7 @@ def test_repeated_early_and_foreign_pieces() -> None:
     assert store.receive(newer, 50, other.read_chunk(newer, 50, 50)) == 0
     assert store.receive(newer, 0, other.read_chunk(newer, 0, 50)) == 50
     assert store.receive(snapshot, 100, sender.read_chunk(snapshot, 100, 100)) == 0
-    with pytest.raises(SnapshotError, match="nothing was received of it"):
+    with pytest.raises(SnapshotError, match="nothing was received"):
         store.finish(newer)
     assert send(sender, store, snapshot) == snapshot.size_bytes
     store.finish(snapshot)
@@ -241,15 +241,17 @@ def test_sizes_that_cannot_be_are_refused() -> None:
     files = disk()
     store = opened(files, max_snapshot_bytes=1000)
     large = SnapshotId(Position(ballot(1), 5), 1001, 0)
-    with pytest.raises(SnapshotError, match="1001 bytes are not received: at most 1000"):
+    with pytest.raises(
+        SnapshotError, match="1001 bytes is too large to receive: the limit is 1000"
+    ):
         store.receive(large, 0, b"some")
     small = SnapshotId(Position(ballot(1), 5), 10, 0)
     assert store.receive(small, 0, b"12345678") == 8
-    with pytest.raises(SnapshotError, match="a piece up to 12 was sent"):
+    with pytest.raises(SnapshotError, match="a chunk ends at 12"):
         store.receive(small, 8, b"1234")
     assert files.list_directory(PATH) == []
     assert store.receive(small, 0, b"1234567890") == 10
-    with pytest.raises(SnapshotError, match="of no use"):
+    with pytest.raises(SnapshotError, match="failed verification"):
         store.finish(small)
     assert files.list_directory(PATH) == []
 
@@ -268,7 +270,7 @@ def test_what_was_damaged_on_the_way_is_dropped_and_the_transfer_begins_anew() -
     ):
         data = sender.read_chunk(snapshot, 0, 1 << 20)
         assert store.receive(wrong, 0, data) == snapshot.size_bytes
-        with pytest.raises(SnapshotError, match="what was received is not"):
+        with pytest.raises(SnapshotError, match="received the wrong content"):
             store.finish(wrong)
         assert store.receive(wrong, 10, b"next") == 0
     store.receive(snapshot, 0, data[:100])
@@ -277,7 +279,7 @@ def test_what_was_damaged_on_the_way_is_dropped_and_the_transfer_begins_anew() -
     store.receive(snapshot, 0, data[:100])
     store.receive(snapshot, 100, bytes(100))
     store.receive(snapshot, 200, data[200:])
-    with pytest.raises(SnapshotError, match="of no use"):
+    with pytest.raises(SnapshotError, match="failed verification"):
         store.finish(snapshot)
     assert files.list_directory(PATH) == []
     assert send(sender, store, snapshot) == snapshot.size_bytes

@@ -172,7 +172,7 @@ def test_scrubbing_finds_damage_at_run_time() -> None:
     assert len(slices) > 3
     path = snapshot_path(PATH, 1)
     files.flip(path, 2_000_000, 1)
-    with pytest.raises(DamagedError, match=rf"{path}: at offset \d+: a piece does not fit"):
+    with pytest.raises(DamagedError, match=rf"{path}: at offset \d+: chunk checksum mismatch"):
         list(store.verify(found, 300_000))
     with pytest.raises(DamagedError, match="offset"):
         store.load(found)
@@ -190,9 +190,9 @@ def test_another_file_under_the_same_name_is_damage() -> None:
     store = opened(files)
     found = store.write(head(1), SESSIONS, STATE)
     write_raw(files, snapshot_path(PATH, 1), file_bytes(1, b"other"))
-    with pytest.raises(DamagedError, match="no longer"):
+    with pytest.raises(DamagedError, match="the file has changed"):
         list(store.verify(found, 1000))
-    with pytest.raises(DamagedError, match="no longer"):
+    with pytest.raises(DamagedError, match="the file has changed"):
         store.load(found)
 
 
@@ -202,7 +202,7 @@ def test_damage_behind_the_check_is_found_while_the_state_is_read() -> None:
     found = store.write(head(1), SESSIONS, bytes(4_000_000))
     _, _, reader = store.load(found)
     files.flip(snapshot_path(PATH, 1), 3_500_000, 1)
-    with pytest.raises(DamagedError, match="a piece does not fit"):
+    with pytest.raises(DamagedError, match="chunk checksum mismatch"):
         reader.read()
 
 

@@ -170,12 +170,12 @@ class Lying(Disk):
 @pytest.mark.parametrize(
     ("files", "check", "said"),
     [
-        (Appending, "test_what_is_written_is_read", "read gave"),
+        (Appending, "test_what_is_written_is_read", "read returned"),
         (Promising, "test_reserved_space_reads_as_zeros", "read, after reserve"),
         (Unsorted, "test_names_come_and_go", "['d', 'c', 'b', 'a']"),
         (Keyed, "test_errors_are_os_errors", "size raised KeyError"),
-        (Sharing, "test_a_lock_has_one_holder", "given away twice"),
-        (Marking, "test_a_killed_process_leaves_what_it_wrote", "lock_holder gave 'somebody'"),
+        (Sharing, "test_a_lock_has_one_holder", "acquired twice"),
+        (Marking, "test_a_killed_process_leaves_what_it_wrote", "lock_holder returned 'somebody'"),
         (Forgetting, "test_a_member_lives_on_it", "Error"),
     ],
 )
@@ -193,10 +193,10 @@ class Buffered(TestRealFiles):
 
 def test_what_a_process_keeps_to_itself_is_missed() -> None:
     (finding,) = examine(Buffered, only="test_a_killed_process_leaves_what_it_wrote")
-    assert "read gave b''" in finding.seen
+    assert "read returned b''" in finding.seen
 
 
 def test_a_disk_that_lies_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TestSimulatedDisk, "disk", Lying)
     (finding,) = examine(TestSimulatedDisk, only="test_what_is_synced_outlives_a_power_failure")
-    assert "synced bytes are gone" in finding.seen
+    assert "synced bytes were lost" in finding.seen

@@ -76,18 +76,18 @@ def found(suite: type[TransportSuite], check: str) -> str:
 @pytest.mark.parametrize(
     ("transport", "check", "said"),
     [
-        (wrong.Cutting, "test_messages_of_every_size_arrive_whole", "nobody has sent"),
+        (wrong.Cutting, "test_messages_of_every_size_arrive_whole", "no sent message"),
         (wrong.Lending, "test_messages_of_every_size_arrive_whole", "as bytearray"),
         (wrong.Choking, "test_what_is_too_large_is_dropped", "has not arrived"),
-        (wrong.Gossiping, "test_clusters_are_kept_apart", "was handed over to 'sho"),
+        (wrong.Gossiping, "test_clusters_are_kept_apart", "was delivered to 'sho"),
         (wrong.Raising, "test_sending_never_raises_or_blocks", "send raised TransportError"),
         (wrong.Immediate, "test_sending_never_raises_or_blocks", "from within send"),
         (wrong.Hoarding, "test_what_waits_is_bounded", "for a peer that reads nothing"),
         (wrong.Mute, "test_only_the_end_of_a_process_is_news", "was not reported within 1 s"),
         (wrong.Exaggerating, "test_only_the_end_of_a_process_is_news", "id='c'"),
-        (wrong.Impatient, "test_only_the_end_of_a_process_is_news", "nobody was gone"),
+        (wrong.Impatient, "test_only_the_end_of_a_process_is_news", "no process had exited"),
         (wrong.Littering, "test_detaching_leaves_nothing", "tasks are left"),
-        (wrong.Leaking, "test_detaching_leaves_nothing", "descriptors of two more lives"),
+        (wrong.Leaking, "test_detaching_leaves_nothing", "descriptors of detached"),
         (wrong.Lingering, "test_detaching_leaves_nothing", "after detach had returned"),
         (wrong.Indifferent, "test_what_cannot_be_attached_is_an_error", "attached twice"),
         (wrong.Narrow, "test_a_cluster_lives_on_it", "SettingsError"),
@@ -103,7 +103,7 @@ def test_a_wrong_transport_is_found(
 
 def test_a_transport_without_checksums_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frames, "crc32", lambda data, start=0: 0)
-    assert "nobody has sent" in found(Hasty, "test_damaged_bytes_are_never_believed")
+    assert "no sent message" in found(Hasty, "test_damaged_bytes_are_never_believed")
 
 
 def test_a_queue_without_an_end_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -141,7 +141,7 @@ def test_an_impostor_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Hasty, "transport", wrong.Credulous)
     monkeypatch.setattr(Hasty, "authenticates", True)
     said = found(Hasty, "test_nobody_speaks_for_another")
-    assert "a message of 'c' came with the sender 'a'" in said
+    assert "a message from 'c' was delivered with the sender 'a'" in said
 
 
 def test_a_check_that_is_not_there() -> None:

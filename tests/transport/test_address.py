@@ -147,7 +147,7 @@ async def test_a_name_is_listened_on_where_this_host_has_it(
     sockets = await listen(loop, "host.test:0", 1)
     assert [sock.getsockname()[0] for sock in sockets] == ["127.0.0.1"]
     address = f"host.test:{sockets[0].getsockname()[1]}"
-    with pytest.raises(TransportError, match=r"Somebody listens there already: .* another port"):
+    with pytest.raises(TransportError, match=r"The port is held by .* another port"):
         await listen(loop, address, 1)
     for sock in sockets:
         sock.close()
@@ -160,7 +160,7 @@ async def test_a_name_is_listened_on_where_this_host_has_it(
     ("number", "remedy"),
     [
         (errno.EADDRNOTAVAIL, "That is not an address of this host: listen on one that is"),
-        (errno.EACCES, "take a higher one"),
+        (errno.EACCES, "use a higher port"),
         (errno.ENOBUFS, os.strerror(errno.ENOBUFS)),
     ],
 )

@@ -33,7 +33,7 @@ GOOD = encode_frame(1, (b"good",))
     ("said", "counter", "reason"),
     [
         pytest.param(b"GET / HTTP/1.1\r\n\r\n", "fault_foreign", b"begins with", id="foreign"),
-        pytest.param(preamble(VERSION + 1), "fault_version", b"speaks version 2", id="version"),
+        pytest.param(preamble(VERSION + 1), "fault_version", b"protocol version 2", id="version"),
         pytest.param(preamble() + GOOD, "fault_malformed", b"never opened", id="no hello"),
         pytest.param(
             preamble() + encode_control(Close(1)), "fault_malformed", b"not a hello", id="order"
@@ -105,7 +105,7 @@ def test_what_cannot_be_believed_is_counted_told_and_dropped(
 
     with caplog.at_level(logging.WARNING, "clusterconsensus.transport"):
         run(main())
-    assert caplog.text.count("the connection is dropped") == 1, "logged once, counted twice"
+    assert caplog.text.count("connection closed:") == 1, "logged once, counted twice"
 
 
 def test_a_peer_writes_no_line_of_the_log(caplog: pytest.LogCaptureFixture) -> None:

@@ -127,7 +127,7 @@ def test_only_a_refused_dial_tells_that_a_process_is_gone(error: Exception, told
         cluster.send(cluster.shop, b"1")
         await until(lambda: cluster.endpoint.counters.dials_failed)
         assert cluster.lost() == [told, told]
-        assert cluster.peer.obstacle.startswith("cannot be dialed: ")
+        assert cluster.peer.obstacle.startswith("failed to connect: ")
         cluster.error = None
         (await cluster.line(0)).welcome()
         assert cluster.lines[0].said == [b"1"]
@@ -169,7 +169,7 @@ def test_the_old_connection_goes_on_when_it_cannot_be_replaced() -> None:
         await until(lambda: cluster.endpoint.counters.dials_failed)
         cluster.error = None
         cluster.peer.renew()
-        cluster.peer.break_off(await cluster.line(1), "says nothing", news=True)
+        cluster.peer.break_off(await cluster.line(1), "says nothing", is_down=True)
         cluster.send(cluster.shop, b"2")
         assert old.said == [b"1", b"2"]
         assert cluster.lost() == [0, 0]

@@ -60,7 +60,7 @@ def test_another_package_brings_one() -> None:
 
 @pytest.mark.usefixtures("install")
 def test_an_unknown_name_is_told_the_known_ones() -> None:
-    with pytest.raises(TransportError, match=r"no transport 'smoke'; installed are .*pigeons, tcp"):
+    with pytest.raises(TransportError, match=r"no transport 'smoke'; installed: .*pigeons, tcp"):
         make_transport("smoke", "127.0.0.1:0")
 
 

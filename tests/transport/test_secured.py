@@ -100,11 +100,11 @@ def test_an_impostor_is_refused_whatever_else_its_certificate_may_do(tmp_path: P
                 async with raw_secured(b, write(tmp_path / "x", names)) as raw:
                     raw.greet()  # as "raw"
                     raw.send(b"false")
-                    await raw.reader.readuntil(b"does not speak for 'raw'")
+                    await raw.reader.readuntil(b"not issued to member 'raw'")
             async with raw_secured(b, write(tmp_path / "x", ["raw"])) as raw:
                 raw.greet()
                 raw.send(b"false")
-                await raw.reader.readuntil(b"the certificate speaks for no member")
+                await raw.reader.readuntil(b"the certificate is not a member certificate")
             async with raw_secured(b, write(tmp_path / "x", names_of("raw"))) as raw:
                 raw.greet()
                 raw.send(b"true")
@@ -124,7 +124,7 @@ def test_refused_as_impostor_stays_refused_when_the_cluster_comes(tmp_path: Path
             raw_secured(b, write(tmp_path / "x", names_of("x"))) as raw,
         ):
             raw.greet(cluster="later")
-            await raw.reader.readuntil(b"does not speak for 'raw'")
+            await raw.reader.readuntil(b"not issued to member 'raw'")
             later = Recorder()
             await right.attach("later", b, later)
             raw.send(b"false")
@@ -186,7 +186,7 @@ def test_nothing_is_sent_to_a_process_that_is_not_the_member(
 
     with caplog.at_level(logging.WARNING, "clusterconsensus.transport"):
         run(main())
-    reason = "does not speak for b" if signed_by == "ours" else "certificate verify failed"
+    reason = "was not issued to b" if signed_by == "ours" else "certificate verify failed"
     assert reason in caplog.text
 
 
@@ -253,9 +253,9 @@ def test_plain_text_and_tls_do_not_meet(
 
     with caplog.at_level(logging.WARNING, "clusterconsensus.transport"):
         run(main())
-    assert "the TLS handshake fails: the other side speaks plain text" in caplog.text
-    assert secured == "b" or "that is TLS, and this side speaks plain text" in caplog.text
-    assert secured == "a" or "does it speak TLS?" in caplog.text
+    assert "the TLS handshake failed: the peer uses plain text" in caplog.text
+    assert secured == "b" or "the peer uses TLS, but this side uses plain text" in caplog.text
+    assert secured == "a" or "does the peer require TLS?" in caplog.text
 
 
 def test_a_process_that_ends_is_news(tmp_path: Path) -> None:

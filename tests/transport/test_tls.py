@@ -117,7 +117,7 @@ def test_a_broken_file_changes_nothing_and_is_told(
         for _ in range(3):
             assert handshake(dialing, accepting) == [frozenset(names_of("a"))] * 2
         assert tls.pem() is pem
-        assert caplog.text.count("what was read before stays in use") == 1
+        assert caplog.text.count("the previously loaded version stays in use") == 1
         assert str(tmp_path) in caplog.text
         (tmp_path / broken).unlink()
         assert tls.pem() is pem
@@ -207,9 +207,9 @@ def locked(pem: str) -> bytes:
         ("key", lambda pem: b"\x30\x81\x87\x02\x01\x00\r", "openssl pkey -inform der"),
         ("key", lambda pem: b"\n", "the file is empty"),
         ("certificate", lambda pem: pem.replace("\n", "\r").encode(), "a carriage return alone"),
-        ("certificate", lambda pem: pem[:-40].encode(), "it is cut off"),
+        ("certificate", lambda pem: pem[:-40].encode(), "it is truncated"),
         ("key", locked, "its private key has a password, and must have none"),
-        ("key", lambda pem: b"-----BEGIN CERTIFICATE-----", "no private key but: certificate"),
+        ("key", lambda pem: b"-----BEGIN CERTIFICATE-----", "no private key, only: certificate"),
         ("certificate", lambda pem: b"hello", "no certificate in PEM, which begins with a line"),
         (
             "certificate",
@@ -268,7 +268,7 @@ def test_the_own_certificate_must_come_first(kind: trustme.KeyType, tmp_path: Pa
     tls = write(tmp_path, names_of("a"))
     path = Path(tls.certificate)
     path.write_bytes(trustme.CA(key_type=kind).cert_pem.bytes() + path.read_bytes())
-    with pytest.raises(TransportError, match=r"first certificate .*own must come first"):
+    with pytest.raises(TransportError, match=r"first certificate .*certificate must come first"):
         tls.server_context()
 
 
@@ -283,7 +283,7 @@ def test_another_certificates_key_is_told(tmp_path: Path) -> None:
     tls = write(tmp_path / "a", names_of("a"))
     other = write(tmp_path / "b", names_of("b"))
     mixed = Tls(certificate=tls.certificate, key=other.key, authority=tls.authority)
-    with pytest.raises(TransportError, match=r"with the key .*: the key is not that of"):
+    with pytest.raises(TransportError, match=r"with the key .*: the key does not match"):
         mixed.client_context()
 
 
@@ -311,8 +311,8 @@ def test_a_member_knows_whether_its_own_certificate_will_do(tmp_path: Path) -> N
 
     assert why(write(tmp_path, names_of("b", "a"))) == ""
     assert why(write(tmp_path, ["read.client.clusterconsensus.internal"])) == (
-        "it should have the name a.member.clusterconsensus.internal, "
-        "and has read.client.clusterconsensus.internal"
+        "it must have the name a.member.clusterconsensus.internal, "
+        "but has read.client.clusterconsensus.internal"
     )
     stranger = write(tmp_path, names_of("a"), signed_by="theirs")
     assert "unable to get local issuer certificate" in why(stranger)
@@ -339,8 +339,8 @@ def test_authorities_are_believed_as_people_save_them(
 @pytest.mark.parametrize(
     ("change", "told"),
     [
-        ({"names": ["a.example.com"]}, "and has a.example.com"),
-        ({"names": names_of("b")}, "and has b.member"),
+        ({"names": ["a.example.com"]}, "but has a.example.com"),
+        ({"names": names_of("b")}, "but has b.member"),
         ({"names": names_of("a"), "days": 0}, "certificate has expired"),
         ({"names": names_of("a"), "signed_by": "theirs"}, "unable to get local issuer certificate"),
     ],
@@ -358,7 +358,7 @@ def test_a_new_certificate_that_others_will_refuse_is_not_used(
     assert record.levelno == logging.ERROR
     assert "a: other members will refuse the certificate" in record.getMessage()
     assert told in record.getMessage()
-    assert record.getMessage().endswith("what was read before stays in use")
+    assert record.getMessage().endswith("the previously loaded version stays in use")
     write(tmp_path, names_of("a", "b"))
     assert handshake(*both) == [frozenset(names_of("a", "b"))] * 2
 
@@ -390,7 +390,7 @@ def test_a_bad_certificate_is_used_where_the_former_one_is_no_better(
     write(tmp_path, names_of("b"))
     assert tls.pem() != former
     (record,) = caplog.records
-    assert record.getMessage().endswith("and has b.member.clusterconsensus.internal")
+    assert record.getMessage().endswith("but has b.member.clusterconsensus.internal")
 
     write(tmp_path, names_of("a"), days=2 / 86400)
     former = tls.pem()

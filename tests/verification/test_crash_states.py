@@ -81,7 +81,7 @@ def test_drawn_lives_show_everything_acknowledged() -> None:
 
 def test_the_report_tells_what_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journals, "every_cut", whole_writes)
-    monkeypatch.setattr(Scan, "_witness", lambda *_: "taken for damage whatever it is")
+    monkeypatch.setattr(Scan, "_find_later_write", lambda *_: "taken for damage whatever it is")
     report = check_crash_states(300)
     assert report.failure.startswith("life 0: DisprovedError: state ")
     assert "DamagedError" in report.failure
@@ -132,7 +132,7 @@ def leave_what_was_torn(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def take_torn_writes_for_damage(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Scan, "_witness", lambda *_: "it is damage")
+    monkeypatch.setattr(Scan, "_find_later_write", lambda *_: "it is damage")
 
 
 def remove_without_syncing(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,1 +1,1 @@
-"""How a member remembers: durable files in one directory."""
+"""A member's durable storage: the identity, journal and snapshots in its data directory."""

@@ -1,9 +1,9 @@
-"""Backups: made and looked at off line, from files.
+"""Offline creation and inspection of backup files.
 
-A backup is one file: a snapshot and, behind it, the log up to what the member knew to be chosen
-(``snapshot_format``). It is taken from the directory of a member that runs or does not run, without
-its lock and without writing there. It holds state and log and no promise, so it can never become
-the old member again: ``restore`` begins a new cluster with it (``disaster_recovery``).
+A backup is one file: a snapshot followed by the log entries that the member knew to be committed
+(``snapshot_format``). Taking one neither locks nor modifies the data directory, so the member may
+be running. A backup contains no promise and therefore cannot bring the old member back: ``restore``
+creates a new cluster from it (``disaster_recovery``).
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ from clusterconsensus.storage.snapshot_format import encode
 
 
 class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What a backup or a snapshot file holds. ``snapshot_seq`` is 0 without a snapshot;
-    ``first_seq`` and ``last_seq`` are those of the entries behind it, ``last_seq`` that of the
-    snapshot if there are none. ``time`` is the replicated time at ``last_seq``, in seconds since
-    the Unix epoch."""
+    """A summary of a backup or snapshot file.
+
+    ``snapshot_seq`` is 0 if there is no snapshot. ``first_seq`` and ``last_seq`` delimit the
+    entries after the snapshot; without entries, ``last_seq`` equals ``snapshot_seq``. ``time`` is
+    the replicated time at ``last_seq``, in seconds since the Unix epoch.
+    """
 
     file: str
     size_bytes: int
@@ -53,28 +55,27 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     members: list[str]
 
 
-# -- making and looking at backups
+# -- creating and inspecting backups
 
 
 def save(files: Files, directory: str, target: str) -> BackupReport:
-    """Write a backup of a directory, whose member may run.
+    """Write a backup of a data directory. The member may be running.
 
-    **Consistency:** it holds everything that the member knew to be chosen at its last write. A
-    running member notes what is chosen with its next write, and where there is none within a second
-    or two by itself; so the very latest changes may be missing. A clean stop leaves none out.
+    **Consistency:** the backup contains everything that the member knew to be committed at its last
+    journal write. A running member records the commit index with its next write, or within two
+    seconds if idle, so the latest changes may be missing. After a clean stop, none are.
 
     Arguments:
-        target: The file to write; there must be none.
+        target: The file to write. It must not exist.
 
     Returns:
-        What was written, read back from the file.
+        A summary of the backup, read back from the file.
 
     Raises:
-        SnapshotError: there is something at ``target``, or it cannot be written, or there is
-            nothing to save.
-        DiskFullError: no space for it. There is no file.
-        DamagedError: the directory is damaged; ``recover`` takes what is left.
-        StorageError: it is not a directory of ours, or cannot be read.
+        SnapshotError: ``target`` exists or cannot be written, or there is nothing to save.
+        DiskFullError: the disk is full. No file is left.
+        DamagedError: the directory is corrupt; use ``recover`` to rescue the intact part.
+        StorageError: the directory is not a data directory, or cannot be read.
     """
     _refuse_existing(files, target)
     tries = attempts(holder_of(files, directory.rstrip("/") or "/"))
@@ -95,7 +96,7 @@ def _refuse_existing(files: Files, target: str) -> None:
         return
     except OSError as error:
         raise SnapshotError(f"{target}: cannot be written: {error}") from error
-    raise SnapshotError(f"{target}: exists already and is not overwritten")
+    raise SnapshotError(f"{target}: already exists and was not overwritten")
 
 
 def _save(files: Files, directory: str, target: str) -> BackupReport:
@@ -104,17 +105,20 @@ def _save(files: Files, directory: str, target: str) -> BackupReport:
         raise DamagedError(history.damage or history.damaged_identity)
     if history.missing_seq:
         raise DamagedError(
-            f"{directory}: sequences up to {history.missing_seq} are known to be chosen, but only "
-            f"those up to {history.last.seq} are there"
+            f"{directory}: log entries are missing: sequences up to {history.missing_seq} are "
+            f"committed, but the log ends at {history.last.seq}"
         )
     if not history.last.seq:
-        raise SnapshotError(f"{directory}: holds nothing yet that could be saved")
+        raise SnapshotError(f"{directory}: holds nothing yet to back up")
     temporary = f"{target}.new"
     try:
         _write(files, history, temporary)
         report = inspect_backup(files, temporary)
         if report.last_seq != history.last.seq:
-            raise SnapshotError(f"{temporary}: reads back other than it was written")
+            raise SnapshotError(
+                f"{temporary}: verification failed: the data read back differs from the data "
+                "written"
+            )
         files.rename(temporary, target)
         files.sync_directory(parent_of(target))
     except BaseException as error:
@@ -136,19 +140,19 @@ def _write(files: Files, history: ClusterHistory, path: str) -> None:
 
 
 def inspect_backup(files: Files, path: str) -> BackupReport:
-    """Read and check a whole backup or snapshot file.
+    """Verify a backup or snapshot file and return a summary of it.
 
     Raises:
-        SnapshotError: there is no such file, or it may not be read.
-        DamagedError: it is damaged, or no snapshot; names the offset.
-        WrongDirectoryError: it has a format version of the future.
+        SnapshotError: the file is missing or unreadable.
+        DamagedError: the file is corrupt or is not a snapshot.
+        WrongDirectoryError: the file has a newer format version.
     """
-    history, found, totals = file_history(files, path)
+    history, snapshot_id, totals = file_history(files, path)
     head = history.head
     return BackupReport(
         file=path,
-        size_bytes=found.size_bytes,
-        crc=found.crc,
+        size_bytes=snapshot_id.size_bytes,
+        crc=snapshot_id.crc,
         format_version=head.format_version,
         cluster=head.cluster,
         cluster_id=head.cluster_id,

@@ -1,21 +1,18 @@
-"""A new cluster from a backup, or from what is left of a directory.
+"""Disaster recovery: creating a new cluster from a backup or a surviving data directory.
 
-``restore`` begins one with a backup. ``recover`` does the same with what is left of a directory
-after a majority is gone for good (M9). A single member cannot tell what the others had
-acknowledged, so this may lose changes that clients were told were done, and may keep some that were
-never chosen. ``survey`` says first what is known.
+``restore`` uses a backup. ``recover`` uses one member's directory after a majority is permanently
+lost (M9). One member cannot know what the others acknowledged, so recovery may lose acknowledged
+changes and keep uncommitted ones. ``survey`` previews the result.
 
-Nothing of the old cluster may ever speak to the new one, and nothing of the new one may be mistaken
-for the old: it has a new cluster's id, and the member a new disk's id. Its log continues the old
-one: all entries of the history, a RESTORE entry that moves fencing tokens forward (R11), and one
-CONFIG entry in a ballot above every one that was seen, which gives the one vote there is to the new
-member and takes the places of all others, for good (I3). That entry decides, and not what stands
-in the snapshot's head: a head says what was in force at its position, and a reader who replays from
-there comes to the entry by itself. What is durable at the only voter is chosen, so all of it is
-marked so.
+The old and new clusters must never communicate or be confused, so the new one gets a new cluster id
+and its member a new disk id. The new log consists of the old entries, a RESTORE entry that moves
+fencing tokens forward (R11), and a CONFIG entry whose ballot is above every known one. The CONFIG
+entry makes the new member the only voter and permanently removes all others (I3). The snapshot
+header keeps the configuration in force at its position; replay from there reaches the new entry.
+Whatever is durable on the only voter is committed, so all entries are marked as committed.
 
-The identity is written last. A directory that holds a journal and no identity is refused by every
-start (W6): a crash, whenever it comes, leaves a directory that is empty, or refused, or finished.
+The identity is written last, and startup rejects a journal without an identity (W6). A crash at any
+point therefore leaves a directory that is empty, rejected or complete.
 """
 
 from __future__ import annotations
@@ -77,13 +74,15 @@ from clusterconsensus.storage.snapshot_store import SnapshotStore
 from clusterconsensus.storage.token_floor import BY_CLOCK, TokenJump
 
 UNIT_BYTES = 1024 * 1024
-"""About how much payload one unit of the new journal holds."""
+"""The approximate payload size of each batch in the new journal."""
 SEGMENT_BYTES = Settings().segment_bytes
 
 
 class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
-    """What was made. ``last_seq`` is the sequence of the new configuration; ``given_up`` names the
-    members that have no place in it."""
+    """The result of ``restore`` or ``recover``.
+
+    ``last_seq`` is the sequence of the new configuration; ``given_up`` lists the removed members.
+    """
 
     directory: str
     cluster: str
@@ -94,7 +93,7 @@ class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
     last_seq: int
     given_up: list[str]
     source_given_up: bool = False
-    """Whether no member starts any more with the directory that this was made of."""
+    """Whether the source directory was retired, so that no member can start on it."""
     token_floor: int = 0
     """All new fencing tokens and store revisions are above this; 0 if they were kept."""
 
@@ -103,15 +102,16 @@ class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
     """What can be recovered from a directory, and what cannot.
 
     Arguments:
-        last_seq: What is recovered ends here.
-        known_seq: Everything up to here is known to have been chosen.
-        unknown: How many entries behind ``known_seq`` may have been chosen or not. They are kept.
-        missing_seq: Everything up to here was chosen, but what is behind ``last_seq`` is lost; 0
-            if nothing is known to be lost.
-        damage: What is damaged, with file and offset.
-        recovering: The member had lost something before and had not got it back: what the others
-            acknowledged since may be missing anywhere behind its snapshot.
-        was_given_up: A new cluster was made of it before.
+        last_seq: The sequence of the last recoverable entry.
+        known_seq: The highest sequence known to be committed.
+        unknown: The number of entries after ``known_seq``. They are kept, but may not have been
+            committed.
+        missing_seq: If committed entries after ``last_seq`` are known to be lost, the highest of
+            their sequences; otherwise 0.
+        damage: Descriptions of the corruption found, with file and offset.
+        recovering: Whether the member was still recovering from earlier data loss. If so, any
+            acknowledged change after its snapshot may be missing.
+        was_given_up: Whether a cluster was already recovered from this directory.
         time: The replicated time at ``last_seq``, in seconds since the Unix epoch. Changes that
             were made later are lost.
         given_up: The members of the old cluster. None of them may ever be started again.
@@ -149,10 +149,11 @@ def restore(
     segment_bytes: int = SEGMENT_BYTES,
     jump: TokenJump | None = BY_CLOCK,
 ) -> Rebuilt:
-    """Make the directory of a new cluster from a backup. Its only voter is ``member``; others are
-    added once it runs.
+    """Create the data directory of a new cluster from a backup.
 
-    A crash or an error leaves no directory with which a member would start.
+    ``member`` is the only voter; add the others once it is running.
+
+    A member cannot start on a directory that a crash or error left incomplete.
 
     Arguments:
         source: The backup, or a snapshot file.
@@ -165,12 +166,12 @@ def restore(
 
     Raises:
         SettingsError: the jump is out of range.
-        DirectoryNotEmptyError: something is in the directory.
-        DirectoryInUseError: another process holds it.
+        DirectoryNotEmptyError: the directory is not empty.
+        DirectoryInUseError: another process has locked the directory.
         SnapshotError: the backup cannot be read, or holds no cluster.
-        DamagedError: the backup is damaged; names the offset.
-        DiskFullError: no space. What was made is removed.
-        StorageError: the directory cannot be made. What was made is removed.
+        DamagedError: the backup is corrupt.
+        DiskFullError: the disk is full. The new files are removed.
+        StorageError: the directory cannot be created. The new files are removed.
     """
     history, _, _ = file_history(files, source)
     new = NewCluster(
@@ -180,17 +181,17 @@ def restore(
 
 
 def survey(files: Files, directory: str) -> RecoveryReport:
-    """What ``recover`` could get from a directory. Changes nothing.
+    """Report what ``recover`` would recover from a directory, without modifying it.
 
     Raises:
-        DirectoryInUseError: a process holds the directory: its member lives.
-        DamagedError: nothing can be recovered from it.
-        StorageError: it is not a directory of ours, or cannot be read.
+        DirectoryInUseError: the directory's member is still running.
+        DamagedError: nothing can be recovered.
+        StorageError: the directory is not a data directory, or cannot be read.
     """
     directory = directory.rstrip("/") or "/"
     if holder := holder_of(files, directory):
-        raise _alive(directory, holder)
-    history = _left(files, directory)
+        raise _in_use_error(directory, holder)
+    history = _recoverable_history(files, directory)
     identity = history.identity
     last = history.last
     damage = [history.damaged_identity, history.damage, *history.damaged_snapshots]
@@ -228,43 +229,42 @@ def recover(
     segment_bytes: int = SEGMENT_BYTES,
     jump: TokenJump | None = BY_CLOCK,
 ) -> Rebuilt:
-    """Make the directory of a new cluster from what is left of an old one, when the majority of its
-    members is gone for good (M9). Otherwise as ``restore``.
+    """Create a new cluster from a surviving data directory after permanent loss of quorum (M9).
 
-    Everything that is whole before the first damage is kept, also entries of which it is not known
-    whether they were chosen; see ``survey``. The source is held meanwhile and *given up*
-    (``identity``), unless it can only be read: see ``Rebuilt.source_given_up``.
+    All valid entries before the first corruption are kept, including those not known to be
+    committed; see ``survey``. The source is locked and, unless it is read-only, retired so that no
+    member can start on it (``Rebuilt.source_given_up``). The other arguments are as in ``restore``.
 
     Arguments:
-        source: The directory of a member that does not run; it may be damaged.
+        source: The directory of a stopped member. It may be corrupt.
 
     Raises:
-        as ``restore`` and ``survey``. The source is as it was.
+        The errors of ``restore`` and ``survey``. The source is then unchanged.
     """
     source = source.rstrip("/") or "/"
     if os.path.abspath(directory).startswith(os.path.abspath(source) + os.sep):
         raise SettingsError(
-            f"directory {directory} lies within {source}, which is of no use afterwards: choose a "
-            "place beside it"
+            f"directory {directory} lies within {source}, which recovery makes unusable: choose a "
+            "path outside it"
         )
     new = NewCluster(
         cluster=cluster, cluster_id=cluster_id, member=member, disk_id=disk_id, jump=jump
     )
-    with _held(files, source) as is_held:
-        history = _left(files, source)
-        # Before the new cluster can begin: a crash in between leaves none, and not two.
-        newly = is_held and give_up(files, source)
+    with _locked(files, source) as is_held:
+        history = _recoverable_history(files, source)
+        # Retire the source first, so that a crash cannot leave two startable clusters.
+        retired = is_held and give_up(files, source)
         try:
-            made = rebuild(files, history, directory, new, segment_bytes)
+            rebuilt = rebuild(files, history, directory, new, segment_bytes)
         except BaseException:
-            if newly:
+            if retired:
                 take_back(files, source)
             raise
-    return msgspec.structs.replace(made, source_given_up=is_held)
+    return msgspec.structs.replace(rebuilt, source_given_up=is_held)
 
 
-def _left(files: Files, directory: str) -> ClusterHistory:
-    """What is left of a directory."""
+def _recoverable_history(files: Files, directory: str) -> ClusterHistory:
+    """Return the recoverable history of a directory, or raise ``DamagedError`` if it has none."""
     history = directory_history(files, directory)
     if not history.configuration.seats:
         problem = history.damage or "it has never belonged to a cluster"
@@ -272,25 +272,25 @@ def _left(files: Files, directory: str) -> ClusterHistory:
     return history
 
 
-def _alive(directory: str, holder: str) -> DirectoryInUseError:
+def _in_use_error(directory: str, holder: str) -> DirectoryInUseError:
     return DirectoryInUseError(
-        f"directory {directory} is in use by {describe_holder(holder)}: its member lives"
+        f"directory {directory} is in use by {describe_holder(holder)}: stop the member first"
     )
 
 
 @contextlib.contextmanager
-def _held(files: Files, directory: str) -> Iterator[bool]:
-    """Keep every member from starting with a directory; False where it can only be read."""
+def _locked(files: Files, directory: str) -> Iterator[bool]:
+    """Lock a directory so that no member starts on it. Yield False if it is read-only."""
     try:
         lock = files.lock(f"{directory}/{LOCK}")
     except LockHeldError as error:
-        raise _alive(directory, error.holder) from None
+        raise _in_use_error(directory, error.holder) from None
     except OSError as error:
         if error.errno != errno.EROFS:
             raise StorageError(f"directory {directory} cannot be locked: {error}") from error
-        # A member may all the same write to it from elsewhere.
+        # A member may still be writing to it through another mount.
         if holder := holder_of(files, directory):
-            raise _alive(directory, holder) from None
+            raise _in_use_error(directory, holder) from None
         yield False
         return
     try:
@@ -299,11 +299,11 @@ def _held(files: Files, directory: str) -> Iterator[bool]:
         lock.release()
 
 
-# -- making the directory
+# -- creating the directory
 
 
 class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
-    """Who the new directory is. The two ids must never have been used."""
+    """The identity of the cluster to create. ``cluster_id`` and ``disk_id`` must be new."""
 
     cluster: str
     cluster_id: str
@@ -319,12 +319,12 @@ def rebuild(
     new: NewCluster,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> Rebuilt:
-    """Make a directory that continues a history. See ``restore``."""
+    """Create a data directory whose log continues ``history``. See ``restore``."""
     if not history.configuration.seats:
         raise SnapshotError(f"{history.source}: holds nothing that could be restored")
     directory = directory.rstrip("/") or "/"
     floor = 0 if new.jump is None else new.jump.floor(history)
-    lock = _take(files, directory)
+    lock = _lock_empty(files, directory)
     try:
         try:
             last = _build(files, history, directory, new, segment_bytes, floor)
@@ -332,7 +332,7 @@ def rebuild(
             _clear(files, directory)
             raise
     except OSError as error:
-        raise _refusal(directory, error) from error
+        raise _creation_error(directory, error) from error
     finally:
         lock.release()
     return Rebuilt(
@@ -348,13 +348,13 @@ def rebuild(
     )
 
 
-def _refusal(directory: str, error: OSError) -> StorageError:
-    text = f"directory {directory} cannot be made: {error}"
+def _creation_error(directory: str, error: OSError) -> StorageError:
+    text = f"directory {directory} cannot be created: {error}"
     return shortage(error, text) or StorageError(text)
 
 
-def _take(files: Files, directory: str) -> FileLock:
-    """Make the directory, or take the empty one that is there, and hold it."""
+def _lock_empty(files: Files, directory: str) -> FileLock:
+    """Create the directory if needed, check that it is empty, and lock it."""
     try:
         make_directories(files, parent_of(directory))
         if files.make_directory(directory):
@@ -367,11 +367,11 @@ def _take(files: Files, directory: str) -> FileLock:
     except LockHeldError as error:
         raise in_use(directory, error) from None
     except OSError as error:
-        raise _refusal(directory, error) from error
+        raise _creation_error(directory, error) from error
 
 
 def _clear(files: Files, directory: str) -> None:
-    """Remove what was made, the journal last: until then every start refuses the directory."""
+    """Remove the new files, the journal last, so that startup rejects a half-cleared directory."""
     with contextlib.suppress(OSError):
         names = files.list_directory(directory)
         for name in sorted(names, key=lambda name: name.startswith("journal-")):
@@ -390,7 +390,7 @@ def _build(
     journal = Journal.open(files, directory, disk_id=new.disk_id, segment_bytes=segment_bytes)
     position = history.head.position
     base = position if position.seq else None
-    for number, entries in enumerate(_units(history.entries())):
+    for number, entries in enumerate(_batches(history.entries())):
         journal.append([Persist(number, entries=entries, commit=entries[-1].seq, base=base)])
         base = None
     added = _new_entries(history, new, floor)
@@ -420,8 +420,8 @@ def _build(
     return Position(last.ballot, last.seq)
 
 
-def _units(entries: Iterator[Entry]) -> Iterator[tuple[Entry, ...]]:
-    """Entries in units of about ``UNIT_BYTES``."""
+def _batches(entries: Iterator[Entry]) -> Iterator[tuple[Entry, ...]]:
+    """Group entries into batches of about ``UNIT_BYTES``."""
     unit: list[Entry] = []
     size = 0
     for entry in entries:
@@ -453,7 +453,7 @@ def _new_entries(history: ClusterHistory, new: NewCluster, floor: int) -> tuple[
 
 
 def _check(files: Files, directory: str, history: ClusterHistory, last: Entry) -> None:
-    """Read back what was made."""
+    """Read the new directory back and verify that it contains what was written."""
     found = directory_history(files, directory)
     if (
         found.damage
@@ -464,6 +464,6 @@ def _check(files: Files, directory: str, history: ClusterHistory, last: Entry) -
         or found.configuration.everyone != (last.ballot.owner,)
     ):
         raise StorageError(
-            f"directory {directory}: reads back other than it was written: {found.last} "
-            f"{found.damage}"
+            f"directory {directory}: verification failed: the data read back differs from the "
+            f"data written: {found.last} {found.damage}"
         )

@@ -1,7 +1,7 @@
-/* A thread that writes to a file and syncs it, and never waits for the interpreter.
+/* A thread that writes to a file and syncs it without taking the GIL.
 
-   One write at a time. Whoever gives one is told of its end by an eventfd, and takes the result. The
-   data is copied, so nothing of the caller's is touched later. */
+   It performs one write at a time and signals completion on an eventfd; disk_take returns the
+   result. The data is copied, so the caller's buffer is not accessed after disk_write returns. */
 
 #define _GNU_SOURCE
 #include <errno.h>
@@ -16,23 +16,23 @@
 #include <time.h>
 #include <unistd.h>
 
-/* `disk_thread.py` refuses a library that answers otherwise than it expects. */
+/* `disk_thread.py` ignores a library with a different interface version. */
 #define INTERFACE 2
 
-enum { RESTING, GIVEN, ENDED };
+enum { IDLE, PENDING, FINISHED };
 
 struct disk {
     pthread_mutex_t lock;
-    pthread_cond_t given;
+    pthread_cond_t wakeup;
     int event;
-    int closed; /* the thread ends, and frees this */
+    int closed; /* makes the thread exit and free this struct */
     int state;
 
     int file;
     int has_links;
     int64_t offset;
     char *data;
-    size_t size, room;
+    size_t size, capacity;
 
     int error;
     double seconds;
@@ -50,12 +50,12 @@ static void release(struct disk *disk)
     if (disk->event >= 0)
         close(disk->event);
     free(disk->data);
-    pthread_cond_destroy(&disk->given);
+    pthread_cond_destroy(&disk->wakeup);
     pthread_mutex_destroy(&disk->lock);
     free(disk);
 }
 
-/* Write and sync; 0, or the number of the error. Repeats what was short, never what failed. */
+/* Write and sync. Return 0 or an errno. Retry short or interrupted calls, never failed ones. */
 static int write_durably(const struct disk *disk)
 {
     size_t written = 0;
@@ -82,8 +82,8 @@ static void *run(void *argument)
     struct disk *disk = argument;
     pthread_mutex_lock(&disk->lock);
     while (!disk->closed) {
-        if (disk->state != GIVEN) {
-            pthread_cond_wait(&disk->given, &disk->lock);
+        if (disk->state != PENDING) {
+            pthread_cond_wait(&disk->wakeup, &disk->lock);
             continue;
         }
         pthread_mutex_unlock(&disk->lock);
@@ -93,7 +93,7 @@ static void *run(void *argument)
         pthread_mutex_lock(&disk->lock);
         disk->error = error;
         disk->seconds = seconds;
-        disk->state = ENDED;
+        disk->state = FINISHED;
         uint64_t one = 1;
         while (write(disk->event, &one, sizeof one) < 0 && errno == EINTR)
             ;
@@ -103,7 +103,7 @@ static void *run(void *argument)
     return NULL;
 }
 
-/* Start the thread, which is to be interrupted by no signal: they are the program's. */
+/* Start the thread with all signals blocked, so that they reach the program's own threads. */
 static int start(struct disk *disk)
 {
     sigset_t all, before;
@@ -125,14 +125,14 @@ int disk_interface(void)
     return INTERFACE;
 }
 
-/* NULL where there is no descriptor, no memory or no thread for it. */
+/* Create a disk thread. Return NULL if descriptors, memory or threads are exhausted. */
 struct disk *disk_new(void)
 {
     struct disk *disk = calloc(1, sizeof *disk);
     if (disk == NULL)
         return NULL;
     pthread_mutex_init(&disk->lock, NULL);
-    pthread_cond_init(&disk->given, NULL);
+    pthread_cond_init(&disk->wakeup, NULL);
     disk->event = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
     if (disk->event < 0 || start(disk)) {
         release(disk);
@@ -146,21 +146,21 @@ int disk_event(const struct disk *disk)
     return disk->event;
 }
 
-/* Begin to write; 0, or the number of the error for which nothing was begun. */
+/* Start a write. Return 0, or an errno if the write was not started. */
 int disk_write(struct disk *disk, int file, int has_links, const char *data, size_t size,
                int64_t offset)
 {
     int error = 0;
     pthread_mutex_lock(&disk->lock);
-    if (disk->state != RESTING || disk->closed) {
+    if (disk->state != IDLE || disk->closed) {
         error = EBUSY;
-    } else if (size > disk->room) {
+    } else if (size > disk->capacity) {
         char *larger = realloc(disk->data, size);
         if (larger == NULL) {
             error = ENOMEM;
         } else {
             disk->data = larger;
-            disk->room = size;
+            disk->capacity = size;
         }
     }
     if (!error) {
@@ -169,8 +169,8 @@ int disk_write(struct disk *disk, int file, int has_links, const char *data, siz
         disk->has_links = has_links;
         disk->offset = offset;
         disk->size = size;
-        disk->state = GIVEN;
-        pthread_cond_signal(&disk->given);
+        disk->state = PENDING;
+        pthread_cond_signal(&disk->wakeup);
     }
     pthread_mutex_unlock(&disk->lock);
     return error;
@@ -183,21 +183,21 @@ double disk_take(struct disk *disk)
     uint64_t count;
     double result = NAN;
     pthread_mutex_lock(&disk->lock);
-    if (disk->state == ENDED) {
+    if (disk->state == FINISHED) {
         while (read(disk->event, &count, sizeof count) < 0 && errno == EINTR)
             ;
         result = disk->error ? (double)-disk->error : disk->seconds;
-        disk->state = RESTING;
+        disk->state = IDLE;
     }
     pthread_mutex_unlock(&disk->lock);
     return result;
 }
 
-/* Let go of it. A write that is under way ends unheard. */
+/* Stop the thread. A write in flight finishes, but its result is discarded. */
 void disk_close(struct disk *disk)
 {
     pthread_mutex_lock(&disk->lock);
     disk->closed = 1;
-    pthread_cond_signal(&disk->given);
+    pthread_cond_signal(&disk->wakeup);
     pthread_mutex_unlock(&disk->lock);
 }

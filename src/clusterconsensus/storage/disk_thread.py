@@ -1,9 +1,8 @@
-"""A thread that writes and syncs without the interpreter: compiled from ``disk_thread.c``.
+"""Bindings for ``disk_thread.c``, a native thread that writes and syncs without the GIL.
 
-A thread of Python's has to wait until the event loop gives up the interpreter before it can begin
-to write, and again before it can tell that it has ended. This one waits for neither. It is
-optional: ``hatch_build.py`` compiles it where it can, for Linux; without it the journal's Python
-thread does the same.
+A Python thread must wait for the event loop to release the GIL before it can start a write, and
+again before it can report completion. The native thread avoids both waits. It is optional:
+``hatch_build.py`` compiles it on Linux if possible; otherwise the journal uses a Python thread.
 """
 
 from __future__ import annotations
@@ -24,10 +23,10 @@ if TYPE_CHECKING:
     import ctypes
 
 INTERFACE = 2
-"""Of the compiled library; another one is not used."""
+"""The interface version that the compiled library must have."""
 
 VARIABLE = "CLUSTERCONSENSUS_COMPILED"
-"""Set to 0, the compiled library is not used."""
+"""The environment variable that disables the compiled library when set to 0."""
 
 
 class _Library(Protocol):
@@ -48,13 +47,13 @@ class _Library(Protocol):
 
 @cache
 def _load(path: str) -> _Library | None:
-    """The compiled library; None where it is not there, or is not for this machine."""
+    """Load the compiled library. Return None if it is missing or incompatible."""
     if not os.path.exists(path):
         return None
     try:
         import ctypes
 
-        # One that keeps the interpreter: each function takes less time than to give it up.
+        # PyDLL keeps the GIL: each call takes less time than releasing the GIL would.
         library = ctypes.PyDLL(path)
         if library.disk_interface() != INTERFACE:
             return None
@@ -87,21 +86,20 @@ def _declare(
 
 
 def library() -> _Library | None:
-    """The compiled library, if there is one and it is wanted."""
+    """Return the compiled library, or None if it is unavailable or disabled."""
     if sys.platform != "linux" or os.environ.get(VARIABLE) == "0":
         return None
     return _load(str(Path(__file__).with_name("libdisk_thread.so")))
 
 
 class DiskThread:
-    """Writes to one file at a time, and syncs it.
+    """A native thread that performs one write and sync at a time.
 
     Arguments:
-        done: Is told in the event loop how each write has ended: how long it took, or why it
-            failed.
+        done: Called in the event loop after each write, with its duration in seconds or its error.
 
     Raises:
-        OSError: no descriptor or no thread is left for it.
+        OSError: the process is out of file descriptors or threads.
     """
 
     def __init__(
@@ -119,10 +117,10 @@ class DiskThread:
         self._loop.add_reader(self._event, self._on_ended)
 
     def write(self, file: RealFile, data: bytes, offset: int) -> None:
-        """Begin to write.
+        """Start writing and syncing ``data``. The ``done`` callback receives the result.
 
         Raises:
-            OSError: nothing was begun.
+            OSError: the write was not started.
         """
         error = self._library.disk_write(
             self._disk, file.descriptor, file.has_links, data, len(data), offset
@@ -131,16 +129,16 @@ class DiskThread:
             raise OSError(error, os.strerror(error))
 
     def _on_ended(self) -> None:
-        taken = self._library.disk_take(self._disk)
-        if taken >= 0:
-            self._done(taken, None)
-        elif not math.isnan(taken):
-            number = -int(taken)
+        result = self._library.disk_take(self._disk)
+        if result >= 0:
+            self._done(result, None)
+        elif not math.isnan(result):
+            number = -int(result)
             failure = deleted() if number == errno.ENOENT else OSError(number, os.strerror(number))
             self._done(None, failure)
 
     def close(self) -> None:
-        """Let go of it, when no write is under way."""
+        """Stop the thread. No write may be in flight."""
         if os.getpid() == self._process:  # a forked child has neither the thread nor its lock
             self._loop.remove_reader(self._event)
             self._library.disk_close(self._disk)

@@ -1,22 +1,20 @@
-"""The port to the file system: every operation the storage layer performs goes through here.
+"""The file system interface used by all storage code, and its POSIX implementation.
 
-Everything above this module (identity, journal, inspection) speaks to a ``Files`` and never to the
-operating system, for one reason: the interesting properties of a store are what it does when a
-write is torn, a sync fails or the disk is full, and no real disk does these on demand. Tests and
-the simulator put a disk of their own under the unchanged code.
+Storage code calls a ``Files`` object instead of the operating system, because a real disk does not
+tear writes, fail syncs or fill up on demand. Tests and the simulator run the unchanged code on a
+disk that does.
 
-Paths are plain strings, joined with ``/``. Operations raise ``OSError`` and nothing else; what an
-error means (refusal, poison, damage) is decided by the callers. There is no memory mapping
-anywhere, so a full or failing disk can never be a SIGBUS.
+Paths are strings joined with ``/``. Operations raise only ``OSError``; the caller decides whether
+an error is temporary, fatal or a sign of corruption. No file is memory-mapped, so a full or failing
+disk never causes SIGBUS.
 
-Three levels of durability must not be confused. ``pwrite`` alone promises nothing. ``datasync``
-makes written bytes and whatever is needed to read them durable. The *name* of a file, though,
-belongs to its directory: a created, renamed or removed file is durable only after
-``sync_directory`` (C-6).
+There are three levels of durability. ``pwrite`` alone guarantees nothing. ``datasync`` makes the
+written bytes durable, with the metadata needed to read them. Creating, renaming or removing a file
+is durable only after ``sync_directory`` (C-6).
 
-A directory of the real file system is settled when its lock is taken. From then on it is that very
-directory, open, and no longer a name: the process may change its working directory, and somebody
-may switch a link, mount something over it or move it away.
+While a directory is locked, ``RealFiles`` accesses it through an open descriptor instead of its
+path. Changing the working directory, switching a symlink, mounting over the directory or moving it
+then has no effect.
 """
 
 from __future__ import annotations
@@ -36,36 +34,37 @@ from clusterconsensus.storage import system
 logger = logging.getLogger("clusterconsensus.storage")
 
 ZEROS = bytes(1024 * 1024)
-"""What files are filled with ahead of use, a piece at a time."""
+"""A block of zeros for preallocating files."""
 SYNC_BYTES = 4 * 1024 * 1024
-"""So much of a large file is written before it is synced."""
+"""The number of bytes that ``LargeFile`` writes between syncs."""
 
 _READ_AT_MOST = 1024 * 1024 * 1024
 _WRITE_AT_MOST = 1280 * 1024
-"""For writes of 2 MiB and more Linux looks for larger pieces of memory, and may take several times
-as long."""
+"""The maximum size of one write call. From 2 MiB on, Linux looks for larger blocks of memory, which
+can take several times as long.
+"""
 
 
 _PATIENCE_SECONDS = 0.25
-"""For so long a lock is tried that is held: whoever only looks at it holds it for a moment."""
+"""How long to retry a held lock, because ``lock_holder`` takes it briefly to test it."""
 _PAUSE_SECONDS = 0.01
 _FILES_PAUSE_SECONDS = 0.1
-"""Between two attempts to open a file when there are too many."""
+"""The delay between attempts to open a file while file descriptors are exhausted."""
 
 _HOLDER_BYTES = 64
-"""Of a lock file hold the process's id alone; behind it stands where that id counts."""
+"""The size of the process id field in a lock file. The PID namespace and host name follow it."""
 
 UNKNOWN_HOLDER = "unknown"
-"""Of a lock that is held, when nobody can tell by whom."""
+"""The holder reported for a lock that is held by an unidentified process."""
 
 
 class LockHeldError(Exception):
-    """The lock is held.
+    """The file lock is already held.
 
     Arguments:
-        holder: What they wrote into it: a process id, and of which container if it is another; or
-            empty if that cannot be told.
-        is_own: Whether this very process holds it.
+        holder: The holder's process id, with its host name if it is in another container; empty if
+            unknown.
+        is_own: Whether the current process holds the lock.
     """
 
     def __init__(self, holder: str, *, is_own: bool = False) -> None:
@@ -75,7 +74,7 @@ class LockHeldError(Exception):
 
 
 def describe_holder(holder: str) -> str:
-    """Who holds a lock, for people."""
+    """Return a human-readable description of a lock's holder."""
     return "another process" if holder in ("", UNKNOWN_HOLDER) else f"process {holder}"
 
 
@@ -83,33 +82,34 @@ class WritableFile(Protocol):
     """A file opened for writing."""
 
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> None:
-        """Write all of ``data`` at ``offset`` in bytes. Promises nothing about durability.
+        """Write all of ``data`` at byte ``offset``. The data is not durable until ``datasync``.
 
         Raises:
-            OSError: some prefix of the data, or none, or any part of it, may have been written.
+            OSError: the write failed. Any part of the data may have been written.
         """
         ...
 
     def reserve(self, size_bytes: int) -> None:
-        """Give an empty file this size, and take the space for it: all of it reads as zeros, and
-        writing there needs no more space. Promises nothing about durability.
+        """Preallocate ``size_bytes`` for an empty file, without syncing.
+
+        The space reads as zeros, and writing to it needs no further disk space.
 
         Raises:
-            OSError: there is no space for all of it.
+            OSError: there is not enough space.
         """
         ...
 
     def datasync(self) -> None:
-        """Make everything written so far durable, with what is needed to read it.
+        """Make all written data durable, with the metadata needed to read it.
 
         Raises:
-            OSError: nothing is known about any write since the last success. Calling it again
-                proves nothing (W2).
+            OSError: any write since the last successful sync may be lost, even if a retry succeeds
+                (W2).
         """
         ...
 
     def close(self) -> None:
-        """Give the file back. Does not sync and does not raise."""
+        """Close the file without syncing. Never raises."""
         ...
 
 
@@ -117,46 +117,46 @@ class FileLock(Protocol):
     """An exclusive lock that is held."""
 
     def release(self) -> None:
-        """Give the lock back. Does not raise."""
+        """Release the lock. Never raises."""
         ...
 
 
 class Files(Protocol):
     """The file operations that storage needs.
 
-    One thread changes a directory; others may ``read`` and ask ``size`` meanwhile.
+    One thread modifies a directory; other threads may call ``read`` and ``size`` concurrently.
     """
 
     def make_directory(self, path: str) -> bool:
-        """Make one directory, whose parent exists; False if it was there already."""
+        """Create a directory whose parent exists. Return False if it already exists."""
         ...
 
     def is_directory(self, path: str) -> bool:
-        """Whether the path is a directory."""
+        """Return whether the path is a directory."""
         ...
 
     def list_directory(self, path: str) -> list[str]:
-        """The names in a directory, sorted."""
+        """Return the sorted names in a directory."""
         ...
 
     def sync_directory(self, path: str) -> None:
-        """Make the names in a directory durable."""
+        """Make file creations, renames and removals in a directory durable."""
         ...
 
     def size(self, path: str) -> int:
-        """The size of a file in bytes."""
+        """Return the size of a file in bytes."""
         ...
 
     def read(self, path: str, offset: int = 0, size: int | None = None) -> bytes:
-        """Up to ``size`` bytes (all, without it) from ``offset``; fewer only at the file's end."""
+        """Read ``size`` bytes (default: all) from ``offset``, or fewer if the file ends first."""
         ...
 
     def create(self, path: str) -> WritableFile:
-        """Create a file, or empty the one that exists, and open it for writing."""
+        """Create or truncate a file and open it for writing."""
         ...
 
     def open(self, path: str) -> WritableFile:
-        """Open an existing file for writing; its content stays."""
+        """Open an existing file for writing, without truncating it."""
         ...
 
     def rename(self, source: str, target: str) -> None:
@@ -168,60 +168,63 @@ class Files(Protocol):
         ...
 
     def free_bytes(self, path: str) -> int:
-        """How many bytes may still be written to the file system of a directory."""
+        """Return the free space of a directory's file system, in bytes."""
         ...
 
     def lock(self, path: str) -> FileLock:
-        """Take an exclusive lock without waiting and leave this process's id in the file, if there
-        is space for it.
+        """Acquire an exclusive file lock without waiting.
 
-        The lock dies with the process, however it ends.
+        The process id is written to the file if there is space. The lock is released when the
+        process exits, even by a crash.
 
         Raises:
-            LockHeldError: somebody holds it.
+            LockHeldError: the lock is already held.
         """
         ...
 
     def lock_holder(self, path: str) -> str:
-        """Who holds a lock, empty if nobody does. Changes nothing, and may be out of date as soon
-        as it returns.
+        """Return the holder of a lock, or "" if it is free.
+
+        This modifies nothing. The result may be out of date immediately.
 
         Raises:
-            OSError: it may not be looked at.
+            OSError: the lock file cannot be read.
         """
         ...
 
 
 def parent_of(path: str) -> str:
-    """The directory a path is in."""
+    """Return the parent directory of a path."""
     return os.path.dirname(path.rstrip("/")) or ("/" if path.startswith("/") else ".")
 
 
 def is_full(error: OSError) -> bool:
-    """Whether an error says that there is no space: on the disk, or in this user's share of it."""
+    """Return whether an error means that the disk is full or the user's quota is exceeded."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 def is_out_of_files(error: OSError) -> bool:
-    """Whether an error says that no more files can be opened: by this process, or by the whole
-    machine."""
+    """Return whether an error means that the process or system is out of file descriptors."""
     return error.errno in (errno.EMFILE, errno.ENFILE)
 
 
 def shortage(error: OSError, text: str) -> DiskFullError | None:
-    """What to raise, with this text, when an operation failed only because the machine lacks
-    something that it may soon have again: space, or open files. None if that is not the reason."""
+    """Convert a temporary lack of disk space or file descriptors to an error with ``text``.
+
+    Return None if ``error`` has another cause.
+    """
     if is_out_of_files(error):
         return OutOfFilesError(text)
     return DiskFullError(text) if is_full(error) else None
 
 
 class LargeFile:
-    """A new file that is written from its beginning to its end. It is synced every few MiB, so that
-    its end does not flood the disk that the journal needs.
+    """A new file that is written sequentially.
+
+    It is synced every few MiB, because one large final sync would delay the journal's writes.
 
     Raises:
-        OSError: also from ``append`` and ``sync``.
+        OSError: a file operation failed, here or in ``append`` or ``sync``.
     """
 
     def __init__(self, files: Files, path: str) -> None:
@@ -231,7 +234,7 @@ class LargeFile:
         self.size_bytes = 0
 
     def append(self, data: bytes | bytearray | memoryview) -> None:
-        """Write the next piece."""
+        """Append ``data`` to the file."""
         self._file.pwrite(data, self.size_bytes)
         self.size_bytes += len(data)
         self._unsynced += len(data)
@@ -244,18 +247,20 @@ class LargeFile:
         self._unsynced = 0
 
     def close(self) -> None:
-        """Give the file back. Does not sync and does not raise."""
+        """Close the file without syncing. Never raises."""
         self._file.close()
 
 
 def deleted() -> OSError:
-    """What is synced to a file without a name is not to be found again."""
-    return OSError(errno.ENOENT, "the file was deleted by somebody while it was in use")
+    """Return the error for syncing a deleted file, whose data would not survive a restart."""
+    return OSError(errno.ENOENT, "the file was deleted while it was in use")
 
 
 def too_large(error: OSError) -> OSError:
-    """What to raise for an error of a write: the system's words do not tell that a process may have
-    a limit for the size of its files. It does not go away by itself, so it is no ``shortage``."""
+    """Replace EFBIG with an error that names RLIMIT_FSIZE; return other errors unchanged.
+
+    The system's message does not mention the limit. It is not a temporary ``shortage``.
+    """
     if error.errno != errno.EFBIG:
         return error
     return OSError(
@@ -266,13 +271,13 @@ def too_large(error: OSError) -> OSError:
 
 
 class RealFile:
-    """A file descriptor. Retries what was interrupted or short, never what failed."""
+    """A ``WritableFile`` on a descriptor. Retries short or interrupted writes, not failed ones."""
 
     __slots__ = ("__weakref__", "descriptor", "has_links")
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
-        self.has_links = os.fstat(descriptor).st_nlink > 0  # some file systems count none
+        self.has_links = os.fstat(descriptor).st_nlink > 0  # some file systems always report 0
         _held.add(self)
 
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> None:
@@ -284,8 +289,8 @@ class RealFile:
                     return
             rest = memoryview(data).cast("B")
             while written < len(rest):
-                piece = rest[written : written + _WRITE_AT_MOST]
-                more = os.pwrite(self.descriptor, piece, offset + written)
+                chunk = rest[written : written + _WRITE_AT_MOST]
+                more = os.pwrite(self.descriptor, chunk, offset + written)
                 if more <= 0:
                     raise OSError(errno.EIO, "a write made no progress")
                 written += more
@@ -309,13 +314,13 @@ class RealFile:
     def close(self) -> None:
         descriptor, self.descriptor = self.descriptor, -1
         if descriptor >= 0:
-            # What mattered was synced before; a close that fails has closed all the same.
+            # Important data is already synced, and a failed close still frees the descriptor.
             with contextlib.suppress(OSError):
                 os.close(descriptor)
 
 
 class _RealLock:
-    """A ``flock`` of this process, and the directory that its file is in, open."""
+    """A held ``flock``, with an open descriptor of the lock file's directory."""
 
     __slots__ = ("__weakref__", "_descriptor", "_directory", "_files", "_path")
 
@@ -327,8 +332,8 @@ class _RealLock:
         _held.add(self)
 
     def is_on(self, found: os.stat_result) -> bool:
-        """Whether it locks this file."""
-        with contextlib.suppress(OSError):  # it is just being given back
+        """Return whether this lock is on the file that the stat result describes."""
+        with contextlib.suppress(OSError):  # the lock is being released concurrently
             return os.path.samestat(os.fstat(self._descriptor), found)
         return False
 
@@ -339,7 +344,7 @@ class _RealLock:
         self.close()
 
     def close(self) -> None:
-        """Let go of the descriptors. The lock is given back when every copy of it is closed."""
+        """Close the descriptors. The lock is released once all forked copies are closed too."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             self._files.unsettle(self._path, self._directory)
@@ -352,8 +357,10 @@ _held: WeakSet[RealFile | _RealLock] = WeakSet()
 
 
 def _on_forked() -> None:
-    """This process is a forked child: what it inherited is its parent's. It must not write there,
-    and a lock that it kept would outlive the parent."""
+    """Close inherited files and locks in a forked child.
+
+    The child must not write to the parent's files, or keep a lock alive after the parent exits.
+    """
     for each in list(_held):
         each.close()
 
@@ -363,20 +370,19 @@ if hasattr(os, "register_at_fork"):
 
 
 class RealFiles:
-    """The operating system's files (POSIX)."""
+    """The ``Files`` implementation for POSIX file systems."""
 
     _settled: dict[str, int]
-    """The directories whose lock is held, open, by their paths."""
+    """Open descriptors of the locked directories, by path."""
 
     def __new__(cls, *_: object, **__: object) -> Self:
         system.check_system()
-        made = super().__new__(cls)
-        made._settled = {}
-        return made
+        instance = super().__new__(cls)
+        instance._settled = {}
+        return instance
 
     def _at(self, path: str) -> tuple[str, int | None]:
-        """How the system is told of a file: its name and the open directory that it is in, or its
-        path and None."""
+        """Return ``(name, dir_fd)`` for a file in a locked directory, else ``(path, None)``."""
         directory = self._settled.get(parent_of(path))
         return (path, None) if directory is None else (os.path.basename(path), directory)
 
@@ -385,8 +391,10 @@ class RealFiles:
         return os.open(name, flags, 0o600, dir_fd=directory)
 
     def _open_to_read(self, path: str, flags: int = os.O_RDONLY) -> int:
-        """Open what is only read. A member that cannot read its own directory would have to take it
-        for damaged: so, while it holds it, it waits until a file can be opened."""
+        """Open a file for reading. In a locked directory, wait if descriptors are exhausted.
+
+        Failing instead would make the member treat its own directory as corrupt.
+        """
         waits = False
         while True:
             try:
@@ -416,12 +424,12 @@ class RealFiles:
     def list_directory(self, path: str) -> list[str]:
         if path not in self._settled:
             return sorted(os.listdir(path))
-        # Opened anew, because whoever lists moves a position that all copies of one share.
+        # Reopen the directory: listing moves a position that duplicated descriptors share.
         while True:
             descriptor = self._open_to_read(f"{path}/.", os.O_RDONLY | os.O_DIRECTORY)
             try:
                 return sorted(os.listdir(descriptor))
-            except OSError as error:  # it opens another one
+            except OSError as error:  # listdir needs a second descriptor
                 if not is_out_of_files(error):
                     raise
             finally:
@@ -436,7 +444,7 @@ class RealFiles:
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         except PermissionError:
-            # A directory that this user may pass through, and not read.
+            # The user may traverse the directory but not read it.
             system.sync_everything()
             return
         try:
@@ -455,12 +463,12 @@ class RealFiles:
             data = os.pread(descriptor, max(0, min(wanted, _READ_AT_MOST)), offset)
             if len(data) == wanted or not data:
                 return data
-            pieces = [data]
+            chunks = [data]
             got = len(data)
             while got < wanted and (data := os.pread(descriptor, wanted - got, offset + got)):
-                pieces.append(data)
+                chunks.append(data)
                 got += len(data)
-            return b"".join(pieces)
+            return b"".join(chunks)
         finally:
             os.close(descriptor)
 
@@ -491,7 +499,7 @@ class RealFiles:
             descriptor = os.open(os.path.basename(path), flags, 0o600, dir_fd=directory)
             opened.callback(os.close, descriptor)
             until = time.monotonic() + _PATIENCE_SECONDS
-            # Both, so that whoever removes what looks like a stale lock does not let another in.
+            # Lock the directory too, so that deleting the lock file admits no second process.
             while not (system.lock(descriptor) and _lock_directory(directory)):
                 if time.monotonic() >= until:
                     raise _held_error(descriptor)
@@ -500,20 +508,20 @@ class RealFiles:
                 os.ftruncate(descriptor, 0)
                 os.pwrite(descriptor, _signature(), 0)
             except OSError as error:
-                if not is_full(error):  # else nobody learns who holds it, and it is held
+                if not is_full(error):  # on a full disk, hold the lock without recording the id
                     raise
             opened.pop_all()
         self._settled.setdefault(parent, directory)
         return _RealLock(self, parent, directory, descriptor)
 
     def unsettle(self, path: str, directory: int) -> None:
-        """A lock is given back: its directory is a mere path again."""
+        """Forget a directory's open descriptor when its lock is released."""
         if self._settled.get(path) == directory:
             del self._settled[path]
 
     def lock_holder(self, path: str) -> str:
-        # What is written in the file says nothing: a process id means another process in another
-        # container, and is given to somebody else when its process is dead.
+        # Test the lock instead of trusting the recorded process id: ids are reused, and differ
+        # between containers.
         with contextlib.suppress(FileNotFoundError):
             descriptor = self._open_to_read(path)
             try:
@@ -532,7 +540,7 @@ class RealFiles:
 
 
 def _lock_directory(descriptor: int, *, shared: bool = False) -> bool:
-    """As ``system.lock``; True where the file system locks files only."""
+    """Lock a directory like ``system.lock``. Return True if directory locks are unsupported."""
     try:
         return system.lock(descriptor, shared=shared)
     except OSError:
@@ -540,13 +548,13 @@ def _lock_directory(descriptor: int, *, shared: bool = False) -> bool:
 
 
 def _signature() -> bytes:
-    """What a holder writes into its lock, for people: its process id, and where that counts."""
+    """Return the content of a lock file: the process id, PID namespace and host name."""
     where = f"{system.process_namespace()} {socket.gethostname()}\n"
     return f"{os.getpid()}\n".encode().ljust(_HOLDER_BYTES, b"\n") + where.encode()
 
 
 def _held_error(descriptor: int) -> LockHeldError:
-    """Who holds the lock on an open file, by what is written there."""
+    """Return a ``LockHeldError`` that names the holder recorded in an open lock file."""
     found = os.fstat(descriptor)
     is_own = any(isinstance(lock, _RealLock) and lock.is_on(found) for lock in list(_held))
     data = os.pread(descriptor, 4 * _HOLDER_BYTES, 0)

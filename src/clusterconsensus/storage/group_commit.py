@@ -1,9 +1,8 @@
-"""Group commit: from many ``Persist`` units to the bytes of one write, and to its segment.
+"""Group commit: assigns ``Persist`` batches to segments and encodes one write per segment.
 
-Everything here is computed before anything is written, so that a unit which does not continue the
-log, or a disk without space, is a refusal that leaves no trace. The end of the log is a
-``JournalTail``;
-encoding turns one tip and some units into the bytes of each write and the tip behind it.
+Everything is computed before the first write, so an invalid batch or a full disk fails without side
+effects. Encoding takes the end of the journal (``JournalTail``) and the batches, and returns the
+bytes of each write with the resulting tail.
 """
 
 from __future__ import annotations
@@ -35,20 +34,23 @@ if TYPE_CHECKING:
     from clusterconsensus.consensus.effects import Persist
 
 CLOSING_BYTES = 1024
-"""Kept free at the end of each segment, so that closing in good order never needs a new one."""
+"""Space reserved at the end of each segment, so that a clean close never needs a new segment."""
 
 
 AT_ONCE_BYTES = 1024 * 1024
-"""About how much of a write is joined, to be handed to the system at once."""
+"""The approximate size up to which buffers are joined for one system call."""
 
 TRUNCATED = 0
 RESET = -1
-"""In place of an entry's offset."""
+"""Like TRUNCATED, a marker used instead of an offset in ``Write.changes``."""
 
 
 class JournalTail(msgspec.Struct, frozen=True):
-    """Where the journal ends: the segment and the offset behind the last batch, that batch's number
-    and chain, and what all batches amount to. ``log`` is shared: to change it, copy it."""
+    """The end of the journal: the write position and the state after the last batch.
+
+    ``batch`` and ``chain`` are that batch's number and chained checksum. ``log`` is shared and must
+    be copied before it is modified.
+    """
 
     segment: int
     used_bytes: int
@@ -70,8 +72,10 @@ class JournalTail(msgspec.Struct, frozen=True):
 
 
 class PlannedWrite:
-    """The units of one write and their segment; ``size_bytes`` is 0 for the current one, else how
-    large the fresh one must be."""
+    """The batches of one write and their target segment.
+
+    ``size_bytes`` is the required size of a new segment, or 0 for the current segment.
+    """
 
     __slots__ = ("batches", "segment", "size_bytes")
 
@@ -82,11 +86,11 @@ class PlannedWrite:
 
 
 class Write(msgspec.Struct):
-    """One write, and what is true once it is durable.
+    """An encoded journal write, with the state changes to apply once it is durable.
 
-    ``before`` is where the log ended if the write opens its segment. ``changes`` holds, for each
-    entry, its sequence and its record's offset; with TRUNCATED the log ends before the sequence,
-    with RESET it is empty, and begins behind the sequence.
+    ``before`` is the previous end of the log, if this is the segment's first write. ``changes``
+    holds ``(sequence, record offset)`` for each entry. The offset TRUNCATED means that the log now
+    ends before the sequence; RESET means that it is empty and starts after the sequence.
     """
 
     segment: int
@@ -101,16 +105,16 @@ class Write(msgspec.Struct):
         return self.after.used_bytes - self.offset
 
     def joined(self) -> Iterator[bytes]:
-        """The bytes in few pieces. Large payloads are not copied for it."""
-        waiting: list[bytes] = []
+        """Yield the bytes to write, joining small buffers without copying large payloads."""
+        pending: list[bytes] = []
         size = 0
-        for piece in self.pieces:
-            if waiting and size + len(piece) > AT_ONCE_BYTES:
-                yield b"".join(waiting)
-                waiting, size = [], 0
-            waiting.append(piece)
-            size += len(piece)
-        yield b"".join(waiting)
+        for chunk in self.pieces:
+            if pending and size + len(chunk) > AT_ONCE_BYTES:
+                yield b"".join(pending)
+                pending, size = [], 0
+            pending.append(chunk)
+            size += len(chunk)
+        yield b"".join(pending)
 
 
 def plan(
@@ -120,12 +124,12 @@ def plan(
     segment_bytes: int,
     ready: Mapping[int, int],
 ) -> list[PlannedWrite]:
-    """Share units out among segments.
+    """Distribute batches over the current and new segments, with one write per segment.
 
     Arguments:
-        room_bytes: What is left in the current segment.
-        segment_bytes: The usual size of a segment; one for a larger unit is larger.
-        ready: The sizes of segments that are already made.
+        room_bytes: The space left in the current segment.
+        segment_bytes: The size of a new segment, unless a batch needs more.
+        ready: The sizes of preallocated segments, by number.
     """
     promised, log = tip.promised, tip.log.copy()
     group = PlannedWrite(tip.segment, 0)
@@ -151,10 +155,10 @@ def plan(
         size += RECORD_BYTES * (batch.recovering is not None) + trailer_bytes(promised)
         if size > room:
             fixed = HEADER_BYTES + start + CLOSING_BYTES
-            # A segment without a single write is not left behind but made again, larger.
+            # If the current segment is still empty, recreate it larger instead of skipping it.
             unused = group is groups[0] and tip.is_blank and not group.batches
             number = group.segment if unused else group.segment + 1
-            # One that was made earlier for a larger unit stays as large as it is.
+            # A segment preallocated for a larger batch keeps its size.
             size_bytes = max(segment_bytes, fixed + size, ready.get(number, 0))
             group = PlannedWrite(number, size_bytes)
             groups.append(group)
@@ -166,7 +170,9 @@ def plan(
 
 def _check_promise(promise: Ballot, before: Ballot) -> None:
     if promise < before:
-        raise BrokenInvariantError(f"promise {promise} after {before} (I-5)")
+        raise BrokenInvariantError(
+            f"promises must not decrease: got promise {promise} after {before} (I-5)"
+        )
     length = len(promise.owner.encode())
     if length > MOST_OWNER_BYTES:
         raise BrokenInvariantError(
@@ -176,29 +182,29 @@ def _check_promise(promise: Ballot, before: Ballot) -> None:
 
 
 def _check_beginning(batch: Persist, commit: int) -> None:
-    """Whether a unit may truncate or reset the log as it does."""
+    """Raise ``BrokenInvariantError`` if a batch truncates or resets the log illegally."""
     if batch.truncate_from is not None:
         if batch.base is not None:
             raise BrokenInvariantError(
-                f"one unit cuts the log off from {batch.truncate_from} on and gives it up at "
-                f"{batch.base}"
+                f"one batch must not both truncate the log from {batch.truncate_from} and reset "
+                f"it to {batch.base}"
             )
         if batch.truncate_from <= commit:
             raise BrokenInvariantError(
-                f"the log is cut off from {batch.truncate_from} on, though {commit} is "
-                "known to be chosen (I-7)"
+                f"cannot truncate the log from {batch.truncate_from}: sequence {commit} is "
+                "committed (I-7)"
             )
     elif batch.base is not None and batch.base.seq < commit:
         raise BrokenInvariantError(
-            f"the log is given up at {batch.base}, though {commit} is known to be chosen (I-7)"
+            f"cannot reset the log to {batch.base}: sequence {commit} is committed (I-7)"
         )
 
 
 def encode(tip: JournalTail, groups: Sequence[PlannedWrite], disk_id: str) -> list[Write]:
-    """The bytes of each group.
+    """Encode the planned writes, in order.
 
     Raises:
-        BrokenInvariantError: the units do not continue the log; naming the rule (I-5, I-7, I-9).
+        BrokenInvariantError: the batches are not a valid continuation of the log (I-5, I-7, I-9).
     """
     writes: list[Write] = []
     for group in groups:
@@ -211,7 +217,7 @@ def encode(tip: JournalTail, groups: Sequence[PlannedWrite], disk_id: str) -> li
 
 
 def encode_write(tip: JournalTail, batches: Sequence[Persist], disk_id: str) -> Write:
-    """The bytes of units that go to the tip's segment. Raises as ``encode``."""
+    """Encode batches as one write to the current segment. Raises the errors of ``encode``."""
     promised, log, commit, recovering = tip.promised, tip.log.copy(), tip.commit, tip.recovering
     encoder = _encoder(tip, disk_id)
     changes: list[tuple[int, int]] = []
@@ -231,7 +237,9 @@ def encode_write(tip: JournalTail, batches: Sequence[Persist], disk_id: str) -> 
             encoder.base(batch.base)
         for entry in batch.entries:
             if entry.seq != log.last_seq + 1:
-                raise BrokenInvariantError(f"entry {entry.seq} after {log.last_seq} (I-9)")
+                raise BrokenInvariantError(
+                    f"entries must be consecutive: got entry {entry.seq} after {log.last_seq} (I-9)"
+                )
             changes.append((entry.seq, encoder.offset))
             log.add(entry.seq, entry.ballot)
             encoder.entry(entry)
@@ -239,17 +247,17 @@ def encode_write(tip: JournalTail, batches: Sequence[Persist], disk_id: str) -> 
             recovering = batch.recovering
             encoder.recovery(recovering)
         last_seq = log.last_seq
-        # What a base covers is chosen.
+        # Everything up to the base is committed.
         commit = max(commit, log.base.seq)
-        # A hint may run ahead of the log only until the missing entries come: kept within it, a
-        # hint beyond the log is always a sign of damage (C-7).
+        # The commit index can be ahead of the local log. Clamp it, so that a stored hint beyond the
+        # end of the log always indicates corruption (C-7).
         commit = max(commit, min(batch.commit, last_seq))
         encoder.trailer(last_seq, commit, promised)
     return _finish(tip, encoder, promised, log, commit, recovering, changes)
 
 
 def encode_closing(tip: JournalTail, commit: int, disk_id: str) -> Write:
-    """The bytes of the batch that notes an orderly end."""
+    """Encode the batch that marks a clean close."""
     commit = max(tip.commit, min(commit, tip.last_seq))
     encoder = _encoder(tip, disk_id)
     encoder.trailer(tip.last_seq, commit, tip.promised, CLOSED)
@@ -257,7 +265,7 @@ def encode_closing(tip: JournalTail, commit: int, disk_id: str) -> Write:
 
 
 def encode_anchor(number: int, promised: Ballot, base: Position, disk_id: str) -> bytes:
-    """What a segment begins with at which a new journal begins, recovering from damage (W4)."""
+    """Encode the first batch of a new journal that replaces a corrupt one (W4)."""
     encoder = Encoder(file_seed(disk_id, number), HEADER_BYTES, 0, 0, base.seq)
     encoder.start(promised, base, ANCHOR)
     encoder.base(base)

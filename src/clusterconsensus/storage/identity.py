@@ -1,21 +1,20 @@
-"""Who a directory is: its lock and its identity, which is written once.
+"""The lock and the identity file of a data directory.
 
-A member is its id together with the id of its disk (I0). Both stand in the file ``identity``, with
-the cluster it belongs to once it belongs to one. The file is small, checksummed, readable to
-people, and only ever replaced as a whole: written under another name, synced, read back, renamed,
-the directory synced (C-6). It is durable before the member says a word (D9).
+A member is identified by its id and its disk id (I0). The file ``identity`` stores both, and the
+cluster id once the member has joined. It is small, checksummed and human-readable. It is always
+replaced atomically: written under a temporary name, synced, read back and renamed, and then the
+directory is synced (C-6). It is durable before the member sends any message (D9).
 
-What the journal promises holds for this identity only. So a journal without an identity is refused
-(W6): whose promises these are cannot be known, and guessing could let a vote be cast twice. The
-same holds the other way round: a member of a cluster whose journal is gone has forgotten its
-promises, and must come back as a new one, with an empty directory and thus a new disk id.
+The promises in the journal belong to this identity. A journal without an identity is rejected (W6),
+because guessing its owner could let a member vote twice. Likewise, a member that lost its journal
+has forgotten its promises and must rejoin with an empty directory and a new disk id.
 
-The lock is a ``flock`` on the file ``lock``, which dies with the process however it ends. The file
-stays; that it exists means nothing, nor does the process id in it.
+The lock is a ``flock`` on the file ``lock``, released when the process exits or crashes. The file
+remains; neither its existence nor the process id in it shows that the lock is held.
 
-A directory of which ``recover`` has made a new cluster is *given up*: its identity has another name
-from then on. Every version refuses a journal without an identity, so it is not started by mistake,
-and whoever means it renames one file.
+``recover`` retires (*gives up*) its source directory by renaming the identity file. Every version
+rejects a journal without an identity, so the directory cannot be started by mistake. Renaming the
+file back undoes this.
 """
 
 from __future__ import annotations
@@ -47,25 +46,25 @@ from clusterconsensus.storage.segments import segment_numbers
 FORMAT_VERSION = 1
 IDENTITY = "identity"
 GIVEN_UP = "identity.given-up"
-"""The identity of a directory of which a new cluster was made (M9)."""
+"""The name of the identity file after ``recover`` has retired the directory (M9)."""
 SUPERSEDED = "superseded"
 """Marks a cluster that was bootstrapped by mistake, and holds the reason (I7)."""
 LOCK = "lock"
 COME_BACK = (
-    "Start this member on an empty directory, and have that take its place: "
-    "`clusterconsensus member replace ID ADDRESS`"
+    "Start this member on an empty directory, then readmit it: `clusterconsensus member replace "
+    "ID ADDRESS`"
 )
-"""What to do where the promises of a member are lost (W6)."""
+"""The remedy added to errors when a member's promises are lost (W6)."""
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
-    """Who a directory is.
+    """The cluster, member and disk that a data directory belongs to.
 
-    ``cluster_id`` is empty until the member belongs to a cluster, and never changes afterwards.
-    ``founder`` tells that the cluster was founded here (I1). ``alone`` says whether this member is
-    the only voter, for a start that finds a damaged log (W4); None where it was never written.
-    ``lease_seconds`` is for how long, at most, this member may be a part of a lease after it has
-    stopped (L2); None in a directory of an older version.
+    ``cluster_id`` is empty until the member joins a cluster, and then never changes. ``founder`` is
+    set if this member bootstrapped the cluster (I1). ``alone`` records whether it is the only
+    voter, which startup needs if the log is corrupt (W4); None if never recorded. ``lease_seconds``
+    is the longest time for which a master lease may rely on this member after it stops (L2); None
+    in directories of older versions.
     """
 
     format_version: int = FORMAT_VERSION
@@ -83,7 +82,7 @@ class _Version(msgspec.Struct):
 
 
 class Directory:
-    """A directory that this process holds. Made by ``open_directory``."""
+    """A data directory locked by this process. Created by ``open_directory``."""
 
     def __init__(self, files: Files, path: str, identity: Identity, lock: FileLock) -> None:
         self._files = files
@@ -93,56 +92,56 @@ class Directory:
         self.identity = identity
 
     def join(self, cluster_id: str) -> None:
-        """Belong to a cluster from now on, durably. Repeating it changes nothing.
+        """Durably record that this member belongs to a cluster. Idempotent.
 
-        The journal must have been opened before: a member of a cluster that has none is refused.
+        The journal must already exist, because startup rejects a cluster member without one.
 
         Raises:
-            WrongDirectoryError: it belongs to another cluster already.
-            DiskFullError: nothing has changed.
-            StoragePoisonedError: whether it has changed is not known.
+            WrongDirectoryError: the directory already belongs to another cluster.
+            DiskFullError: the disk is full; the identity is unchanged.
+            StoragePoisonedError: the write failed; the identity may or may not have changed.
         """
         self._become(cluster_id, self.identity.founder)
 
     def found(self, cluster_id: str) -> None:
-        """Belong to a cluster that is founded here; otherwise as ``join``."""
+        """Like ``join``, but also record that this member bootstrapped the cluster."""
         self._become(cluster_id, founder=True)
 
     def _become(self, cluster_id: str, founder: bool) -> None:
         if self._poison:
             raise StoragePoisonedError(self._poison)
-        held = self.identity
+        current = self.identity
         if not cluster_id:
-            raise BrokenInvariantError(f"{self.path}: a cluster's id is never empty")
-        if held.cluster_id and held.cluster_id != cluster_id:
+            raise BrokenInvariantError(f"{self.path}: the cluster id must not be empty")
+        if current.cluster_id and current.cluster_id != cluster_id:
             raise WrongDirectoryError(
-                f"{self.path} belongs to cluster {held.cluster_id}, not to {cluster_id}"
+                f"{self.path} belongs to cluster {current.cluster_id}, not to {cluster_id}"
             )
-        if held.cluster_id:
+        if current.cluster_id:
             return
         alone = True if founder else None
         self._replace(
-            msgspec.structs.replace(held, cluster_id=cluster_id, founder=founder, alone=alone)
+            msgspec.structs.replace(current, cluster_id=cluster_id, founder=founder, alone=alone)
         )
 
     def note_alone(self, alone: bool) -> None:
-        """Remember durably whether this member is the only voter of its cluster.
+        """Durably record whether this member is the only voter of its cluster.
 
         Raises:
-            DiskFullError: nothing has changed.
-            StoragePoisonedError: whether it has changed is not known.
+            DiskFullError: the disk is full; the identity is unchanged.
+            StoragePoisonedError: the write failed; the identity may or may not have changed.
         """
         known = self.identity.alone
         if known is None and not self.identity.founder:
-            known = False  # it joined others
+            known = False  # the member joined an existing cluster
         if known is not alone:
             self._replace(msgspec.structs.replace(self.identity, alone=alone))
 
     def note_lease(self, seconds: float) -> None:
-        """Remember durably for how long an acknowledgement may bind this member; as ``note_alone``.
+        """Durably record how long a master lease may rely on this member's acknowledgements.
 
-        More must be known before the first one leaves, less only once the earlier ones have run
-        out.
+        An increase must be recorded before the first acknowledgement is sent, a decrease only after
+        earlier leases have expired. Raises the errors of ``note_alone``.
         """
         if self.identity.lease_seconds != seconds:
             self._replace(msgspec.structs.replace(self.identity, lease_seconds=seconds))
@@ -152,7 +151,7 @@ class Directory:
             raise StoragePoisonedError(self._poison)
         try:
             if not segment_numbers(self._files.list_directory(self.path)):
-                raise BrokenInvariantError(f"{self.path}: the journal must be made first (W6)")
+                raise BrokenInvariantError(f"{self.path}: the journal must be created first (W6)")
             _write(self._files, self.path, identity)
         except OSError as error:
             self._poison = f"{self.path}: the identity cannot be written: {error}"
@@ -160,7 +159,7 @@ class Directory:
         self.identity = identity
 
     def close(self) -> None:
-        """Give the directory back."""
+        """Release the directory's lock."""
         if self._lock is not None:
             self._lock.release()
             self._lock = None
@@ -169,18 +168,18 @@ class Directory:
 def open_directory(
     files: Files, path: str, cluster: str, member_id: str, new_disk_id: str
 ) -> Directory:
-    """Hold a directory, and learn or, in a new one, decide who it is.
+    """Lock a data directory and load its identity, creating both if needed.
 
     Arguments:
         cluster: The name of the cluster, as configured.
-        member_id: The operator's name of the member.
+        member_id: The id of the member, as configured.
         new_disk_id: The disk's id, if the directory is new; not used otherwise.
 
     Raises:
-        DirectoryInUseError: another process holds it; names the directory and the process.
-        WrongDirectoryError: it belongs to another member, cluster or format version.
-        DamagedError: the identity is damaged or missing though there is a journal, or the journal
-            of a cluster's member is missing (W6).
+        DirectoryInUseError: the directory is already locked. The message names the process.
+        WrongDirectoryError: the directory has another member id, cluster or format version.
+        DamagedError: the identity is corrupt, a journal has no identity, or a cluster member has no
+            journal (W6).
         DiskFullError: a new directory could not be written.
         StoragePoisonedError: a write or sync failed.
         StorageError: the path cannot be used: no permission, not a directory.
@@ -199,9 +198,9 @@ def open_directory(
     try:
         if is_given_up(files, path):
             raise WrongDirectoryError(
-                f"directory {path} was given up: `clusterconsensus recover` has made a new cluster "
-                "of it, whose directory is to be started instead. Should this one really take part "
-                f"in its old cluster again, rename {GIVEN_UP} in it to {IDENTITY}"
+                f"directory {path} was retired: `clusterconsensus recover` created a new cluster "
+                "from it. Start the member on the new directory instead. To rejoin the old "
+                f"cluster anyway, rename {GIVEN_UP} in it to {IDENTITY}"
             )
         if SUPERSEDED in files.list_directory(path):
             reason = files.read(f"{path}/{SUPERSEDED}", 0, LONGEST_ERROR).decode(errors="replace")
@@ -212,7 +211,7 @@ def open_directory(
         identity = read_identity(files, path)
         if identity is None:
             if not new_disk_id:
-                raise BrokenInvariantError(f"{path}: a disk's id is never empty")
+                raise BrokenInvariantError(f"{path}: the disk id must not be empty")
             identity = Identity(
                 cluster=cluster, member_id=member_id, disk_id=new_disk_id, lease_seconds=0.0
             )
@@ -223,7 +222,7 @@ def open_directory(
             # A crash may have come between the rename and the sync of the directory.
             files.sync_directory(path)
             if identity.cluster != cluster and not identity.cluster_id:
-                # It never belonged to a cluster of that name: whoever misspelled it may correct it.
+                # The member never joined a cluster, so a misspelled name can still be corrected.
                 identity = msgspec.structs.replace(identity, cluster=cluster)
                 _write(files, path, identity)
         _check(path, identity, cluster, member_id)
@@ -238,18 +237,18 @@ def open_directory(
 
 
 def in_use(path: str, error: LockHeldError) -> DirectoryInUseError:
-    """What to tell whoever wants a directory that is held."""
+    """Return the error for a directory that is already locked, including the remedy."""
     text = f"directory {path} is in use by {describe_holder(error.holder)}"
     if error.is_own:
         text += (
-            ", which is this very process: another Participant of this program has it. Close that "
-            "one first. If nothing refers to it any more, as when a notebook's cell ran twice, "
-            "start the program (the kernel) anew"
+            ", which is the current process: another Participant in this program has it open. "
+            "Close that one first. If no reference to it is left, for example because a notebook "
+            "cell ran twice, restart the program or kernel"
         )
     else:
         text += (
-            ": this member runs already, or another one was given its directory. End that process, "
-            "or give each member a directory of its own"
+            ": this member is already running, or another member uses the same directory. Stop "
+            "that process, or give each member a directory of its own"
         )
     return DirectoryInUseError(text)
 
@@ -280,10 +279,10 @@ def _check(path: str, identity: Identity, cluster: str, member_id: str) -> None:
 
 
 def is_given_up(files: Files, path: str) -> bool:
-    """Whether a new cluster was made of a directory, so that no member may start with it.
+    """Return whether ``recover`` has retired the directory, so that no member can start on it.
 
     Raises:
-        StorageError: it cannot be read.
+        StorageError: the directory cannot be read.
     """
     try:
         names = files.list_directory(path)
@@ -293,13 +292,15 @@ def is_given_up(files: Files, path: str) -> bool:
 
 
 def give_up(files: Files, path: str) -> bool:
-    """Have no member start with a directory any more. Needs no space. The caller holds its lock.
+    """Retire a directory, so that no member can start on it.
+
+    This needs no free disk space. The caller must hold the directory's lock.
 
     Returns:
-        Whether that had to be done: without an identity no member starts with a journal anyway.
+        False if there was no identity file, in which case startup already rejects the journal.
 
     Raises:
-        StorageError: it cannot be changed.
+        StorageError: the identity file cannot be renamed.
     """
     return _rename(files, path, IDENTITY, GIVEN_UP)
 
@@ -320,7 +321,7 @@ def take_back(files: Files, path: str) -> None:
     """Undo ``give_up``.
 
     Raises:
-        StorageError: it cannot be changed.
+        StorageError: the identity file cannot be renamed.
     """
     _rename(files, path, GIVEN_UP, IDENTITY)
 
@@ -337,10 +338,10 @@ def _rename(files: Files, path: str, source: str, target: str) -> bool:
 
 
 def holder_of(files: Files, path: str) -> str:
-    """Who holds a directory, empty if nobody does; see ``Files.lock_holder``.
+    """Return the process that has locked a directory, or "". See ``Files.lock_holder``.
 
     Raises:
-        StorageError: it may not be looked at.
+        StorageError: the lock file cannot be read.
     """
     try:
         return files.lock_holder(f"{path}/{LOCK}")
@@ -349,18 +350,22 @@ def holder_of(files: Files, path: str) -> str:
 
 
 def unreadable(path: str, error: OSError) -> StorageError:
-    """What to tell whoever cannot read a directory."""
-    remedy = "; do it as the user whose member it is" if isinstance(error, PermissionError) else ""
+    """Return the error for an unreadable directory."""
+    remedy = (
+        "; run this as the user who owns the directory"
+        if isinstance(error, PermissionError)
+        else ""
+    )
     return StorageError(f"directory {path} cannot be read: {error}{remedy}")
 
 
 def read_identity(files: Files, path: str) -> Identity | None:
-    """The identity of a directory, None for one that never had any; also of one that is given up.
+    """Return the identity of a directory, even a retired one, or None if it never had one.
 
     Raises:
-        DamagedError: it is damaged, or lost, or the journal is lost (W6).
-        WrongDirectoryError: it has another format version.
-        StorageError: it cannot be read.
+        DamagedError: the identity is corrupt or missing, or the journal is missing (W6).
+        WrongDirectoryError: the identity has another format version.
+        StorageError: the directory cannot be read.
     """
     try:
         return _read(files, path)
@@ -377,15 +382,15 @@ def _read(files: Files, path: str) -> Identity | None:
     elif IDENTITY not in names:
         if has_journal:
             raise DamagedError(
-                f"{file} is missing though {path} holds a journal: whose promises it keeps "
-                f"cannot be known. {COME_BACK}"
+                f"{file} is missing though {path} holds a journal, so the journal's owner is "
+                f"unknown. {COME_BACK}"
             )
         return None
     identity = _decode(file, files.read(file))
     if identity.cluster_id and not has_journal:
         raise DamagedError(
             f"{path} holds no journal though it belongs to cluster {identity.cluster!r} "
-            f"({identity.cluster_id}): what this member promised is lost. {COME_BACK}"
+            f"({identity.cluster_id}): this member's votes and log are lost. {COME_BACK}"
         )
     return identity
 
@@ -398,9 +403,7 @@ def _encode(identity: Identity) -> bytes:
 def _decode(file: str, data: bytes) -> Identity:
     line, newline, rest = data.partition(b"\n")
     if rest != f"{crc32(line + newline):08x}\n".encode():
-        raise DamagedError(
-            f"{file}: the identity is damaged (its checksum does not fit). {COME_BACK}"
-        )
+        raise DamagedError(f"{file}: the identity is corrupt (checksum mismatch). {COME_BACK}")
     try:
         version = msgspec.json.decode(line, type=_Version).format_version
         if version != FORMAT_VERSION:
@@ -409,16 +412,17 @@ def _decode(file: str, data: bytes) -> Identity:
             )
         return msgspec.json.decode(line, type=Identity)
     except msgspec.DecodeError as error:
-        raise DamagedError(f"{file}: the identity is damaged: {error}. {COME_BACK}") from error
+        raise DamagedError(f"{file}: the identity is corrupt: {error}. {COME_BACK}") from error
 
 
 def write_identity(files: Files, path: str, identity: Identity) -> None:
-    """Say for the first time who a directory is, durably. For whoever makes one as a whole, as its
-    last step; a member learns its own by ``open_directory``.
+    """Durably write the identity, as the last step of building a directory offline.
+
+    A starting member uses ``open_directory`` instead.
 
     Raises:
-        DiskFullError: nothing has changed.
-        StoragePoisonedError: whether it has changed is not known.
+        DiskFullError: the disk is full; nothing has changed.
+        StoragePoisonedError: the write failed; the identity may or may not exist.
     """
     try:
         _write(files, path, identity)
@@ -438,7 +442,10 @@ def _write(files: Files, path: str, identity: Identity) -> None:
         finally:
             target.close()
         if files.read(temporary) != data:
-            raise StoragePoisonedError(f"{temporary}: reads back other than it was written")
+            raise StoragePoisonedError(
+                f"{temporary}: verification failed: the data read back differs from the data "
+                "written"
+            )
         files.rename(temporary, file)
         files.sync_directory(path)
     except OSError as error:

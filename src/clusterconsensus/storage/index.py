@@ -1,23 +1,20 @@
-"""What is known of the log while its entries stay on the disk: where they stand, where the log
-begins and ends, and which ballots created it.
+"""In-memory metadata of the on-disk log: entry locations, log bounds and ballots.
 
-The ``Index`` holds one *point* for about every 64 KiB of journal: the sequence of an entry, and the
-segment and offset of its record. From a point the reader walks forward, record by record, up to
-the next point. Truncating the log forgets the points behind that place and forces a new one for the
-entry that comes next, and so does a new segment; therefore the surviving entries between two
-points always stand between them in one file, in order, and the walk ends before it could meet an
-entry that was truncated.
+``Index`` holds one *point* per roughly 64 KiB of journal: an entry's sequence, segment and offset.
+A reader scans records forward from a point, at most to the next point. Truncation drops the later
+points and forces a new point for the next entry; a new segment forces one too. The live entries
+between two points are therefore in one file and in order, and a scan ends before it reaches a
+truncated entry.
 
-When segments are removed at the log's beginning, their points are forgotten with them. A read that
-has already found its way to one of them finds nothing then, and says so.
+Compaction drops the points of removed segments. A concurrent read of such a segment returns no
+further entries.
 
-The log holds ``base.seq + 1`` to ``last_seq`` (``Extent``). What is at or before the base is gone:
-compacted, or reset for a snapshot (S4, S6); of it only the base's own ballot is known, for the
-entry behind it must fit to it. Ballots come in runs, so a log of any length is described by as many
-numbers as there were masters.
+The log holds ``base.seq + 1`` to ``last_seq`` (``Extent``). Entries up to the base were compacted
+or replaced by a snapshot (S4, S6). Only the base's ballot is kept, for log matching. Ballots are
+stored as runs, so memory grows with the number of masters, not entries.
 
-``CompactionPoints`` tells where the log may be made to begin later: at the START of a segment, as
-long as the entry that this START calls the last one is still a part of the log.
+``CompactionPoints`` tracks where a compacted journal may start: at a segment whose START record
+names a preceding entry that is still part of the log.
 """
 
 from __future__ import annotations
@@ -34,11 +31,11 @@ from clusterconsensus.storage.records import RecordKind, file_seed
 from clusterconsensus.storage.segments import AHEAD_BYTES, RecordReader, segment_path
 
 SPACING_BYTES = 64 * 1024
-"""How far apart points are at least; 16 bytes of memory each."""
+"""The usual minimum distance between index points. Each takes about 16 bytes of memory."""
 
 
 class Index:
-    """A sparse map from sequences to places. Not safe for several threads by itself."""
+    """A sparse map from sequences to segments and offsets. Not thread-safe."""
 
     __slots__ = ("_forced", "_numbers", "_offsets", "_seqs", "first_seq", "last_seq")
 
@@ -54,7 +51,7 @@ class Index:
         return len(self._seqs)
 
     def add(self, seq: int, number: int, offset: int) -> None:
-        """An entry stands at an offset of a segment; it is the next one of the log."""
+        """Record that the next log entry is stored at ``offset`` in segment ``number``."""
         self.last_seq = seq
         if (
             self._forced
@@ -67,16 +64,16 @@ class Index:
             self._forced = False
 
     def truncate(self, seq: int) -> None:
-        """Entries from ``seq`` on are truncated."""
+        """Drop the entries from ``seq`` on."""
         if seq > self.last_seq:
             return
-        place = bisect_left(self._seqs, seq)
-        del self._seqs[place:], self._numbers[place:], self._offsets[place:]
+        slot = bisect_left(self._seqs, seq)
+        del self._seqs[slot:], self._numbers[slot:], self._offsets[slot:]
         self.last_seq = seq - 1
         self._forced = True
 
     def reset(self, seq: int) -> None:
-        """The log is empty, and begins behind ``seq``."""
+        """Empty the index; the log now starts after ``seq``."""
         for points in (self._seqs, self._numbers, self._offsets):
             del points[:]
         self._forced = True
@@ -84,32 +81,34 @@ class Index:
         self.last_seq = seq
 
     def compact(self, seq: int) -> None:
-        """Everything up to ``seq``, behind which a segment begins, is gone."""
-        place = bisect_right(self._seqs, seq)
+        """Drop the entries up to ``seq``, which must be the last entry before a segment starts."""
+        slot = bisect_right(self._seqs, seq)
         for points in (self._seqs, self._numbers, self._offsets):
-            del points[:place]
+            del points[:slot]
         self._forced = self._forced or not self._seqs
         self.first_seq = seq + 1
 
     def find(self, seq: int) -> tuple[int, int, int, int, int]:
-        """For an entry of the log: the last point at or before it, as sequence, segment and
-        offset; the last sequence that is found by walking from there; and how many bytes that is,
-        0 where it is not known."""
-        place = bisect_right(self._seqs, seq) - 1
-        point, number, offset = self._seqs[place], self._numbers[place], self._offsets[place]
-        behind = place + 1
-        if behind == len(self._seqs):
+        """Locate the last index point at or before ``seq``.
+
+        Return the point's sequence, segment and offset, the last sequence that a scan from it
+        reaches, and the length of that scan in bytes (0 if unknown).
+        """
+        slot = bisect_right(self._seqs, seq) - 1
+        point, number, offset = self._seqs[slot], self._numbers[slot], self._offsets[slot]
+        following = slot + 1
+        if following == len(self._seqs):
             return point, number, offset, self.last_seq, 0
-        size = self._offsets[behind] - offset if self._numbers[behind] == number else 0
-        return point, number, offset, self._seqs[behind] - 1, size
+        size = self._offsets[following] - offset if self._numbers[following] == number else 0
+        return point, number, offset, self._seqs[following] - 1, size
 
 
 class EntryReader:
-    """Reads entries by their sequences, from any thread, while the index grows in another.
+    """A reader of log entries by sequence. Safe to use while another thread appends.
 
     Arguments:
         lock: Guards ``index``.
-        index: Shared with whoever appends; knows only what is durable.
+        index: The index of durable entries, shared with the appending thread.
     """
 
     def __init__(
@@ -134,7 +133,7 @@ class EntryReader:
                     return entries
                 point, number, offset, limit, span = index.find(seq)
             if entries and seq == limit and span > max_bytes - size:
-                return entries  # it is alone there, and too large
+                return entries  # the span holds only this entry, which exceeds the limit
             path = segment_path(self._directory, number)
             ahead = min(max(max_bytes - size, 4096) + SPACING_BYTES, span or AHEAD_BYTES)
             try:
@@ -172,7 +171,7 @@ class EntryReader:
                 ) from error
 
     def _is_gone(self, seq: int) -> bool:
-        """Whether an entry was compacted away since it was looked up."""
+        """Return whether an entry was compacted away since it was looked up."""
         with self._lock:
             return seq < self._index.first_seq
 
@@ -181,7 +180,7 @@ _first = itemgetter(0)
 
 
 class Extent:
-    """Where a log begins and ends, and its ballots."""
+    """The bounds of a log and the ballots of its entries."""
 
     __slots__ = ("base", "last_seq", "runs")
 
@@ -189,48 +188,48 @@ class Extent:
         self.base = base
         self.last_seq = base.seq
         self.runs: list[tuple[int, Ballot]] = []
-        """First sequence and ballot, wherever the ballot changes behind the base."""
+        """The first sequence and the ballot of each run of entries with the same ballot."""
 
     def copy(self) -> Extent:
-        """The same, apart from this."""
+        """Return an independent copy."""
         found = Extent(self.base)
         found.last_seq = self.last_seq
         found.runs = [*self.runs]
         return found
 
     def add(self, seq: int, ballot: Ballot) -> None:
-        """The next entry."""
+        """Extend the log by one entry."""
         self.last_seq = seq
         runs = self.runs
         if not runs or runs[-1][1] != ballot:
             runs.append((seq, ballot))
 
     def truncate(self, seq: int) -> None:
-        """Entries from ``seq`` on, which is behind the base, are truncated."""
+        """Drop the entries from ``seq`` on. ``seq`` must be after the base."""
         runs = self.runs
         while runs and runs[-1][0] >= seq:
             runs.pop()
         self.last_seq = min(self.last_seq, seq - 1)
 
     def reset(self, base: Position) -> None:
-        """The log is empty, and begins behind another base."""
+        """Empty the log; it now starts after ``base``."""
         self.base = base
         self.last_seq = base.seq
         self.runs.clear()
 
     def compact(self, base: Position) -> None:
-        """The log begins behind ``base``, which is one of its entries."""
-        place = bisect_right(self.runs, base.seq, key=_first)
+        """Drop the entries up to and including ``base``, which must be in the log."""
+        slot = bisect_right(self.runs, base.seq, key=_first)
         if self.last_seq > base.seq and (
-            place == len(self.runs) or self.runs[place][0] > base.seq + 1
+            slot == len(self.runs) or self.runs[slot][0] > base.seq + 1
         ):
-            place -= 1
-            self.runs[place] = (base.seq + 1, self.runs[place][1])
-        del self.runs[:place]
+            slot -= 1
+            self.runs[slot] = (base.seq + 1, self.runs[slot][1])
+        del self.runs[:slot]
         self.base = base
 
     def ballot_at(self, seq: int) -> Ballot | None:
-        """The ballot of an entry of the log, or of the base; None of any other."""
+        """Return the ballot of a log entry or of the base, or None if ``seq`` is out of range."""
         if seq == self.base.seq:
             return self.base.ballot
         if not self.base.seq < seq <= self.last_seq:
@@ -239,47 +238,50 @@ class Extent:
 
     @property
     def last(self) -> Position:
-        """Where the log ends."""
+        """The position of the last entry, or the base if the log is empty."""
         ballot = self.runs[-1][1] if self.runs else self.base.ballot
         return Position(ballot, self.last_seq)
 
 
 class CompactionPoints:
-    """The segments at which the journal may begin."""
+    """The segments that can become the journal's first segment through compaction."""
 
-    __slots__ = ("_given_up", "_starts")
+    __slots__ = ("_reset_segment", "_starts")
 
     def __init__(self) -> None:
         self._starts: dict[int, Position] = {}
-        self._given_up = 0
+        self._reset_segment = 0
 
     def add(self, number: int, last: Position) -> None:
-        """A segment begins, behind the entry ``last``, whose ballot its START tells."""
+        """Record that segment ``number`` starts after the entry ``last``."""
         self._starts[number] = last
 
     def truncate(self, seq: int) -> None:
-        """The log is truncated from ``seq`` on: no START may restate what is truncated."""
+        """Drop the points whose preceding entry is removed by truncating the log from ``seq``."""
         for number in [n for n, last in self._starts.items() if last.seq >= seq]:
             del self._starts[number]
 
     def reset(self, number: int) -> None:
-        """The log is reset in a segment: nothing in earlier ones is a part of it any more."""
+        """Record a log reset in segment ``number``, which makes all earlier segments obsolete."""
         self._starts.clear()
-        self._given_up = number
+        self._reset_segment = number
 
     def find(self, seq: int) -> tuple[int, Position | None]:
-        """The last segment at which a journal may begin that must hold everything above ``seq``,
-        and the entry before it; None if that is not a part of the log, which begins later. 0 if
-        there is no such segment."""
-        found: tuple[int, Position | None] = (self._given_up, None)
+        """Find the latest segment at which the journal can start and keep all entries after
+        ``seq``.
+
+        Return its number (0 if there is none) and the entry before it. The entry is None if the log
+        was reset in that segment.
+        """
+        found: tuple[int, Position | None] = (self._reset_segment, None)
         for number, last in self._starts.items():
             if last.seq <= seq and number > found[0]:
                 found = (number, last)
         return found
 
     def compact(self, number: int) -> None:
-        """Segments before this one are gone."""
+        """Record that the segments before ``number`` were removed."""
         for earlier in [n for n in self._starts if n <= number]:
             del self._starts[earlier]
-        if self._given_up <= number:
-            self._given_up = 0
+        if self._reset_segment <= number:
+            self._reset_segment = 0

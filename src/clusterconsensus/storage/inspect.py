@@ -1,11 +1,11 @@
-"""Reading and checking a directory off line, without changing or holding anything.
+"""Offline inspection of a data directory, without modifying or locking it.
 
-What is found comes back as plain data, for a program to print or to compare. The reading is the
-very scan with which a member starts (``journal_scan``); then every entry of the log is read once
-more by its sequence, as a member would for a follower, and its own checksum compared.
+The result is plain data to print or compare. Inspection runs the same scan as startup
+(``journal_scan``), then reads every entry by sequence, as replication would, and verifies the
+entry's own checksum.
 
-A directory that is in use can be inspected too: its lock is looked at, never taken. The report is
-then a picture of a moment, and a write under way looks like a torn one.
+A directory in use can be inspected too. The report then reflects one moment, and a write in flight
+looks like a torn write.
 """
 
 from __future__ import annotations
@@ -26,16 +26,18 @@ from clusterconsensus.storage.segments import Segment, segment_path, set_aside_p
 
 WHOLE = "whole"
 TORN = "torn"
-"""Whole, but for a write that a crash tore before it was acknowledged: the next start cuts it
-off."""
+"""Intact except for an unacknowledged torn write, which the next startup discards."""
 DAMAGED = "damaged"
 FOREIGN = "foreign"
 """Not a directory of this library."""
 
 
 class SegmentReport(msgspec.Struct, frozen=True):
-    """One file of the journal. ``entries`` counts all that were written to it, ``first_seq`` and
-    ``last_seq`` are the first and the last of them (0 for none)."""
+    """A summary of one journal segment.
+
+    ``entries`` counts all entries written to it; ``first_seq`` and ``last_seq`` are the first and
+    last of them, or 0.
+    """
 
     name: str
     size_bytes: int
@@ -48,8 +50,10 @@ class SegmentReport(msgspec.Struct, frozen=True):
 
 
 class SnapshotReport(msgspec.Struct, frozen=True):
-    """One snapshot. ``damage`` is empty for a whole one; for a damaged one the sequence is that of
-    its name."""
+    """A summary of one snapshot file.
+
+    If the file is corrupt, ``damage`` describes how, and ``seq`` comes from the file name.
+    """
 
     name: str
     seq: int
@@ -60,7 +64,7 @@ class SnapshotReport(msgspec.Struct, frozen=True):
 
 
 class BallotReport(msgspec.Struct, frozen=True):
-    """Entries from ``first_seq`` on, up to the next one's, were created by this ballot."""
+    """A run of entries created under one ballot, from ``first_seq`` up to the next run."""
 
     first_seq: int
     instance: int
@@ -68,16 +72,19 @@ class BallotReport(msgspec.Struct, frozen=True):
 
 
 class ConfigurationReport(msgspec.Struct, frozen=True):
-    """One CONFIG entry of the log; ``members`` read ``id (address) standing``."""
+    """A CONFIG entry of the log. Each member is formatted as ``id (address) standing``."""
 
     seq: int
     members: list[str]
 
 
 class DirectoryReport(msgspec.Struct, kw_only=True):
-    """What ``inspect`` found. ``verdict`` is WHOLE, TORN, DAMAGED or FOREIGN; ``damage`` names
-    file, offset and sequences; ``in_use_by`` the process that holds the directory; ``given_up``
-    tells that ``recover`` has made a new cluster of it, so that no member starts with it."""
+    """The result of ``inspect``.
+
+    ``verdict`` is WHOLE (intact), TORN, DAMAGED or FOREIGN. ``damage`` describes corruption by
+    file, offset and sequences. ``in_use_by`` is the process that has locked the directory.
+    ``given_up`` is set if ``recover`` has retired it, so that no member can start on it.
+    """
 
     directory: str
     verdict: str = WHOLE
@@ -89,15 +96,15 @@ class DirectoryReport(msgspec.Struct, kw_only=True):
     segments: list[SegmentReport] = msgspec.field(default_factory=list)
     unfinished: list[str] = msgspec.field(default_factory=list)
     set_aside: list[str] = msgspec.field(default_factory=list)
-    """Segments of a damaged journal that another one has replaced."""
+    """The segments of a corrupt journal that has been replaced."""
     snapshots: list[SnapshotReport] = msgspec.field(default_factory=list)
-    """The newest first; those that were set aside as damaged are not among them."""
+    """The snapshots, newest first, excluding those set aside as corrupt."""
     recovering: bool = False
-    """Whether the member had been damaged and has not recovered: it does not vote."""
+    """Whether the member is still recovering from corruption, and therefore does not vote."""
     promised_instance: int = 0
     promised_owner: str = ""
     base_seq: int = 0
-    """The log begins behind it; the entries up to it must be in a snapshot."""
+    """The sequence after which the log starts. A snapshot must cover the entries up to it."""
     base_instance: int = 0
     base_owner: str = ""
     first_seq: int = 0
@@ -115,11 +122,11 @@ def inspect(directory: str, files: Files | None = None) -> DirectoryReport:
     """Read and check a directory. Writes nothing and takes no lock.
 
     Arguments:
-        directory: Its path.
+        directory: The path of the data directory.
         files: The file system; the real one by default.
 
     Returns:
-        The report; also about a directory that is damaged or not one of ours.
+        The report, even if the directory is corrupt or is not a data directory.
     """
     files = files or RealFiles()
     report = DirectoryReport(directory=directory.rstrip("/") or "/")
@@ -156,11 +163,11 @@ def inspect(directory: str, files: Files | None = None) -> DirectoryReport:
 
 
 def entries(directory: str, files: Files | None = None) -> Iterator[Entry]:
-    """The entries of a directory's log, in order, however long it is.
+    """Yield the entries of a directory's log in order, without loading them all at once.
 
     Raises:
-        DamagedError: after what stands before the damage.
-        StorageError: it is not a directory of ours.
+        DamagedError: the log is corrupt. The entries before the corruption are yielded first.
+        StorageError: the directory is not a data directory.
     """
     journal = MemberDirectory(files or RealFiles(), directory).journal()
     yield from journal.entries()
@@ -169,7 +176,7 @@ def entries(directory: str, files: Files | None = None) -> Iterator[Entry]:
 
 
 def _count(report: DirectoryReport, journal: StoredJournal) -> str:
-    """Read every entry; the damage, if one is found."""
+    """Count and verify all entries. Return a description of the first corruption, or ""."""
     kinds: Counter[str] = Counter()
     payload_bytes = 0
     log = journal.scan.log
@@ -179,8 +186,8 @@ def _count(report: DirectoryReport, journal: StoredJournal) -> str:
             last = entry.seq
             if not entry.intact():
                 return (
-                    f"{report.directory}: the entry of sequence {entry.seq} was already damaged "
-                    "when it was written (its own checksum does not fit)"
+                    f"{report.directory}: the entry of sequence {entry.seq} was already corrupt "
+                    "when it was written (entry checksum mismatch)"
                 )
             kinds[kind_name(entry.kind)] += 1
             payload_bytes += len(entry.payload)
@@ -194,7 +201,7 @@ def _count(report: DirectoryReport, journal: StoredJournal) -> str:
 
 
 def _snapshots(report: DirectoryReport, held: MemberDirectory) -> None:
-    """Read and check every snapshot, and whether the log continues from one of them."""
+    """Verify every snapshot, and check that a valid one covers the entries before the log."""
     covered = 0
     try:
         for found in held.snapshots():
@@ -215,13 +222,13 @@ def _snapshots(report: DirectoryReport, held: MemberDirectory) -> None:
         return
     if report.base_seq > covered:
         report.damage.append(
-            f"{report.directory}: the log begins behind sequence {report.base_seq}, and there is "
-            "no whole snapshot up to there"
+            f"{report.directory}: log entries are missing: the log starts after sequence "
+            f"{report.base_seq}, and no valid snapshot reaches that sequence"
         )
 
 
 def kind_name(kind: int) -> str:
-    """The name of an entry's kind, also of one that this version does not know."""
+    """Return the name of an entry kind, or ``UNKNOWN n`` for an unknown kind."""
     try:
         return EntryKind(kind).name
     except ValueError:

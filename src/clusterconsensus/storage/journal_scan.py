@@ -1,31 +1,30 @@
-"""Reading a journal back: what was acknowledged, what a crash tore, and what is damaged (W3).
+"""The journal scan at startup, which distinguishes torn writes from corruption (W3).
 
-The scan reads every record of every segment once, in order, and keeps only what is small: the
-promise, the index, where ballots begin, the configurations. It changes nothing on disk.
+The scan reads every record once, in order, and keeps only metadata: the promise, the index, the
+ballot runs and the configurations. It modifies nothing on disk.
 
-What can stand at the first place X that is not a whole, valid batch?
+Let X be the first offset without a complete, valid batch. There are three cases:
 
-* Zeros to the end: the log ends there.
-* The rest of a write that a crash tore. Nobody was told that it was durable, so it is erased.
-  Disks write the blocks of one unsynced write in any order, so valid records of that same write
-  may well stand behind X; even its last batch may be whole.
-* Damage of something that had been durable. Then, unless it hit the last write of all, a valid
-  record of a *later* write stands behind X, in this segment or in a later one, and says so: its
-  ``group`` offset, up to which everything had been synced when it was written, lies behind X.
+* Only zeros follow: the log ends at X.
+* A crash tore a write. It was never acknowledged, so it is erased. Disks persist the blocks of an
+  unsynced write in any order, so valid records of the same write, even its last batch, may follow
+  X.
+* Durable data is corrupt. Unless the final write was hit, a valid record of a *later* write follows
+  X, in this or a later segment. The proof is its ``group`` offset, which is after X: everything
+  before that offset was synced when the record was written.
 
-So the question is decided by evidence in the file and not by where X is. A sequence cannot replace
-the offset as evidence: inside one torn write a batch may truncate the log below what was synced,
-and a batch may know of commits above what this member has synced.
+The decision thus rests on evidence in the file, not on the location of X. Sequences cannot serve as
+that evidence: a batch within a torn write may truncate the log below the synced sequence, or carry
+a commit index above it.
 
-What remains is damage of exactly the last write, without anything behind it: it looks like a torn
-write and is taken for one, because the opposite mistake would make every crash need an operator;
-``paranoid`` chooses the opposite.
+Corruption of only the final write cannot be distinguished from a torn write and is treated as one;
+otherwise every crash would need an operator. ``paranoid`` treats both as corruption.
 
-Where does the log begin? In segment 1, with nothing; or, since the segments before were removed, at
-the first segment there is, where its START says; or at the last ANCHOR, whatever stands before it.
-A removal that a crash interrupted may leave a first segment whose START names an entry that was
-truncated later. Then the log begins at the next START whose entry is a part of it, or behind the
-BASE that comes; that there is one was certain before anything was removed.
+The log starts at the last ANCHOR if there is one; otherwise at the beginning of segment 1 or, after
+compaction, at the position in the first segment's START. An interrupted compaction may leave a
+first segment whose START names an entry that was later truncated. The log then starts at the next
+START whose entry is part of it, or after the next BASE. Compaction ensures that one exists before
+it removes anything.
 """
 
 from __future__ import annotations
@@ -62,24 +61,24 @@ from clusterconsensus.storage.segments import (
 
 
 class TornWrite(msgspec.Struct, frozen=True):
-    """An unacknowledged write that a crash tore: from ``offset`` to ``end`` in a segment."""
+    """The byte range in a segment of an unacknowledged write that a crash left incomplete."""
 
     path: str
     offset: int
     end: int
 
     def __str__(self) -> str:
-        return f"{self.path}: bytes {self.offset} to {self.end} are a write that a crash tore"
+        return f"{self.path}: bytes {self.offset} to {self.end} are a torn write left by a crash"
 
 
 class ScanResult(msgspec.Struct, frozen=True):
-    """What a journal holds.
+    """The state recovered by scanning a journal.
 
-    The log holds ``base.seq + 1`` to ``last_seq``; a snapshot must cover what is before.
-    ``commit_hint`` is the highest sequence that it knows to be chosen (W7). ``runs`` holds
-    ``(first sequence, ballot)`` wherever the ballot changes along the log; ``configurations`` the
-    CONFIG entries of the log. ``clean`` tells that it was closed in good order and not used since;
-    ``recovering`` that the member had been damaged and has not recovered (W4).
+    The log holds ``base.seq + 1`` to ``last_seq``; a snapshot must cover earlier entries.
+    ``commit_hint`` is the highest sequence known to be committed (W7). ``runs`` holds
+    ``(first sequence, ballot)`` for each ballot change, and ``configurations`` the CONFIG entries.
+    ``clean`` is set if the last write was a clean close, and ``recovering`` if the member is still
+    recovering from corruption (W4).
     """
 
     promised: Ballot
@@ -94,7 +93,7 @@ class ScanResult(msgspec.Struct, frozen=True):
 
 
 class Batch:
-    """What a batch will do to the scan once its trailer is there."""
+    """The changes of a partly read batch, applied once its trailer is verified."""
 
     __slots__ = (
         "changes",
@@ -112,21 +111,21 @@ class Batch:
         self.recovering = recovering
         self.first_seq = 0
         self.start: Start | None = None
-        # What happens to the log: (kind of the record, sequence, offset, ballot)
+        # Changes to the log, as (record kind, sequence, offset, ballot).
         self.changes: list[tuple[int, int, int, Ballot]] = []
         self.configurations: list[Entry] = []
 
 
 class Scan:
-    """One reading of a journal from beginning to end.
+    """A single pass that reads and verifies a journal.
 
     Arguments:
-        disk_id: Whose journal it must be; None to take whatever the first segment says.
-        paranoid: Take a torn last write for damage.
-        on_trailer: Called with the segment, the record and its content for each whole batch.
+        disk_id: The expected disk id, or None to accept that of the first segment.
+        paranoid: Treat a torn final write as corruption.
+        on_trailer: Called with the segment, trailer record and decoded trailer of each valid batch.
 
-    After ``run``, or after the ``DamagedError`` it raised, the attributes tell what was found so
-    far.
+    After ``run`` returns or raises ``DamagedError``, the attributes describe the part that was
+    read.
     """
 
     def __init__(
@@ -151,23 +150,23 @@ class Scan:
         self.compaction_points = CompactionPoints()
         self.log = Extent()
         self.recovering = False
-        self._floating = False  # the base is not known: the log must turn out to begin later
+        self._floating = False  # the base is unknown; a later START or BASE must supply it
         self.index = Index()
         self.promised = ZERO
         self.commit_hint = 0
         self.clean = False
         self.number = 0
-        """Of the last batch."""
+        """The number of the last batch."""
         self.chain = 0
         self.group = 0
-        """Where the last write began, in the segment of the last batch."""
+        """The offset at which the last write starts, in the segment of the last batch."""
         self.tail = 0
-        """Which of ``segments`` holds the last batch, or its remains."""
+        """The index in ``segments`` of the segment with the last batch, complete or torn."""
         self.configurations: list[Entry] = []
         self.torn: TornWrite | None = None
 
     def recovered(self) -> ScanResult:
-        """What was found, once ``run`` has returned."""
+        """Return the result of a successful ``run``."""
         return ScanResult(
             self.promised,
             self.log.last_seq,
@@ -181,10 +180,10 @@ class Scan:
         )
 
     def run(self) -> None:
-        """Read everything.
+        """Read and verify all segments.
 
         Raises:
-            DamagedError: naming file, offset and sequences.
+            DamagedError: the journal is corrupt. The message names file, offset and sequences.
             WrongDirectoryError: segments of another directory, or of another format version.
         """
         path = self._directory
@@ -193,31 +192,37 @@ class Scan:
             self.unfinished = unfinished_segments(names)
             self.set_aside = set_aside_segments(names)
             numbers = segment_numbers(names)
-            place = last_anchor(self._files, path, numbers, self.disk_id)
-            self.ignored, numbers = numbers[:place], numbers[place:]
+            index = last_anchor(self._files, path, numbers, self.disk_id)
+            self.ignored, numbers = numbers[:index], numbers[index:]
             if self.set_aside and not numbers:
-                raise DamagedError(f"{path}: segments were set aside, but there is no journal")
-            for place, number in enumerate(numbers, numbers[0] if numbers else 0):
+                raise DamagedError(
+                    f"{path}: the journal is missing; only segments set aside as corrupt remain"
+                )
+            for index, number in enumerate(numbers, numbers[0] if numbers else 0):
                 path = segment_path(self._directory, number)
-                if number != place:
-                    missing = segment_path(self._directory, place)
+                if number != index:
+                    missing = segment_path(self._directory, index)
                     raise DamagedError(f"{missing}: is missing, though {path} exists")
                 segment, self.disk_id = open_segment(self._files, path, number, self.disk_id)
                 self.segments.append(segment)
             used = [self._last_byte(segment, HEADER_BYTES) for segment in self.segments]
             last_used = max((i for i, end in enumerate(used) if end > HEADER_BYTES), default=-1)
-            for place in range(last_used + 1):
-                path = self.segments[place].path
-                self._segment(place, used[place], place == last_used)
+            for index in range(last_used + 1):
+                path = self.segments[index].path
+                self._segment(index, used[index], index == last_used)
         except OSError as error:
             if isinstance(error, PermissionError | FileNotFoundError):
                 raise StorageError(f"{path}: cannot be read: {error}") from error
             raise DamagedError(
-                f"{path}: cannot be read behind sequence {self.log.last_seq}: {error}"
+                f"{path}: cannot be read after sequence {self.log.last_seq}: {error}"
             ) from error
         if self.segments and self.segments[0].number > 1 and not self.number:
             first = self.segments[0]
-            self._damaged(first, HEADER_BYTES, "it is the first one there is, and not segment 1")
+            self._damaged(
+                first,
+                HEADER_BYTES,
+                "earlier segments were removed, so this one must start with a valid batch",
+            )
         if self._floating:
             missing = segment_path(self._directory, self.segments[0].number - 1)
             raise DamagedError(
@@ -226,12 +231,12 @@ class Scan:
         self.commit_hint = max(self.commit_hint, self.log.base.seq)
         if self.commit_hint > self.log.last_seq:  # C-7
             raise DamagedError(
-                f"{self._directory}: sequences up to {self.commit_hint} are known to be chosen, "
-                f"but the journal ends with sequence {self.log.last_seq}"
+                f"{self._directory}: sequences up to {self.commit_hint} are known to be "
+                f"committed, but the journal ends with sequence {self.log.last_seq}"
             )
 
     def _last_byte(self, segment: Segment, start: int) -> int:
-        """The offset behind the last byte that is not zero, or ``start``."""
+        """Return the offset after the last nonzero byte, or ``start`` if only zeros follow it."""
         end = start
         for offset in range(start, segment.size_bytes, len(ZEROS)):
             data = self._files.read(segment.path, offset, len(ZEROS))
@@ -239,56 +244,71 @@ class Scan:
                 end = offset + len(rest)
         return end
 
-    def _segment(self, place: int, used: int, is_last: bool) -> None:
-        segment = self.segments[place]
+    def _segment(self, index: int, used: int, is_last: bool) -> None:
+        segment = self.segments[index]
         before = (self.number, self.chain)
-        if place and self.segments[place - 1].used_bytes == HEADER_BYTES:
-            self._damaged(self.segments[place - 1], HEADER_BYTES, f"{segment.path} is in use")
-        self.tail = place
+        if index and self.segments[index - 1].used_bytes == HEADER_BYTES:
+            self._damaged(
+                self.segments[index - 1],
+                HEADER_BYTES,
+                f"the later segment {segment.path} is in use",
+            )
+        self.tail = index
         assert self.disk_id is not None
         seed = file_seed(self.disk_id, segment.number)
         reader = RecordReader(self._files, segment.path, seed, segment.size_bytes)
         while (end := self._batch(segment, reader)) > segment.used_bytes:
             segment.used_bytes = end
         if not is_last:
-            # Bytes behind the last batch are padding if, and only if, the next segment continues
-            # from that batch; its START will tell.
+            # Bytes after the last batch are padding only if the next segment continues from that
+            # batch, which is checked at its START.
             return
         at = segment.used_bytes
         if used <= at:
             return
-        if not place and segment.number > 1 and at == HEADER_BYTES:
-            # Whatever was written here later, the first write was durable before any segment was
-            # removed, or before this one got its name.
-            self._damaged(segment, at, "it is the first one there is, and not segment 1")
-        if place and before == (self.number, self.chain):
-            # Not one whole batch here. The first write here came after the last segment was
-            # synced; that nothing is missing at its end is certain only if nothing else is there.
-            self._expect_zeros_behind(self.segments[place - 1], segment)
-        witness = self._witness(segment, reader, seed, at, used)
-        if witness:
-            self._damaged(segment, at, witness)
+        if not index and segment.number > 1 and at == HEADER_BYTES:
+            # This cannot be a torn write: the segment's first write was durable before earlier
+            # segments were removed, or before this one was renamed into place.
+            self._damaged(
+                segment,
+                at,
+                "earlier segments were removed, so this one must start with a valid batch",
+            )
+        if index and before == (self.number, self.chain):
+            # This segment has no complete batch, and the previous one was synced before it was
+            # used. The previous one is known to be complete only if it ends in zeros.
+            self._expect_trailing_zeros(self.segments[index - 1], segment)
+        evidence = self._find_later_write(segment, reader, seed, at, used)
+        if evidence:
+            self._damaged(segment, at, evidence)
         if self._paranoid:
-            self._damaged(segment, at, "and paranoid takes what looks like a torn write for damage")
+            self._damaged(
+                segment, at, "the paranoid setting treats a possibly torn write as corruption"
+            )
         self.torn = TornWrite(segment.path, at, used)
 
-    def _expect_zeros_behind(self, segment: Segment, following: Segment) -> None:
+    def _expect_trailing_zeros(self, segment: Segment, following: Segment) -> None:
         if self._last_byte(segment, segment.used_bytes) > segment.used_bytes:
-            self._damaged(segment, segment.used_bytes, f"{following.path} is in use")
+            self._damaged(
+                segment, segment.used_bytes, f"the later segment {following.path} is in use"
+            )
 
     def _damaged(self, segment: Segment, offset: int, why: str) -> None:
         raise DamagedError(
-            f"{segment.path}: no valid batch at offset {offset}, where what follows sequence "
-            f"{self.log.last_seq} (batch {self.number + 1}) had been durable: {why}"
+            f"{segment.path}: corrupt journal: no valid batch at offset {offset}, after sequence "
+            f"{self.log.last_seq} (batch {self.number + 1}): {why}"
         )
 
-    def _witness(
+    def _find_later_write(
         self, segment: Segment, reader: RecordReader, seed: int, at: int, used: int
     ) -> str:
-        """A valid record behind ``at`` of a later write than the one that was torn there (W3)."""
+        """Look for a record of a later write, which proves that offset ``at`` was durable (W3).
+
+        Return a description of the record, or "" if there is none.
+        """
         size = 1024 * 1024
         for base in range(at, used, size):
-            # Magics may lie across the border of two reads.
+            # Overlap the reads, because a magic number may span two of them.
             data = self._files.read(segment.path, base, size + len(MAGIC) - 1)
             found = data.find(MAGIC)
             while found >= 0:
@@ -299,7 +319,7 @@ class Scan:
         return ""
 
     def _batch(self, segment: Segment, reader: RecordReader) -> int:
-        """Take the batch at the end of what was read, if it is whole; the offset behind it."""
+        """Apply the next batch if it is complete. Return the offset after the last valid batch."""
         offset = segment.used_bytes
         batch = Batch(self.promised, self.log.last_seq, self.recovering)
         chain, count, group = self.chain, 0, -1
@@ -312,9 +332,9 @@ class Scan:
                 group = record.group
             problem = ""
             if record.group != group or group > segment.used_bytes:
-                problem = "its write began elsewhere"
+                problem = "its write offset does not match the batch"
             elif (record.kind == RecordKind.START) != (offset == HEADER_BYTES):
-                problem = "a segment starts here, or does not"
+                problem = "a segment must have exactly one START record, at its beginning"
             elif record.kind == RecordKind.START:
                 batch.start = record.start()
                 problem = self._begin(segment, batch)
@@ -329,7 +349,10 @@ class Scan:
                     batch.last_seq,
                     batch.promised,
                 ):
-                    problem = f"it closes batch {trailer.number} with other content"
+                    problem = (
+                        f"the trailer of batch {trailer.number} does not match the preceding "
+                        "records"
+                    )
                 else:
                     self._take(segment, record, trailer, batch, link(chain, record.crc))
                     return record.end
@@ -337,16 +360,19 @@ class Scan:
                 like, problem = self._change(record, offset, batch, like)
             if problem:
                 raise DamagedError(
-                    f"{segment.path}: the record at offset {offset}, behind sequence "
-                    f"{batch.last_seq} (batch {self.number + 1}), is whole but does not belong "
-                    f"there: {problem}"
+                    f"{segment.path}: the record at offset {offset}, after sequence "
+                    f"{batch.last_seq} (batch {self.number + 1}), has a valid checksum but does "
+                    f"not belong there: {problem}"
                 )
             chain = link(chain, record.crc)
             count += 1
             offset = record.end
 
     def _begin(self, segment: Segment, batch: Batch) -> str:
-        """A segment starts: believe it where the journal begins with it, else compare."""
+        """Adopt the START record of a compacted journal's first segment; verify any other.
+
+        Return a description of the mismatch, or "".
+        """
         start = batch.start
         assert start is not None
         if segment is self.segments[0] and segment.number > 1:
@@ -360,11 +386,11 @@ class Scan:
         expected = (self.promised, self.log.last_seq, self.number, self.chain)
         last = self.log.last.ballot
         if self._floating and not self.log.runs:
-            last = start.ballot  # not to be compared
+            last = start.ballot  # the ballot is unknown, so skip its comparison
         if found == expected and (start.ballot, start.recovering) == (last, self.recovering):
             return ""
         if self.tail:
-            # What it continues from stood at the end of the segment before.
+            # The missing batches were at the end of the previous segment.
             before = self.segments[self.tail - 1]
             why = f"{segment.path} continues from {_state(found)}"
             self._damaged(before, before.used_bytes, why)
@@ -373,7 +399,7 @@ class Scan:
     def _change(
         self, record: Record, offset: int, batch: Batch, like: Ballot
     ) -> tuple[Ballot, str]:
-        """Note what one record of a batch does."""
+        """Add a record's change to ``batch``. Return the latest entry ballot and any problem."""
         if record.kind == RecordKind.PROMISE:
             ballot = record.ballot(batch.promised)
             if ballot < batch.promised:
@@ -381,12 +407,12 @@ class Scan:
             batch.promised = ballot
         elif record.kind == RecordKind.TRUNCATE:
             if record.seq <= self.commit_hint:
-                return like, f"it cuts off sequence {self.commit_hint}, which is chosen"
+                return like, f"it truncates committed sequence {self.commit_hint}"
             batch.last_seq = min(batch.last_seq, record.seq - 1)
             batch.changes.append((record.kind, record.seq, offset, ZERO))
         elif record.kind == RecordKind.BASE:
             if record.seq < self.commit_hint:
-                return like, f"it gives up sequence {self.commit_hint}, which is chosen"
+                return like, f"it discards committed sequence {self.commit_hint}"
             batch.last_seq = record.seq
             batch.changes.append((record.kind, record.seq, offset, record.ballot(ZERO)))
         elif record.kind == RecordKind.RECOVERY:
@@ -405,7 +431,7 @@ class Scan:
     def _take(
         self, segment: Segment, record: Record, trailer: Trailer, batch: Batch, chain: int
     ) -> None:
-        """A batch is whole: let it happen."""
+        """Apply a verified batch to the scan's state."""
         log, configurations, index = self.log, self.configurations, self.index
         start = batch.start
         if start is not None:
@@ -446,7 +472,7 @@ class Scan:
             self._on_trailer(segment, record, trailer)
 
     def _rebase(self, base: Position) -> None:
-        """The log is empty, and begins behind ``base``."""
+        """Empty the log; it now starts after ``base``."""
         self.log.reset(base)
         self.index.reset(base.seq)
         self.configurations.clear()

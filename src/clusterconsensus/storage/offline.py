@@ -1,19 +1,17 @@
-"""Reading off line what a member has stored: its directory, a backup, a snapshot file. Nothing is
-written, and no lock is taken.
+"""Offline, read-only access to data directories, backups and snapshots. No lock is taken.
 
-``MemberDirectory`` gives what is there, as it is. ``ClusterHistory`` is what it amounts to: what
-the cluster has done, as far as one directory or one backup tells, which is a snapshot, or none, and
-the entries behind it.
+``MemberDirectory`` exposes the stored files as they are. ``ClusterHistory`` combines the contents
+of one directory or backup into an optional snapshot and the entries after it.
 
-A directory's snapshot and its journal overlap. The snapshot is right where they differ: it holds
-what is chosen, and a log that ends before it, or that has another entry at its position, belongs to
-a member that had just received it (S4). Then the history ends with the snapshot.
+A directory's snapshot and journal overlap. If they differ, the snapshot wins because it is
+committed. A log that ends before the snapshot, or has a different entry at its position, belongs to
+a member that had just received that snapshot (S4). The history then ends with the snapshot.
 
-Off line nothing can be asked. So a history also says what of it is known to be chosen, and, where
-damage ends it, what was found there.
+Other members cannot be queried offline, so a history also reports which part is known to be
+committed, and any corruption that cut it short.
 
-A directory that is in use can be read too. A reading is then a picture of a moment, and may meet a
-write or a removal; so it is repeated where it finds damage (``attempts``).
+A directory in use can be read too. A concurrent write or removal can look like corruption, so
+callers retry (``attempts``).
 """
 
 from __future__ import annotations
@@ -49,18 +47,18 @@ from clusterconsensus.storage.snapshot_format import (
 from clusterconsensus.storage.snapshot_store import snapshot_names, snapshot_seq
 
 LIVE_ATTEMPTS = 5
-"""How often a directory that is in use is read before what is found counts as damage."""
+"""The number of times a directory in use is read before an error counts as corruption."""
 
 ReadEntries = Callable[[], Iterator[Entry]]
 
 
 def attempts(holder: str) -> range:
-    """How often to read a directory that this process holds, empty if nobody does."""
+    """Return the read attempts for a directory: several if it has a lock holder, otherwise one."""
     return range(LIVE_ATTEMPTS if holder else 1)
 
 
 class StoredSnapshot(msgspec.Struct, frozen=True):
-    """One snapshot file of a directory, read and checked as a whole: it has a head, or an error."""
+    """The result of verifying a snapshot file: either its header or an error."""
 
     path: str
     size_bytes: int
@@ -69,19 +67,19 @@ class StoredSnapshot(msgspec.Struct, frozen=True):
 
     @property
     def seq(self) -> int:
-        """It covers everything up to this sequence; by its name, if it is damaged."""
+        """The last sequence that the snapshot covers; from the file name if it is corrupt."""
         return self.head.position.seq if self.head is not None else snapshot_seq(self.path)
 
 
 class StoredJournal:
-    """The journal of a directory, read and checked up to the first damage, as a start would.
+    """A directory's journal, scanned as at startup, up to the first corruption.
 
     Arguments:
-        disk_id: Whose it must be; None where that is not known.
+        disk_id: The expected disk id, or None if unknown.
 
     Attributes:
-        scan: What was found.
-        error: What ended the reading early, if anything did.
+        scan: The state that the scan recovered.
+        error: The error that ended the scan early, if any.
     """
 
     def __init__(self, files: Files, directory: str, disk_id: str | None) -> None:
@@ -95,10 +93,10 @@ class StoredJournal:
         self._reader = EntryReader(files, directory, disk_id, self.scan.index, threading.Lock())
 
     def entries(self, first_seq: int = 0) -> Iterator[Entry]:
-        """The entries of the log, from a sequence on or all of them.
+        """Yield the log entries from ``first_seq`` on.
 
         Raises:
-            DamagedError: one cannot be read.
+            DamagedError: an entry cannot be read.
         """
         seq = max(first_seq, self.scan.index.first_seq)
         while found := self._reader.read(seq, self.scan.log.last_seq, READ_BYTES):
@@ -107,18 +105,18 @@ class StoredJournal:
 
 
 class MemberDirectory:
-    """What a member's directory holds.
+    """A read-only view of a member's data directory.
 
     Attributes:
-        path: Without a slash at its end.
-        holder: The process that has it in use; empty if none has.
-        is_given_up: A new cluster was made of it, so that no member starts with it.
+        path: The path, without a trailing slash.
+        holder: The process that has locked the directory, or "".
+        is_given_up: Whether ``recover`` has retired the directory.
         has_journal, has_snapshots: Whether there are such files.
-        identity: Whose it is; None where that is not known.
-        identity_error: Why it is not; None for a directory that never had one.
+        identity: The directory's identity, or None if it is missing or unreadable.
+        identity_error: The error from reading the identity, if any.
 
     Raises:
-        StorageError: it cannot be read.
+        StorageError: the directory cannot be read.
     """
 
     def __init__(self, files: Files, directory: str) -> None:
@@ -145,7 +143,7 @@ class MemberDirectory:
         return StoredJournal(self._files, self.path, disk_id)
 
     def snapshots(self) -> Iterator[StoredSnapshot]:
-        """The snapshots there are now, the newest first. Each is read when it is asked for.
+        """Yield the current snapshots, newest first, verifying each one lazily.
 
         Raises:
             StorageError: the directory cannot be read.
@@ -172,28 +170,27 @@ class MemberDirectory:
 
 
 class ClusterHistory:
-    """A snapshot, or none, and the entries behind it, which are read anew whenever they are asked
-    for.
+    """An optional snapshot and the log entries after it, which are read from disk on demand.
 
     Arguments:
-        source: The directory or file, for people.
-        head: Of the snapshot; at ``NOWHERE`` without one.
-        snapshot_path: Its file, empty without one.
-        read: Gives the entries behind ``head.position``, and perhaps more than belong to it.
+        source: The directory or file, for error messages.
+        head: The snapshot's header. Its position is ``NOWHERE`` if there is no snapshot.
+        snapshot_path: The snapshot's file, or "".
+        read: Yields the entries after ``head.position``, possibly beyond the end of the history.
 
     Attributes:
-        last: The last entry.
-        time: The replicated time there.
+        last: The position of the last entry.
+        time: The replicated time at ``last``.
         configuration_seq, configuration: The newest configuration.
-        highest_instance: Of all ballots that were seen.
-        entry_count, payload_bytes: Of the entries behind the snapshot.
-        known_seq: Everything up to here is known to be chosen.
-        missing_seq: Everything up to here is known to be chosen, but not all of it is here; else 0.
-        damage: What is damaged of the journal, with file and offset; empty if nothing is.
-        damaged_snapshots: The same of snapshots.
-        damaged_identity: The same of the identity.
-        recovering: The member had lost something before, and had not got it back yet (W4).
-        identity: Whose directory it is; None for a file, and where that cannot be read.
+        highest_instance: The highest instance number of any ballot seen.
+        entry_count, payload_bytes: The number and total size of the entries after the snapshot.
+        known_seq: The highest sequence in the history known to be committed.
+        missing_seq: The highest committed sequence if the history ends before it; otherwise 0.
+        damage: A description of the journal's corruption, with file and offset, or "".
+        damaged_snapshots: Descriptions of corrupt snapshots.
+        damaged_identity: A description of the identity's corruption, or "".
+        recovering: Whether the member was still recovering from earlier data loss (W4).
+        identity: The directory's identity; None if it is unreadable or the source is a file.
     """
 
     def __init__(
@@ -220,8 +217,10 @@ class ClusterHistory:
         self.identity: Identity | None = None
 
     def walk(self, last_seq: int | None = None) -> str:
-        """Read and check the entries, up to a sequence or all of them, and find out where they
-        end; what is wrong with the next one, empty if nothing is."""
+        """Verify the entries up to ``last_seq`` (default: all) and update the attributes.
+
+        Return a description of the first invalid entry, or "".
+        """
         try:
             for entry in self._read():
                 if last_seq is not None and entry.seq > last_seq:
@@ -238,7 +237,7 @@ class ClusterHistory:
         if entry.ballot < self.last.ballot:
             return f"has ballot {entry.ballot}, below {self.last.ballot} before it"
         if not entry.intact():
-            return "was damaged before it was written (its own checksum does not fit)"
+            return "was corrupt before it was written (entry checksum mismatch)"
         if entry.kind == EntryKind.CONFIG:
             try:
                 self.configuration = decode_configuration(entry.payload)
@@ -253,10 +252,10 @@ class ClusterHistory:
         return ""
 
     def entries(self) -> Iterator[Entry]:
-        """The entries behind the snapshot, up to ``last``.
+        """Yield the entries after the snapshot, up to ``last``.
 
         Raises:
-            DamagedError: they are not what they were when they were checked.
+            DamagedError: the entries have changed since they were verified.
         """
         if not self.entry_count:
             return
@@ -269,10 +268,10 @@ class ClusterHistory:
         raise DamagedError(f"{self.source}: ends with sequence {seq}, not with {self.last.seq}")
 
     def content(self) -> tuple[list[bytes], Iterator[bytes]]:
-        """The sessions and the state of the snapshot.
+        """Return the snapshot's sessions and an iterator over its state.
 
         Raises:
-            DamagedError: from both, and while the state is read.
+            DamagedError: the file is corrupt. The iterator can raise this too.
             SnapshotError: the file is gone.
         """
         if not self.snapshot_path:
@@ -288,12 +287,12 @@ def file_history(files: Files, path: str) -> tuple[ClusterHistory, SnapshotId, T
     """Read and check a backup, or a snapshot file.
 
     Returns:
-        The history, and of the file its size and checksum, and how much of each kind it holds.
+        The history, the file's id (position, size and checksum), and its content totals.
 
     Raises:
-        SnapshotError: there is no such file, or it may not be read.
-        DamagedError: it is damaged, or no snapshot; names the offset.
-        WrongDirectoryError: it has a format version of the future.
+        SnapshotError: the file is missing or unreadable.
+        DamagedError: the file is corrupt or is not a snapshot.
+        WrongDirectoryError: the file has a newer format version.
     """
     try:
         found, head, totals = examine(files, path)
@@ -314,44 +313,44 @@ def file_history(files: Files, path: str) -> tuple[ClusterHistory, SnapshotId, T
 
 
 def directory_history(files: Files, directory: str, *, known_only: bool = False) -> ClusterHistory:
-    """Read and check what a directory holds, up to the first damage.
+    """Read and verify a directory's history, up to the first corruption.
 
     Arguments:
-        known_only: Leave out the entries of which it is not known whether they were chosen.
+        known_only: Omit entries that are not known to be committed.
 
     Raises:
-        StorageError: it is no member's directory, or cannot be read.
-        DamagedError: nothing of it can be used.
-        WrongDirectoryError: it has a format version of the future.
+        StorageError: the directory is not a data directory, or cannot be read.
+        DamagedError: none of the data is usable.
+        WrongDirectoryError: the directory has a newer format version.
     """
-    held = MemberDirectory(files, directory)
-    damaged_identity = _damage(held.identity_error)
-    if held.identity is None and not held.has_journal and not held.has_snapshots:
+    stored = MemberDirectory(files, directory)
+    damaged_identity = _damage(stored.identity_error)
+    if stored.identity is None and not stored.has_journal and not stored.has_snapshots:
         raise StorageError(
-            damaged_identity or f"{held.path} holds neither an identity nor a journal"
+            damaged_identity or f"{stored.path} holds neither an identity nor a journal"
         )
-    journal = held.journal()
+    journal = stored.journal()
     scan = journal.scan
     damage = _damage(journal.error)
     damaged_snapshots: list[str] = []
-    head, snapshot_path = _empty_head(held.identity), ""
-    for snapshot in held.snapshots():
+    head, snapshot_path = _empty_head(stored.identity), ""
+    for snapshot in stored.snapshots():
         if snapshot.head is not None:
             head, snapshot_path = snapshot.head, snapshot.path
             break
         damaged_snapshots.append(_damage(snapshot.error))
     log = scan.log
     if not snapshot_path and log.base.seq:
-        found = "; ".join(damaged_snapshots) or "there is none at all"
+        found = "; ".join(damaged_snapshots) or "no snapshot file exists"
         raise DamagedError(
-            f"{held.path}: the log begins behind sequence {log.base.seq}, and there is no whole "
-            f"snapshot of what was before: {found}"
+            f"{stored.path}: log entries are missing: the log starts after sequence "
+            f"{log.base.seq}, and no valid snapshot covers the earlier entries: {found}"
         )
     seq = head.position.seq
     continues = log.ballot_at(seq) == head.position.ballot
     history = ClusterHistory(
         files,
-        held.path,
+        stored.path,
         head,
         snapshot_path,
         lambda: journal.entries(seq + 1) if continues else iter(()),
@@ -362,7 +361,7 @@ def directory_history(files: Files, directory: str, *, known_only: bool = False)
     history.damaged_snapshots = damaged_snapshots
     history.damaged_identity = damaged_identity
     history.recovering = scan.recovering
-    history.identity = held.identity
+    history.identity = stored.identity
     history.known_seq = min(known_seq, history.last.seq)
     history.missing_seq = known_seq if known_seq > history.last.seq else 0
     history.highest_instance = max(history.highest_instance, scan.promised.instance)
@@ -370,7 +369,7 @@ def directory_history(files: Files, directory: str, *, known_only: bool = False)
 
 
 def _damage(error: StorageError | None) -> str:
-    """What is damaged; whatever else went wrong is raised."""
+    """Return the message of a ``DamagedError``, or "" for None. Raise any other error."""
     if error is None or isinstance(error, DamagedError):
         return str(error or "")
     raise error
@@ -390,5 +389,5 @@ def _empty_head(identity: Identity | None) -> SnapshotHead:
 
 
 def seats(configuration: Configuration) -> list[str]:
-    """The members of a configuration, for people."""
+    """Return a human-readable description of each member of a configuration."""
     return [f"{seat.id} ({seat.address}) {seat.standing}" for seat in configuration.seats]

@@ -1,41 +1,39 @@
-"""The bytes of the journal: segments, records, batches, and what each checksum is there to catch.
+"""The journal's on-disk format: segments, records, batches and checksums.
 
-The journal is a sequence of *segment* files. A segment begins with a header page that names the
-disk it belongs to and its own number; behind it stand records without gaps, and behind these
-zeros, whose space was taken when the file was made (``segments``).
+The journal is a sequence of *segment* files. Each starts with a header page that holds the disk id
+and the segment number. Contiguous records follow, then preallocated zeros (``segments``).
 
 A *record* (W1) is ::
 
-    magic  u32     where to look for records behind a damaged one
+    magic  u32     lets a reader find the records after a corrupt one
     crc    u32     of the disk's id, the segment's number, the record's offset, and all below
     kind   u8      START, PROMISE, TRUNCATE, ENTRY, TRAILER, BASE or RECOVERY
-    detail u8      ENTRY: the entry's kind; TRAILER: 1 if the journal was closed in good order;
+    detail u8      ENTRY: the entry's kind; TRAILER: 1 if the journal was closed cleanly;
                    RECOVERY: 1 if it begins, 0 if it ends; START: ANCHOR and RECOVERING
     owner  u16     length of the ballot owner's name
     length u32     length of the payload
     seq, instance  u64 each
     time   f64
     check  u32     ENTRY: the entry's own checksum, made by the master that created it
-    group  u64     the offset at which the write that brought this record began
+    group  u64     the start offset of the write that contained this record
     owner's name, payload
 
-The checksum includes where the record belongs, so a good record in the wrong place, misdirected or
-left over, does not pass for one.
+The checksum covers the record's location, so a misdirected or stale record is invalid.
 
-A *batch* is one atomic unit: records closed by a TRAILER, which holds the batch's number, the
-number of its records and a checksum chained over the checksums of all records of all batches so
-far. Without its trailer a batch does not exist; without its predecessors it does not fit.
+A *batch* is an atomic sequence of records ended by a TRAILER. The trailer holds the batch number,
+the record count and a checksum chained over all records so far. A batch without its trailer is
+ignored, and a batch without its predecessors fails the chain check.
 
-A *group* is what one write and one sync brought: one batch or many. Every byte before a group's
-start was synced before the group was written. Therefore a valid record proves that everything
-before its ``group`` offset, and every earlier segment, had been durable, whatever it looks like
-now. This is what tells damage from a torn write (W3), also for batches that hold no entries. The
-trailer's ``synced_seq`` says the same in sequences, for people and for checking.
+A *group* is the batches of one write and sync. Everything before a group was synced before the
+group was written. A valid record therefore proves that all bytes before its ``group`` offset, and
+all earlier segments, were once durable. This distinguishes corruption from a torn write (W3), even
+for batches without entries. The trailer's ``synced_seq`` expresses the same as a sequence, for
+diagnostics.
 
-START opens each segment and restates what the segments before it amounted to: the promise, the
-last entry, whether the member is recovering, and where batches and their chain go on. So the
-segments before any START may be removed once a snapshot covers what is in them. Each TRAILER
-restates the promise, so that damage before it cannot make a member forget what it promised.
+Each segment opens with a START record that summarizes the earlier segments: the promise, the last
+entry, the recovering flag, and the last batch's number and chain. Those segments can thus be
+removed once a snapshot covers them. Each TRAILER repeats the promise, so that earlier corruption
+cannot make the member forget it.
 """
 
 from __future__ import annotations
@@ -52,17 +50,19 @@ from clusterconsensus.consensus.types import ZERO, Ballot, Entry, Incarnation, P
 
 FORMAT_VERSION = 2
 HEADER_BYTES = 4096
-"""The header's page, which is written once and never again."""
+"""The size of a segment's header page, which is never rewritten."""
 RECORD_BYTES = 52
-"""A record without its owner's name and payload."""
+"""The size of a record, excluding the ballot owner's name and the payload."""
 CLOSED = 1
-"""``detail`` of a trailer written by an orderly close."""
+"""The ``detail`` of a trailer written by a clean close."""
 ANCHOR = 1
-"""In ``detail`` of a START: the journal begins here, whatever stands in earlier segments."""
+"""A flag in a START record's ``detail``: the journal starts here; ignore earlier segments."""
 RECOVERING = 2
-"""In ``detail`` of a START: the member was recovering."""
+"""A flag in a START record's ``detail``: the member was recovering from corruption."""
 MOST_OWNER_BYTES = 512
-"""The longest name of a ballot's owner that fits into what is kept free for closing."""
+"""The maximum length of a ballot owner's name, so that the closing batch fits its reserved
+space.
+"""
 
 MAGIC = b"\xc5\xccr\xd7"
 _SEGMENT_MAGIC = b"CCJRNL\r\n"
@@ -83,7 +83,7 @@ Data: TypeAlias = bytes | memoryview
 
 
 class RecordKind(IntEnum):
-    """What a record is."""
+    """The type of a journal record."""
 
     START = 1
     """Opens a segment: ``seq`` and ballot are the last sequence and the promise before it; the
@@ -93,18 +93,18 @@ class RecordKind(IntEnum):
     """The log is truncated from ``seq`` on."""
     ENTRY = 4
     TRAILER = 5
-    """Closes a batch; ``seq`` is the last sequence behind it, the ballot is the promise."""
+    """Ends a batch. ``seq`` is the log's last sequence after it; the ballot is the promise."""
     BASE = 6
-    """The log is reset and begins behind ``seq``, whose entry had this ballot (S4)."""
+    """Resets the log to start after ``seq``, whose entry had this record's ballot (S4)."""
     RECOVERY = 7
-    """The member begins to recover from damage, or has recovered (W4)."""
+    """Marks the start or end of recovery from corruption (W4)."""
 
 
 _KINDS = frozenset(int(kind) for kind in RecordKind)
 
 
 class Trailer(msgspec.Struct, frozen=True, gc=False):
-    """What closes a batch."""
+    """The decoded payload of a TRAILER record, which ends a batch."""
 
     number: int
     chain: int
@@ -114,7 +114,7 @@ class Trailer(msgspec.Struct, frozen=True, gc=False):
 
 
 class Start(msgspec.Struct, frozen=True, gc=False):
-    """What a START record restates. ``ballot`` is that of the last entry."""
+    """The journal state stored in a START record. ``ballot`` is that of the last entry."""
 
     number: int
     chain: int
@@ -126,7 +126,7 @@ class Start(msgspec.Struct, frozen=True, gc=False):
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """A record that was read and whose checksum fits."""
+    """A parsed journal record with a valid checksum."""
 
     kind: int
     detail: int
@@ -139,27 +139,27 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     payload: Data
     crc: int
     end: int
-    """The offset behind it."""
+    """The file offset just after the record."""
 
     def ballot(self, like: Ballot) -> Ballot:
-        """The record's ballot; ``like`` itself when it is equal, so that runs share one object."""
+        """Return the record's ballot, reusing the object ``like`` if equal to save memory."""
         owner = self.owner.decode()
         if self.instance == like.instance and owner == like.owner:
             return like
         return Ballot(self.instance, Incarnation(owner))
 
     def entry(self, like: Ballot) -> Entry:
-        """The log entry in an ENTRY record."""
+        """Decode an ENTRY record into a log entry."""
         return Entry(
             self.seq, self.ballot(like), self.detail, self.time, bytes(self.payload), self.check
         )
 
     def trailer(self) -> Trailer:
-        """The content of a TRAILER record."""
+        """Decode a TRAILER record."""
         return Trailer(*_TRAILER.unpack(self.payload))
 
     def start(self) -> Start:
-        """The content of a START record."""
+        """Decode a START record."""
         payload = bytes(self.payload)
         number, chain = _START.unpack_from(payload)
         (instance,) = _START_BALLOT.unpack_from(payload, _START.size)
@@ -177,7 +177,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 @lru_cache(maxsize=64)
 def file_seed(disk_id: str, number: int) -> int:
-    """Where the checksums of a segment begin."""
+    """Return the initial CRC value for the records of a segment."""
     return crc32(number.to_bytes(8, "little"), crc32(disk_id.encode()))
 
 
@@ -185,8 +185,8 @@ def parse(data: Data, at: int, offset: int, seed: int) -> Record | int:
     """Read the record that begins at ``data[at]``, which is at ``offset`` in its file.
 
     Returns:
-        The record; or, if more bytes are needed to tell, how many from its beginning; or 0 if
-        there is no valid record.
+        The record; or the number of bytes needed from ``at`` if ``data`` is too short; or 0 if the
+        record is invalid.
     """
     if len(data) - at < RECORD_BYTES:
         return RECORD_BYTES
@@ -220,18 +220,18 @@ def parse(data: Data, at: int, offset: int, seed: int) -> Record | int:
 
 
 def link(chain: int, crc: int) -> int:
-    """Continue a chain by one record."""
+    """Extend the chained checksum by one record's CRC."""
     return crc32(_CRC.pack(crc), chain)
 
 
 class Encoder:
-    """Encodes one group. ``pieces`` joined are its bytes; payloads are not copied before that.
+    """An encoder for the records of one write. Output collects in ``pieces``, without copying.
 
     Arguments:
-        seed: Of the segment (``file_seed``).
-        offset: Where in the segment the group begins, in bytes.
-        number: Of the last batch before it.
-        chain: The chain up to it.
+        seed: The segment's CRC seed (``file_seed``).
+        offset: The byte offset of the write in the segment.
+        number: The number of the preceding batch.
+        chain: The chained checksum of all preceding records.
         synced_seq: The highest sequence known to be durable.
     """
 
@@ -280,25 +280,25 @@ class Encoder:
         self._records += 1
 
     def start(self, promised: Ballot, last: Position, detail: int = 0) -> None:
-        """Open a segment."""
+        """Add the START record that opens a segment."""
         payload = _START.pack(self.number, self.chain)
         payload += _START_BALLOT.pack(last.ballot.instance) + last.ballot.owner.encode()
         self._add(RecordKind.START, last.seq, promised, payload, detail)
 
     def promise(self, ballot: Ballot) -> None:
-        """Raise the promise."""
+        """Add a record of a new, higher promise."""
         self._add(RecordKind.PROMISE, 0, ballot)
 
     def truncate(self, seq: int) -> None:
-        """Cut the log off from ``seq`` on."""
+        """Add a record that truncates the log from ``seq`` on."""
         self._add(RecordKind.TRUNCATE, seq)
 
     def base(self, position: Position) -> None:
-        """Reset the log: it is empty, and begins behind a position."""
+        """Add a record that empties the log and makes it start after ``position``."""
         self._add(RecordKind.BASE, position.seq, position.ballot)
 
     def recovery(self, recovering: bool) -> None:
-        """Note that recovering begins, or has ended."""
+        """Add a record that marks the start or end of recovery."""
         self._add(RecordKind.RECOVERY, 0, None, b"", int(recovering))
 
     def entry(self, entry: Entry) -> None:
@@ -314,7 +314,7 @@ class Encoder:
         )
 
     def trailer(self, last_seq: int, commit: int, promised: Ballot, detail: int = 0) -> None:
-        """Close the batch."""
+        """Add the TRAILER record that ends the batch."""
         self.number += 1
         payload = _TRAILER.pack(self.number, self.chain, self._records, self._synced_seq, commit)
         self._add(RecordKind.TRAILER, last_seq, promised, payload, detail)
@@ -322,23 +322,23 @@ class Encoder:
 
 
 def start_bytes(promised: Ballot, last: Ballot) -> int:
-    """The size of a START record."""
+    """Return the size of a START record."""
     names = len(promised.owner.encode()) + len(last.owner.encode())
     return RECORD_BYTES + _START.size + _START_BALLOT.size + names
 
 
 def trailer_bytes(promised: Ballot) -> int:
-    """The size of a TRAILER record."""
+    """Return the size of a TRAILER record."""
     return RECORD_BYTES + _TRAILER.size + len(promised.owner.encode())
 
 
 def ballot_bytes(ballot: Ballot) -> int:
-    """The size of a PROMISE or a BASE record."""
+    """Return the size of a PROMISE or BASE record."""
     return RECORD_BYTES + len(ballot.owner.encode())
 
 
 def entry_bytes(entry: Entry) -> int:
-    """The size of an ENTRY record."""
+    """Return the size of an ENTRY record."""
     return RECORD_BYTES + len(entry.ballot.owner.encode()) + len(entry.payload)
 
 
@@ -352,7 +352,7 @@ class Header(msgspec.Struct, frozen=True):
 
 
 def encode_header(number: int, size_bytes: int, disk_id: str) -> bytes:
-    """The header page of a segment."""
+    """Encode the header page of a segment."""
     name = disk_id.encode()
     head = _HEADER.pack(_SEGMENT_MAGIC, FORMAT_VERSION, number, size_bytes, len(name)) + name
     page = head.ljust(HEADER_BYTES - 4, b"\0")
@@ -360,7 +360,7 @@ def encode_header(number: int, size_bytes: int, disk_id: str) -> bytes:
 
 
 def decode_header(page: bytes) -> Header | None:
-    """Read a header page; None if it is not a whole one."""
+    """Decode a segment's header page. Return None if it is invalid."""
     if len(page) != HEADER_BYTES or not page.startswith(_SEGMENT_MAGIC):
         return None
     if crc32(page[:-4]) != _CRC.unpack(page[-4:])[0]:

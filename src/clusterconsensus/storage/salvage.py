@@ -1,26 +1,22 @@
-"""Salvage of a damaged journal: what of it must be kept, how a new one takes its place, and what
-can still be read of it. Records are found wherever they are whole.
+"""Replacement of a corrupt journal, and extraction of what its valid records still show.
 
-*The promise.* The entries of a damaged log can be had again from the others. The promise cannot: a
-member that forgot what it promised could vote twice. It is the highest ballot that any valid record
-tells, if that is certain to be all of it: each trailer and each START restates the promise as of
-its place, so damage before the *last* of them hides nothing, and damage behind it may (W6). What
-looks like a torn write at the very end was never acknowledged, and is taken for one here as at
-every start (W3).
+*The promise.* Lost entries can be fetched from other members, but the promise cannot, and a member
+that forgot it could vote twice. It is recovered as the highest ballot in any valid record, provided
+that no higher one can be hidden. Every TRAILER and START repeats the promise, so only corruption
+after the *last* of them can hide one (W6). An apparently torn final write is treated as
+unacknowledged, as at every startup (W3).
 
-The new journal is one segment, with the next number, that is made under a temporary name and
-appears whole: its ANCHOR makes every earlier segment meaningless in the moment in which its name
-becomes durable. Until then the damaged journal is untouched.
+The new journal is one segment with the next number, created under a temporary name. Once its rename
+is durable, its ANCHOR supersedes all earlier segments. Until then the corrupt journal is untouched.
 
-*Who belonged to the cluster, and where the log ended* (W4). A batch says its number and how many
-records it has, and a segment where the one before it ended, so what is hidden between them is
-noticed. Behind the last such place every entry is known; up to there only where the log ended, as
-each trailer says it.
+*The membership and the end of the log* (W4). Gaps are detectable, because each batch records its
+number and record count, and each segment records where the previous one ended. After the last gap
+every entry is known; before it, only the log ends recorded in trailers.
 
-Of several ends, because the journal was damaged again before the member had recovered, the best one
-counts. It contains whatever this member ever helped to choose: an acknowledgement counts only if
-the log reaches an entry of the master's own ballot (R5), and a log that ends as high as that one
-has all that was chosen before (E5).
+If the journal was corrupted again during recovery, there are several log ends, and the highest is
+used. It covers everything that this member helped to commit: an acknowledgement counts only if the
+log reaches an entry of the master's own ballot (R5), and a log that ends at least as high contains
+everything committed earlier (E5).
 """
 
 from __future__ import annotations
@@ -54,7 +50,7 @@ from clusterconsensus.storage.segments import (
     unfinished_segments,
 )
 
-_PIECE_BYTES = 4096
+_BLOCK_BYTES = 4096
 _WITH_BALLOT = (RecordKind.START, RecordKind.PROMISE, RecordKind.ENTRY, RecordKind.TRAILER)
 
 
@@ -67,7 +63,7 @@ def replace_damaged(
     *,
     paranoid: bool,
 ) -> None:
-    """Make an empty journal that replaces the damaged one. See ``Journal.salvage``."""
+    """Create an empty journal that replaces the corrupt one. See ``Journal.salvage``."""
     try:
         names = files.list_directory(directory)
         numbers = segment_numbers(names)
@@ -85,10 +81,10 @@ def replace_damaged(
 def _promise(
     files: Files, directory: str, disk_id: str, numbers: list[int], paranoid: bool
 ) -> Ballot:
-    """The highest promise that is told anywhere.
+    """Return the highest promise in any valid record.
 
     Raises:
-        DamagedError: a promise may be hidden by damage behind the last record that restates it.
+        DamagedError: corruption after the last recorded promise may hide a higher one.
     """
     promised = ZERO
     doubt = "there is no journal"
@@ -98,29 +94,31 @@ def _promise(
         found = _PromiseReading(path, read_damaged(files, path), number, disk_id)
         promised = max(promised, found.promised)
         if found.is_blank:
-            continue  # made ahead and not used yet
+            continue  # preallocated and unused
         if found.restates:
             doubt = found.doubt
         else:
-            # It may have begun with a write that a crash tore; but then all before it is whole.
+            # This segment's first write may be torn, but then the previous segment must be intact.
             if before is not None and before.number + 1 != number:
                 doubt = doubt or f"{segment_path(directory, before.number + 1)} is missing"
             if before is not None and before.tail_at:
-                doubt = doubt or f"{before.path} is damaged at offset {before.tail_at}"
+                doubt = doubt or f"{before.path} is corrupt at offset {before.tail_at}"
             doubt = doubt or found.doubt
         before = found
     if paranoid and before is not None and before.tail_at:
-        doubt = doubt or f"paranoid takes offset {before.tail_at} of {before.path} for damage"
+        doubt = (
+            doubt
+            or f"the paranoid setting treats offset {before.tail_at} of {before.path} as corrupt"
+        )
     if doubt:
         raise DamagedError(
-            f"{directory}: what this member promised cannot be known: {doubt}. {COME_BACK}"
+            f"{directory}: this member's promised ballot cannot be recovered: {doubt}. {COME_BACK}"
         )
     return promised
 
 
 def valid_records(data: bytes, seed: int) -> Iterator[tuple[int, Record | None]]:
-    """Every valid record of a segment and where it begins; None wherever there is something else,
-    before the search for the next one."""
+    """Yield ``(offset, record)`` for a segment's valid records, ``(offset, None)`` for gaps."""
     at = HEADER_BYTES
     while at >= 0:
         record = parse(data, at, at, seed)
@@ -133,28 +131,28 @@ def valid_records(data: bytes, seed: int) -> Iterator[tuple[int, Record | None]]
 
 
 def read_damaged(files: Files, path: str) -> bytes:
-    """A file's content, with other bytes where it cannot be read."""
+    """Return a file's content, with unreadable blocks replaced by 0xFF bytes."""
     size = files.size(path)
-    pieces: list[bytes] = []
-    for offset in range(0, size, _PIECE_BYTES):
-        count = min(_PIECE_BYTES, size - offset)
+    chunks: list[bytes] = []
+    for offset in range(0, size, _BLOCK_BYTES):
+        count = min(_BLOCK_BYTES, size - offset)
         try:
-            piece = files.read(path, offset, count)
+            chunk = files.read(path, offset, count)
         except OSError:
-            piece = b""
-        pieces.append(piece.ljust(count, b"\xff"))
-    return b"".join(pieces)
+            chunk = b""
+        chunks.append(chunk.ljust(count, b"\xff"))
+    return b"".join(chunks)
 
 
 class _PromiseReading:
-    """What one segment tells of the promise, whatever of it is damaged.
+    """The evidence about the promise in one possibly corrupt segment.
 
     Attributes:
-        is_blank: Whether it is whole, and nothing was written to it.
-        promised: The highest ballot in it.
-        restates: Whether any record in it restates the promise.
-        doubt: Why a promise may be hidden behind the last one that does; empty if none can.
-        tail_at: Where bytes begin behind the last batch that look like a torn write; 0 without.
+        is_blank: Whether the segment is valid and unused.
+        promised: The highest ballot in the segment.
+        restates: Whether it has a valid START or TRAILER, which repeats the promise.
+        doubt: Why a later promise may be hidden, or "" if none can be.
+        tail_at: The offset of an apparently torn write after the last batch, or 0.
     """
 
     def __init__(self, path: str, data: bytes, number: int, disk_id: str) -> None:
@@ -168,12 +166,12 @@ class _PromiseReading:
         used = len(data.rstrip(b"\0"))
         self.is_blank = header is not None and used <= HEADER_BYTES
         self._batch_end = HEADER_BYTES
-        self._witness_at = 0  # a record behind the last batch, of a write that came later
+        self._later_write_at = 0  # the offset of a later write's record after the last batch
         if not self.is_blank:
             for at, record in valid_records(data, file_seed(disk_id, number)):
                 if record is not None:
                     self._take(record, at)
-        if self._witness_at:
+        if self._later_write_at:
             self._doubt(self._batch_end)
         if used > self._batch_end:
             self.tail_at = self._batch_end
@@ -183,32 +181,32 @@ class _PromiseReading:
             self._doubt(len(data))
 
     def _doubt(self, offset: int) -> None:
-        self.doubt = self.doubt or f"{self.path} is damaged at offset {offset}"
+        self.doubt = self.doubt or f"{self.path} is corrupt at offset {offset}"
 
     def _take(self, record: Record, at: int) -> None:
         if record.kind in _WITH_BALLOT:
             self.promised = max(self.promised, record.ballot(self.promised))
         if record.group > self._batch_end:
-            self._witness_at = at
+            self._later_write_at = at
         if record.kind in (RecordKind.START, RecordKind.TRAILER):
             self.restates = True
             self.doubt = ""
         if record.kind == RecordKind.TRAILER:
             self._batch_end = record.end
-            self._witness_at = 0
+            self._later_write_at = 0
 
 
 TAIL_BYTES = 1024 * 1024
-"""About how much of the log's end is kept; it must fit into one message."""
+"""The approximate size of the salvaged log tail, which must fit into one message."""
 
 
 class SalvageResult(msgspec.Struct, frozen=True):
-    """What is left of some segments.
+    """The configuration and log end recovered from corrupt segments.
 
     Arguments:
-        configuration: The newest CONFIG entry. It may have been truncated later, or never have been
-            chosen: it only tells who may know more.
-        log: How the log ended; None if that is not certain.
+        configuration: The newest CONFIG entry. It may be truncated or uncommitted, so it only
+            indicates which members to contact.
+        log: The end of the log, or None if it is uncertain.
     """
 
     configuration: Entry | None = None
@@ -216,7 +214,7 @@ class SalvageResult(msgspec.Struct, frozen=True):
 
 
 def read_remains(files: Files, directory: str, disk_id: str) -> SalvageResult:
-    """Read the segments that are set aside in a directory.
+    """Recover the configuration and log end from the segments set aside as corrupt.
 
     Raises:
         OSError: the directory cannot be read.
@@ -226,7 +224,7 @@ def read_remains(files: Files, directory: str, disk_id: str) -> SalvageResult:
 
 
 def read_in_place(files: Files, directory: str, disk_id: str) -> SalvageResult:
-    """The same of a damaged journal that has not been set aside yet."""
+    """Like ``read_remains``, for a corrupt journal that has not been set aside yet."""
     numbers = segment_numbers(files.list_directory(directory))
     return _read(files, disk_id, ((each, segment_path(directory, each)) for each in numbers))
 
@@ -244,7 +242,7 @@ def _read(files: Files, disk_id: str, segments: Iterable[tuple[int, str]]) -> Sa
 
 
 class _LogReading:
-    """Follows the end of the log through all records."""
+    """A tracker that reconstructs the end of a corrupt log from its valid records."""
 
     def __init__(self) -> None:
         self.configuration: Entry | None = None
@@ -255,32 +253,35 @@ class _LogReading:
         self._tail_bytes = 0
         self._number = 0
         self._records: list[Record] = []
-        """Those of the batch that is not closed yet."""
+        """The records of the current, incomplete batch."""
         self._is_broken = False
-        """Whether something before these is no record."""
+        """Whether invalid data precedes the current batch's records."""
 
     def miss(self, *, is_beginning: bool) -> None:
-        """There is no record here. Where a segment should begin, nothing tells whether it went on
-        from the one before or the journal had been replaced."""
+        """Handle invalid data by discarding the incomplete batch.
+
+        At the start of a segment, the lost record may have been an ANCHOR, so the current log end
+        is saved as a candidate.
+        """
         if is_beginning:
             self._note()
         self._records.clear()
         self._is_broken = True
 
     def take(self, record: Record) -> None:
-        """A record is whole; a batch counts when it is closed."""
+        """Process a valid record. A batch is applied when its trailer arrives."""
         self._records.append(record)
         if record.kind != RecordKind.TRAILER:
             return
         trailer = record.trailer()
-        whole = trailer.number == self._number + 1 and trailer.records == len(self._records) - 1
-        if self._is_broken or not whole:
+        complete = trailer.number == self._number + 1 and trailer.records == len(self._records) - 1
+        if self._is_broken or not complete:
             self._note()
             self._forget(None)
         for each in self._records[:-1]:
             self._apply(each)
         if self._end is None or self._end.seq != record.seq:
-            # No entry of a ballot above the promise has ever been here.
+            # The promise is an upper bound for the last entry's ballot.
             self._forget(Position(record.ballot(ZERO), record.seq))
         self._commit = max(self._commit, trailer.commit)
         self._number = trailer.number
@@ -288,7 +289,7 @@ class _LogReading:
         self._is_broken = False
 
     def log(self) -> LostLog | None:
-        """How it ended; not certain if more is known to be chosen than that."""
+        """Return the highest log end found, or None if it is below the known commit index."""
         self._note()
         best = self._best
         return None if best is None or best.last.seq < self._commit else best
@@ -298,7 +299,7 @@ class _LogReading:
             self._best = LostLog(self._end, tuple(self._tail))
 
     def _forget(self, end: Position | None) -> None:
-        """Only where the log ends is known, or not even that."""
+        """Discard the collected entries and set the log end, which is None if unknown."""
         self._end = end
         self._tail.clear()
         self._tail_bytes = 0

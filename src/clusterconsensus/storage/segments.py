@@ -1,23 +1,20 @@
-"""The journal's files: their names, how one is made so that using it later is cheap and safe, and
-how one is read and checked by itself.
+"""Journal segment files: naming, preallocation, reading and verification.
 
-A segment is filled with zeros and synced before it is used, so that a later write into it only
-replaces blocks that exist: syncing it needs no metadata, and a full disk is noticed here, where
-nothing is lost, and not in the middle of a write. Where so much is written at a time that this
-would cost more than it saves, the space is only *reserved*: it is there and reads as zeros all the
-same. A segment is made under a temporary name, synced, renamed, and its directory synced (D8, C-6),
-so a file with a segment's name is always whole.
+A segment is zero-filled and synced before use, so that appends only overwrite existing blocks.
+Their syncs then need no metadata update, and a full disk is detected during allocation instead of
+during an append. If writes are so large that zero-filling costs more than it saves, the space is
+only *reserved*, which also reads as zeros. A segment is created under a temporary name, synced and
+renamed, and its directory is synced (D8, C-6), so a file with a segment's name is always complete.
 
-Making one is work for the disk, so it can be done in slices, between appends.
+Preallocation is I/O-intensive, so it can be done in slices between appends.
 
-Segments of a damaged journal that another one has replaced are *set aside* under another name until
-the member has recovered.
+The segments of a replaced, corrupt journal are *set aside* under another name until the member has
+recovered.
 
-A closed segment never changes, and nobody may read it for a long time. *Scrubbing* reads it again,
-to find damage while there is still a remedy (W8). It is whole if its START is there, every record
-fits to the chain, and the chain ends exactly where the next segment's START goes on; what stands
-behind its last batch is then padding. The header, which only a start needs, is checked too: a
-damaged one would be noticed when it is too late.
+A closed segment never changes and may go unread for a long time. *Scrubbing* rereads it to find
+corruption while repair is still possible (W8). A segment is intact if it has a START, every record
+matches the checksum chain, and the next segment's START continues that chain; bytes after its last
+batch are then padding. The header is checked too, because otherwise only a restart would read it.
 """
 
 from __future__ import annotations
@@ -59,42 +56,42 @@ _TEMPORARY = re.compile(r"journal-\d{8}\.log\.new")
 
 
 def segment_path(directory: str, number: int) -> str:
-    """The path of a segment."""
+    """Return the path of a segment."""
     return f"{directory}/journal-{number:08}.log"
 
 
 def segment_numbers(names: list[str]) -> list[int]:
-    """The numbers of the segments among the names of a directory, ascending."""
+    """Return the segment numbers in a directory listing, in ascending order."""
     return sorted(int(found[1]) for name in names if (found := _NAME.fullmatch(name)))
 
 
 def set_aside_path(directory: str, number: int) -> str:
-    """The path of a segment of a damaged journal, once another one has replaced it."""
+    """Return the path under which a segment of a corrupt journal is kept."""
     return f"{directory}/damaged-{number:08}.log"
 
 
 def set_aside_segments(names: list[str]) -> list[int]:
-    """The numbers of the segments that are set aside, ascending."""
+    """Return the numbers of the segments set aside as corrupt, in ascending order."""
     return sorted(int(found[1]) for name in names if (found := _SET_ASIDE.fullmatch(name)))
 
 
 def unfinished_segments(names: list[str]) -> list[str]:
-    """The names of files that were going to be segments when a crash came."""
+    """Return the names of temporary segment files left by a crash."""
     return [name for name in names if _TEMPORARY.fullmatch(name)]
 
 
 class NewSegment:
-    """A segment that is being made.
+    """A segment file that is being preallocated.
 
     Arguments:
-        number: Of the segment.
-        size_bytes: Of the file, header included.
-        content: What stands behind the header from the beginning.
-        reserves: Whether the space is only reserved, which is done in one step.
+        number: The segment number.
+        size_bytes: The file size, including the header.
+        content: The initial bytes after the header.
+        reserves: Reserve the space in one step instead of writing zeros.
 
     Raises:
-        DiskFullError: from every step; the unfinished file is gone again.
-        StoragePoisonedError: from every step; a write or a sync failed.
+        DiskFullError: a step ran out of space. The temporary file is removed.
+        StoragePoisonedError: a write or sync failed in a step.
     """
 
     def __init__(
@@ -120,7 +117,7 @@ class NewSegment:
         self.size_bytes = size_bytes
 
     def advance(self, slice_bytes: int | None = None) -> bool:
-        """Do some of the work, by default all of it; True when the segment can be used."""
+        """Preallocate ``slice_bytes`` more (default: all). Return whether the segment is ready."""
         try:
             return self._advance(slice_bytes)
         except OSError as error:
@@ -128,10 +125,10 @@ class NewSegment:
             short = shortage(error, self._full(f"failed: {error}"))
             if short is not None:
                 raise short from error
-            raise StoragePoisonedError(f"{self._path}: cannot be made: {error}") from error
+            raise StoragePoisonedError(f"{self._path}: cannot be created: {error}") from error
 
     def _full(self, detail: str) -> str:
-        return f"{self._path}: making a journal segment of {self.size_bytes} bytes {detail}"
+        return f"{self._path}: creating a journal segment of {self.size_bytes} bytes {detail}"
 
     def _advance(self, slice_bytes: int | None) -> bool:
         files, temporary = self._files, f"{self._path}.new"
@@ -166,7 +163,7 @@ class NewSegment:
         return True
 
     def abandon(self) -> None:
-        """Give up: remove what there is. A leftover is harmless; the next start removes it."""
+        """Close and remove the temporary file. If that fails, the next startup removes it."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -175,10 +172,10 @@ class NewSegment:
 
 
 class RecordReader:
-    """Reads the records of one file through a buffer of bounded size.
+    """A reader of one segment's records, with a bounded buffer.
 
     Arguments:
-        end: Where reading must stop, in bytes.
+        end: The byte offset at which reading must stop.
         ahead_bytes: How much to read at a time.
     """
 
@@ -196,7 +193,7 @@ class RecordReader:
         self._data: Data = b""
 
     def record(self, offset: int) -> Record | None:
-        """The record at an offset, or None if no whole and valid one is there."""
+        """Return the record at ``offset``, or None if it is incomplete or invalid."""
         need = 1
         while True:
             at = offset - self._base
@@ -220,7 +217,7 @@ _START_AHEAD_BYTES = 1024
 
 
 class Segment(msgspec.Struct):
-    """What the scan learnt of one file. ``used_bytes`` is the offset behind its last batch."""
+    """The scan results for one segment. ``used_bytes`` is the offset after its last batch."""
 
     number: int
     path: str
@@ -237,19 +234,19 @@ def open_segment(files: Files, path: str, number: int, disk_id: str | None) -> t
     """Check a segment's header.
 
     Arguments:
-        disk_id: Whose it must be; None to take whatever the header says.
+        disk_id: The expected disk id, or None to accept any.
 
     Returns:
-        The segment, of which nothing is read yet, and whose it is.
+        The segment, not yet scanned, and its disk id.
 
     Raises:
-        DamagedError: the header is damaged, or of another segment.
-        WrongDirectoryError: it belongs to another disk, or has another format version.
-        OSError: it cannot be read.
+        DamagedError: the header is corrupt or belongs to another segment.
+        WrongDirectoryError: the segment has another disk id or format version.
+        OSError: the file cannot be read.
     """
     header = decode_header(files.read(path, 0, HEADER_BYTES))
     if header is None:
-        raise DamagedError(f"{path}: the header, at offset 0, is damaged")
+        raise DamagedError(f"{path}: the header, at offset 0, is corrupt")
     if header.version != FORMAT_VERSION:
         raise WrongDirectoryError(
             f"{path}: has format version {header.version}; this program reads version "
@@ -271,16 +268,16 @@ def open_segment(files: Files, path: str, number: int, disk_id: str | None) -> t
 
 
 def last_anchor(files: Files, directory: str, numbers: list[int], disk_id: str | None) -> int:
-    """At which place among the segments the journal begins: at the last ANCHOR, or the first."""
-    for place in range(len(numbers) - 1, 0, -1):
-        start = read_start(files, segment_path(directory, numbers[place]), numbers[place], disk_id)
+    """Return the index in ``numbers`` of the last segment marked ANCHOR, or 0 if none is."""
+    for index in range(len(numbers) - 1, 0, -1):
+        start = read_start(files, segment_path(directory, numbers[index]), numbers[index], disk_id)
         if start is not None and start.anchor:
-            return place
+            return index
     return 0
 
 
 def read_start(files: Files, path: str, number: int, disk_id: str | None) -> Start | None:
-    """What a segment's START tells, None if there is none that can be read."""
+    """Return a segment's START record, or None if it is missing or unreadable."""
     try:
         if disk_id is None:
             header = decode_header(files.read(path, 0, HEADER_BYTES))
@@ -289,16 +286,17 @@ def read_start(files: Files, path: str, number: int, disk_id: str | None) -> Sta
         reader = RecordReader(files, path, seed, files.size(path), _START_AHEAD_BYTES)
         record = reader.record(HEADER_BYTES)
     except OSError:
-        return None  # whoever reads on will tell
+        return None  # a full read of the segment reports the error
     return record.start() if record is not None and record.kind == RecordKind.START else None
 
 
 def scrub(files: Files, directory: str, disk_id: str, number: int, max_bytes: int) -> Iterator[int]:
-    """Check a closed segment, of which the next one is in use; yields how many bytes each step has
-    read, about ``max_bytes``.
+    """Verify a closed segment in steps of about ``max_bytes``, yielding each step's size.
+
+    The following segment must be in use.
 
     Raises:
-        DamagedError: naming file, offset and sequences; also if it is not there.
+        DamagedError: the segment is corrupt or missing.
     """
     path, next_path = segment_path(directory, number), segment_path(directory, number + 1)
     last_seq = 0
@@ -310,7 +308,7 @@ def scrub(files: Files, directory: str, disk_id: str, number: int, max_bytes: in
         following = read_start(files, next_path, number + 1, disk_id)
         start: Start | None = None
         batch = chain = records = 0
-        offset = whole = reported = HEADER_BYTES
+        offset = valid_end = reported = HEADER_BYTES
         while (record := reader.record(offset)) is not None:
             if record.kind == RecordKind.START:
                 start = record.start()
@@ -320,7 +318,7 @@ def scrub(files: Files, directory: str, disk_id: str, number: int, max_bytes: in
                 if (trailer.number, trailer.chain, trailer.records) != (batch + 1, chain, records):
                     break
                 batch += 1
-                records, whole, last_seq = 0, record.end, record.seq
+                records, valid_end, last_seq = 0, record.end, record.seq
             else:
                 records += 1
             chain = link(chain, record.crc)
@@ -329,15 +327,15 @@ def scrub(files: Files, directory: str, disk_id: str, number: int, max_bytes: in
                 yield offset - reported
                 reported = offset
     except (OSError, StorageError) as error:
-        raise DamagedError(f"{path}: cannot be read behind sequence {last_seq}: {error}") from error
+        raise DamagedError(f"{path}: cannot be read after sequence {last_seq}: {error}") from error
     why = ""
-    if start is None or whole != offset:
-        why = "it was read again"
+    if start is None or valid_end != offset:
+        why = "detected by scrubbing"
     elif following is None or (following.number, following.chain) != (batch, chain):
         why = f"{next_path} does not continue from it"
     if why:
         raise DamagedError(
-            f"{path}: no valid batch at offset {whole}, where what follows sequence {last_seq} had "
-            f"been durable: {why}"
+            f"{path}: corrupt journal: no valid batch at offset {valid_end}, after sequence "
+            f"{last_seq}: {why}"
         )
     yield offset - reported

@@ -1,29 +1,28 @@
-"""The bytes of a snapshot file: the same on disk, on the wire and as a backup.
+"""The snapshot file format, used on disk, on the wire and for backups.
 
-A file is a head and pieces behind it, without gaps ::
+A file is a header followed by contiguous chunks ::
 
     magic   8 bytes
     version u32
-    length  u32     of the head
-    crc     u32     of the four bytes each of version and length, and of the head
-    head            MessagePack: ``SnapshotHead``
+    length  u32     of the header
+    crc     u32     of version, length and the header
+    header          MessagePack: ``SnapshotHead``
 
-    kind    u8      SESSION, STATE, ENTRY or END; with MORE, the next piece goes on with the item
+    kind    u8      SESSION, STATE, ENTRY or END; with MORE, the item continues in the next chunk
     length  u32     of the content
-    crc     u32     of kind, length and content, continued from the crc of the piece before
+    crc     u32     of kind, length and content, continued from the previous chunk's crc
     content
 
-Nothing in it depends on the disk it stands on, and little on who wrote it: the state is cut into
-pieces of one size, however its owner handed it out.
+The bytes do not depend on the disk, and hardly on the writer: the state is split into fixed-size
+chunks, regardless of how the state machine produced it.
 
-The crc of a piece continues that of the piece before it, beginning with the head's, so a piece that
-is lost, repeated, swapped or from another file does not fit. END holds the counts and the size of
-the whole file; a file that ends without it, or goes on behind it, is damaged. ``SnapshotId`` holds
-one more checksum, of all bytes.
+The CRCs are chained, starting with the header's, so a lost, repeated, swapped or foreign chunk is
+detected. END holds the item counts and the file size; a file that lacks it or has unexpected data
+after it is corrupt. ``SnapshotId`` holds an additional checksum of all bytes.
 
-Sessions come first, then the state, then entries, which only backups have (``backup``): the log
-behind the snapshot's position. Reading and writing take the memory of one piece, or of one session
-or entry, however large the file is.
+Sessions come first, then the state, then, only in backups, the log entries after the snapshot
+(``backup``). Reading and writing need memory for one chunk, session or entry, regardless of the
+file size.
 """
 
 from __future__ import annotations
@@ -44,28 +43,28 @@ from clusterconsensus.storage.files import Files
 
 FORMAT_VERSION = 1
 PIECE_BYTES = 256 * 1024
-"""Content is cut into pieces of this size."""
+"""The size of the chunks that a writer produces."""
 LARGEST_PIECE_BYTES = 1024 * 1024
-"""A reader refuses larger ones."""
+"""The largest chunk that a reader accepts."""
 LARGEST_HEAD_BYTES = 4 * 1024 * 1024
 MAGIC = b"CCSNAP\r\n"
 READ_BYTES = 1024 * 1024
 """How much is read at a time."""
 
 MORE = 0x80
-"""In the kind of a piece: the item goes on in the next piece."""
+"""A flag in a chunk's kind: the item continues in the next chunk."""
 
 _PREAMBLE = struct.Struct("<8sIII")
 _CHECKED = struct.Struct("<II")
-_PIECE = struct.Struct("<BII")
-_PIECE_CHECKED = struct.Struct("<BI")
+_CHUNK = struct.Struct("<BII")
+_CHUNK_CHECKED = struct.Struct("<BI")
 _END = struct.Struct("<QQQQ")
 
 Data: TypeAlias = bytes | bytearray | memoryview
 
 
 class SnapshotRecordKind(IntEnum):
-    """What a piece holds. They stand in this order."""
+    """The type of a snapshot chunk. Chunks appear in this order."""
 
     SESSION = 1
     STATE = 2
@@ -77,15 +76,15 @@ _KINDS = frozenset(int(kind) for kind in SnapshotRecordKind)
 
 
 class SnapshotHead(msgspec.Struct, frozen=True, kw_only=True):
-    """What a reader must know before it reads the rest.
+    """The metadata at the start of a snapshot file.
 
     Arguments:
         cluster: The name of the cluster.
-        cluster_id: Its id; empty for a member that belongs to none.
-        member_id: Who wrote the file.
-        position: The last entry that is in the snapshot, with the ballot of that very entry.
+        cluster_id: The cluster's id, or "" if the member has not joined one.
+        member_id: The member that wrote the file.
+        position: The sequence and ballot of the last entry that the snapshot covers.
         configuration_seq: The sequence of the newest configuration at or before it.
-        configuration: That configuration, without the state that the cluster began with.
+        configuration: That configuration, without the cluster's initial state.
         time: The replicated time at ``position``, in seconds since the Unix epoch.
         checksum: The rolling checksum at ``position`` (R9).
         level: The cluster's feature level.
@@ -106,7 +105,7 @@ class SnapshotHead(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Totals(msgspec.Struct):
-    """How much a file holds of each kind; ``size_bytes`` is that of the file."""
+    """The session count, state size, entry count and total size of a snapshot file."""
 
     sessions: int = 0
     state_bytes: int = 0
@@ -129,12 +128,12 @@ def encode(
     state: Iterable[Data] | Data,
     entries: Iterable[Entry] = (),
 ) -> Iterator[bytes]:
-    """The bytes of a file, in parts of at most ``PIECE_BYTES`` and a little.
+    """Yield the bytes of a snapshot file, in parts of at most ``PIECE_BYTES`` plus framing.
 
     Arguments:
-        sessions: One item for each session; None of them is looked into.
-        state: The state, as bytes or in pieces of any size.
-        entries: For a backup: the log behind ``head.position``.
+        sessions: One opaque item per session.
+        state: The state, as bytes or as chunks of any size.
+        entries: For a backup, the log entries after ``head.position``.
     """
     kept = msgspec.structs.replace(head.configuration, initial=None)
     fields = msgspec.structs.asdict(head) | {"configuration": kept}
@@ -142,9 +141,12 @@ def encode(
         del fields["tokens"]  # the same bytes as versions without the field write
     content = _encode_head(fields)
     if len(content) > LARGEST_HEAD_BYTES:
-        raise SnapshotError(f"the head of a snapshot would have {len(content)} bytes")
+        raise SnapshotError(
+            f"the snapshot header is too large: {len(content)} bytes; the limit is "
+            f"{LARGEST_HEAD_BYTES}"
+        )
     crc = crc32(content, crc32(_CHECKED.pack(FORMAT_VERSION, len(content))))
-    writer = _Pieces(crc)
+    writer = _ChunkWriter(crc)
     totals = Totals()
     first = _PREAMBLE.pack(MAGIC, FORMAT_VERSION, len(content), crc) + content
     totals.size_bytes = len(first)
@@ -152,20 +154,20 @@ def encode(
     for part in writer.all(sessions, state, entries, totals):
         totals.size_bytes += len(part)
         yield part
-    totals.size_bytes += _PIECE.size + _END.size
-    yield writer.piece(SnapshotRecordKind.END, _END.pack(*msgspec.structs.astuple(totals)))
+    totals.size_bytes += _CHUNK.size + _END.size
+    yield writer.chunk(SnapshotRecordKind.END, _END.pack(*msgspec.structs.astuple(totals)))
 
 
-class _Pieces:
-    """Frames pieces, each checksum continuing the one before."""
+class _ChunkWriter:
+    """A writer that frames chunks and chains their checksums."""
 
     def __init__(self, crc: int) -> None:
         self._crc = crc
 
-    def piece(self, kind: int, content: Data) -> bytes:
-        head = _PIECE_CHECKED.pack(kind, len(content))
+    def chunk(self, kind: int, content: Data) -> bytes:
+        head = _CHUNK_CHECKED.pack(kind, len(content))
         self._crc = crc32(content, crc32(head, self._crc))
-        return b"".join((_PIECE.pack(kind, len(content), self._crc), content))
+        return b"".join((_CHUNK.pack(kind, len(content), self._crc), content))
 
     def all(
         self,
@@ -179,7 +181,7 @@ class _Pieces:
             yield from self._item(SnapshotRecordKind.SESSION, session)
         for content in _resized((state,) if isinstance(state, Data) else state):
             totals.state_bytes += len(content)
-            yield self.piece(SnapshotRecordKind.STATE, content)
+            yield self.chunk(SnapshotRecordKind.STATE, content)
         for entry in entries:
             totals.entries += 1
             yield from self._item(SnapshotRecordKind.ENTRY, _encode_entry(entry))
@@ -188,29 +190,29 @@ class _Pieces:
         view = memoryview(item).cast("B")
         last = max(0, len(view) - 1) // PIECE_BYTES * PIECE_BYTES
         for start in range(0, last, PIECE_BYTES):
-            yield self.piece(kind | MORE, view[start : start + PIECE_BYTES])
-        yield self.piece(kind, view[last:])
+            yield self.chunk(kind | MORE, view[start : start + PIECE_BYTES])
+        yield self.chunk(kind, view[last:])
 
 
 def _resized(parts: Iterable[Data]) -> Iterator[Data]:
-    """The same bytes in parts of ``PIECE_BYTES``, the last one smaller."""
-    waiting = bytearray()
+    """Regroup bytes into chunks of ``PIECE_BYTES``. The last chunk may be smaller."""
+    pending = bytearray()
     for part in parts:
         view = memoryview(part).cast("B")
         start = 0
-        if waiting:
-            start = min(len(view), PIECE_BYTES - len(waiting))
-            waiting += view[:start]
-            if len(waiting) < PIECE_BYTES:
+        if pending:
+            start = min(len(view), PIECE_BYTES - len(pending))
+            pending += view[:start]
+            if len(pending) < PIECE_BYTES:
                 continue
-            yield bytes(waiting)
-            waiting.clear()
+            yield bytes(pending)
+            pending.clear()
         while len(view) - start >= PIECE_BYTES:
             yield view[start : start + PIECE_BYTES]
             start += PIECE_BYTES
-        waiting += view[start:]
-    if waiting:
-        yield bytes(waiting)
+        pending += view[start:]
+    if pending:
+        yield bytes(pending)
 
 
 def etcdctl_padding(size_bytes: int) -> bytes:
@@ -225,18 +227,18 @@ def etcdctl_padding(size_bytes: int) -> bytes:
 
 
 class SnapshotFile:
-    """Reads a file from its beginning to its end, once, and checks everything on the way.
+    """A single-pass reader that verifies a snapshot file as it reads.
 
-    ``head`` is there at once. ``size_bytes`` and ``crc`` count what was read so far: after the last
-    item they are those of the whole file.
+    ``head`` is available immediately. ``size_bytes`` and ``crc`` cover the bytes read so far, and
+    so the entire file after the last item.
 
     Arguments:
         ahead_bytes: How much to read at a time.
 
     Raises:
-        DamagedError: naming the file and the offset; also where the disk does not give it back.
-        WrongDirectoryError: a format version of the future.
-        OSError: there is no such file, or it may not be read; from every step.
+        DamagedError: the file is corrupt or the disk failed to read it.
+        WrongDirectoryError: the file has a newer format version.
+        OSError: the file is missing or access is denied. Any read can raise this.
     """
 
     def __init__(self, files: Files, path: str, ahead_bytes: int = READ_BYTES) -> None:
@@ -248,50 +250,53 @@ class SnapshotFile:
         self._chain = 0
         self.crc = 0
         self.size_bytes = 0
-        """Also the offset of what is read next."""
+        """The number of bytes consumed, which is also the offset of the next read."""
         self.totals = Totals()
         self.head = self._read_head()
 
     def items(self) -> Iterator[tuple[SnapshotRecordKind, bytes]]:
-        """Every session and entry as a whole, and the state in pieces, in their order."""
-        before = SnapshotRecordKind.SESSION
+        """Yield each session, state chunk and entry with its kind, in file order."""
+        previous_kind = SnapshotRecordKind.SESSION
         parts: list[bytes] = []
         while True:
             offset = self.size_bytes
-            head = self._take(_PIECE.size, "ends in the middle of a piece")
-            kind, length, crc = _PIECE.unpack(head)
+            head = self._take(_CHUNK.size, "the file ends in the middle of a chunk")
+            kind, length, crc = _CHUNK.unpack(head)
             bare = kind & ~MORE
             if bare not in _KINDS or length > LARGEST_PIECE_BYTES:
-                raise self._damaged(offset, "no piece begins")
-            content = self._take(length, "ends in the middle of a piece")
-            chain = crc32(content, crc32(_PIECE_CHECKED.pack(kind, length), self._chain))
+                raise self._damaged(offset, "invalid chunk header")
+            content = self._take(length, "the file ends in the middle of a chunk")
+            chain = crc32(content, crc32(_CHUNK_CHECKED.pack(kind, length), self._chain))
             if chain != crc:
-                raise self._damaged(offset, "a piece does not fit its checksum")
+                raise self._damaged(offset, "chunk checksum mismatch")
             self._chain = chain
-            if bare < before or (parts and bare != before):
-                raise self._damaged(offset, "a piece stands where it does not belong")
-            before = SnapshotRecordKind(bare)
-            if kind & MORE and before in (SnapshotRecordKind.SESSION, SnapshotRecordKind.ENTRY):
+            if bare < previous_kind or (parts and bare != previous_kind):
+                raise self._damaged(offset, "a chunk is out of order")
+            previous_kind = SnapshotRecordKind(bare)
+            if kind & MORE and previous_kind in (
+                SnapshotRecordKind.SESSION,
+                SnapshotRecordKind.ENTRY,
+            ):
                 parts.append(content)
                 continue
             if kind & MORE:
-                raise self._damaged(offset, "a piece stands where it does not belong")
-            if before == SnapshotRecordKind.END:
+                raise self._damaged(offset, "a chunk has an invalid continuation flag")
+            if previous_kind == SnapshotRecordKind.END:
                 self._end(offset, content)
                 return
             if parts:
                 content = b"".join((*parts, content))
                 parts.clear()
-            if before == SnapshotRecordKind.SESSION:
+            if previous_kind == SnapshotRecordKind.SESSION:
                 self.totals.sessions += 1
-            elif before == SnapshotRecordKind.STATE:
+            elif previous_kind == SnapshotRecordKind.STATE:
                 self.totals.state_bytes += len(content)
             else:
                 self.totals.entries += 1
-            yield before, content
+            yield previous_kind, content
 
     def check(self) -> Iterator[int]:
-        """Read all the rest, giving nothing but the number of bytes after each item."""
+        """Verify the rest of the file, yielding the number of bytes read for each item."""
         done = self.size_bytes
         yield done
         for _ in self.items():
@@ -303,22 +308,24 @@ class SnapshotFile:
         """Decode an ENTRY item that was just read.
 
         Raises:
-            DamagedError: it is no entry, or was damaged before the file was written.
+            DamagedError: the entry cannot be decoded, or was corrupt before the file was written.
         """
         try:
             entry = _decode_entry(content)
         except (msgspec.MsgspecError, RecursionError) as error:
-            raise self._damaged(self.size_bytes, f"no entry stands before it: {error}") from error
+            raise self._damaged(
+                self.size_bytes, f"the preceding entry cannot be decoded: {error}"
+            ) from error
         if not entry.intact():
-            raise self._damaged(self.size_bytes, f"entry {entry.seq} before it is damaged")
+            raise self._damaged(self.size_bytes, f"entry {entry.seq} is corrupt")
         return entry
 
     def _end(self, offset: int, content: bytes) -> None:
         self.totals.size_bytes = self.size_bytes
         if content != _END.pack(*msgspec.structs.astuple(self.totals)):
-            raise self._damaged(offset, "the end tells of other content")
+            raise self._damaged(offset, "the totals in the end marker do not match the content")
         if self._more() and not self._has_etcdctl_trailer():
-            raise self._damaged(self.size_bytes, "bytes stand behind the end")
+            raise self._damaged(self.size_bytes, "unexpected data after the end marker")
 
     def _has_etcdctl_trailer(self) -> bool:
         """Return whether the rest of the file is exactly the trailer of ``etcdctl_padding``."""
@@ -332,15 +339,15 @@ class SnapshotFile:
         return trailer == padding + digest.digest()
 
     def _read_head(self) -> SnapshotHead:
-        fixed = self._take(_PREAMBLE.size, "is no snapshot: it is too short")
+        fixed = self._take(_PREAMBLE.size, "is not a snapshot: it is too short")
         magic, version, length, crc = _PREAMBLE.unpack(fixed)
         if magic != MAGIC:
-            raise DamagedError(f"{self._path}: is no snapshot: it begins with other bytes")
+            raise DamagedError(f"{self._path}: is not a snapshot: wrong magic number")
         if length > LARGEST_HEAD_BYTES:
-            raise self._damaged(0, "the head is damaged")
-        content = self._take(length, "ends in the middle of its head")
+            raise self._damaged(0, "the header is corrupt")
+        content = self._take(length, "the file ends in the middle of its header")
         if crc32(content, crc32(_CHECKED.pack(version, length))) != crc:
-            raise self._damaged(0, "the head does not fit its checksum")
+            raise self._damaged(0, "header checksum mismatch")
         if version != FORMAT_VERSION:
             raise WrongDirectoryError(
                 f"{self._path}: has format version {version}; this program reads version "
@@ -350,13 +357,13 @@ class SnapshotFile:
         try:
             head = _decode_head(content)
         except (msgspec.MsgspecError, RecursionError) as error:
-            raise self._damaged(0, f"the head is damaged: {error}") from error
+            raise self._damaged(0, f"the header is corrupt: {error}") from error
         if head.position.seq < 0 or not 0 <= head.configuration_seq <= head.position.seq:
-            raise self._damaged(0, "the head contradicts itself")
+            raise self._damaged(0, "the header has inconsistent sequences")
         return head
 
     def _take(self, count: int, problem: str) -> bytes:
-        """The next bytes, counted."""
+        """Consume ``count`` bytes. Raise ``DamagedError`` with ``problem`` if the file ends."""
         if len(self._data) - self._at < count:
             start = self.size_bytes
             self._data = self._read(start, max(count, self._ahead_bytes))
@@ -387,15 +394,15 @@ class SnapshotFile:
 def examine(
     files: Files, path: str, did: Callable[[int], None] | None = None
 ) -> tuple[SnapshotId, SnapshotHead, Totals]:
-    """Read and check a whole file.
+    """Verify a snapshot file and return its id, header and totals.
 
     Arguments:
-        did: Is told how many bytes were read, again and again.
+        did: A progress callback, called with the number of bytes read in each step.
 
     Raises:
-        DamagedError: naming the file and the offset.
-        WrongDirectoryError: a format version of the future.
-        OSError: there is no such file, or it may not be read.
+        DamagedError: the file is corrupt.
+        WrongDirectoryError: the file has a newer format version.
+        OSError: the file is missing or access is denied.
     """
     file = SnapshotFile(files, path)
     for size in file.check():
@@ -406,7 +413,7 @@ def examine(
 
 
 class StateReader:
-    """A snapshot's state, read as it is asked for. Given to ``State.install``."""
+    """A file-like reader that streams a snapshot's state to ``State.install``."""
 
     def __init__(
         self, path: str, first: bytes | None, items: Iterator[tuple[SnapshotRecordKind, bytes]]
@@ -417,10 +424,10 @@ class StateReader:
         self._ended = first is None
 
     def read(self, size: int = -1, /) -> bytes:
-        """See ``Readable``.
+        """Read up to ``size`` bytes of the state, or all remaining bytes if it is negative.
 
         Raises:
-            DamagedError: the file is damaged; names file and offset.
+            DamagedError: the file is corrupt.
             SnapshotError: the file was removed meanwhile.
         """
         parts: list[memoryview] = []
@@ -445,7 +452,7 @@ class StateReader:
 
 
 def load_file(files: Files, path: str) -> tuple[SnapshotHead, list[bytes], StateReader]:
-    """As ``SnapshotStore.load``, from any file, which was checked before."""
+    """Return the header, sessions and state reader of an already verified snapshot file."""
     file = SnapshotFile(files, path)
     items = file.items()
     sessions: list[bytes] = []

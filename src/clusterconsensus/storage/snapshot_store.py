@@ -1,18 +1,18 @@
-"""A member's snapshot files: written, received, checked, read, and kept or removed.
+"""Writing, receiving, verifying, reading and removing a member's snapshot files.
 
-``snapshot-<sequence>.snap`` is whole, always: it is made under another name, synced, read back and
-checked, renamed, and its directory synced (D7, C-6). What a crash leaves behind under another name
-is removed by the next opening. A file that is damaged later is never believed: it is renamed
-``damaged-<sequence>.snap``, and the one before it serves, with the log behind it.
+``snapshot-<sequence>.snap`` is always complete: it is written under a temporary name, synced,
+verified and renamed, and its directory is synced (D7, C-6). ``open`` removes temporary files left
+by a crash. A file that later becomes corrupt is renamed to ``damaged-<sequence>.snap``, and the
+previous snapshot is used with the log after it.
 
-Nothing here poisons anything. A snapshot that cannot be written is a snapshot that does not exist;
-the log still has everything, so the error says why and the files are as before.
+Failures here do not poison storage. If a snapshot cannot be written, the log still has all entries,
+so an error is raised and the files stay unchanged.
 
-Whoever writes a snapshot runs code of somebody else, the state's, on a worker thread: whatever that
-raises gets one name, and the pace is kept low enough for the event loop to have the interpreter.
+Writing a snapshot runs the state machine's code on a worker thread. Its exceptions are wrapped in
+``SnapshotError``, and the work is throttled so that the event loop gets the GIL.
 
-Threads: one thread may write a snapshot while another one receives one; any may read meanwhile.
-Everything blocks, so it belongs on worker threads.
+Threads: one thread may write a snapshot while another receives one, and any thread may read. All
+calls block and should run on worker threads.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ logger = logging.getLogger("clusterconsensus.storage")
 
 MAX_SNAPSHOT_BYTES = 1 << 40
 PACE_BYTES = 32 * 1024
-"""After so much work whoever writes is asked to pause."""
+"""The number of bytes processed between pauses while writing a snapshot."""
 
 _NAME = re.compile(r"snapshot-(\d{20})\.snap")
 _DAMAGED = re.compile(r"damaged-\d{20}\.snap")
@@ -56,29 +56,29 @@ _TEMPORARY = re.compile(r"snapshot-\d{20}\.(?:snap|received)\.new")
 
 
 def snapshot_path(directory: str, seq: int) -> str:
-    """The path of the snapshot that covers everything up to a sequence."""
+    """Return the path of the snapshot that covers the log up to ``seq``."""
     return f"{directory}/snapshot-{seq:020}.snap"
 
 
 def snapshot_seq(path: str) -> int:
-    """Up to where a snapshot covers everything, by its name."""
+    """Return the sequence in a snapshot's file name."""
     found = _NAME.fullmatch(path.rpartition("/")[2])
     assert found is not None
     return int(found[1])
 
 
 def snapshot_names(names: Iterable[str]) -> list[str]:
-    """Those names of a directory that are snapshots, the newest first."""
+    """Return the snapshot file names in a directory listing, newest first."""
     return sorted((name for name in names if _NAME.fullmatch(name)), reverse=True)
 
 
 def is_unfinished(name: str) -> bool:
-    """Whether a file was going to be a snapshot when a crash came."""
+    """Return whether ``name`` is that of a temporary snapshot file."""
     return _TEMPORARY.fullmatch(name) is not None
 
 
 def is_set_aside(name: str) -> bool:
-    """Whether a file was a snapshot until it was found damaged."""
+    """Return whether ``name`` is that of a snapshot set aside as corrupt."""
     return _DAMAGED.fullmatch(name) is not None
 
 
@@ -88,25 +88,29 @@ def damaged_path(path: str) -> str:
 
 
 def checked(files: Files, path: str) -> SnapshotId:
-    """The id of the file with this name, which is read as a whole."""
+    """Verify a snapshot file, check that it matches its name, and return its id."""
     found, _, totals = examine(files, path)
     if totals.entries or snapshot_path("", found.seq) != f"/{path.rpartition('/')[2]}":
-        raise DamagedError(f"{path}: at offset 0: is another file than its name says: {found}")
+        raise DamagedError(
+            f"{path}: at offset 0: the content does not match the file name: {found}"
+        )
     return found
 
 
 def same(path: str, found: SnapshotId, expected: SnapshotId) -> None:
-    """Check that a file is the one that was meant.
+    """Check that a snapshot file has the expected id.
 
     Raises:
-        DamagedError: it is not.
+        DamagedError: the ids differ.
     """
     if found != expected:
-        raise DamagedError(f"{path}: at offset 0: is {found} and no longer {expected}")
+        raise DamagedError(
+            f"{path}: at offset 0: the file has changed: found {found}, expected {expected}"
+        )
 
 
 class Pacer:
-    """Lets the caller wait after each ``PACE_BYTES`` of work."""
+    """A throttle that calls ``pause`` after every ``PACE_BYTES`` of work."""
 
     def __init__(self, pause: Callable[[float], None] | None) -> None:
         self._pause = pause
@@ -123,7 +127,7 @@ class Pacer:
 
 
 def given(what: str, parts: Iterable[Data], pacer: Pacer) -> Iterator[Data]:
-    """What an iterable of somebody else's gives; whatever it raises has one name."""
+    """Yield the chunks of a caller's iterable, throttled. Wrap its errors in ``SnapshotError``."""
     try:
         iterator = iter(parts)
     except Exception as error:
@@ -138,7 +142,7 @@ def given(what: str, parts: Iterable[Data], pacer: Pacer) -> Iterator[Data]:
         except Exception as error:
             raise SnapshotError(f"{what} raised {type(error).__name__}: {error}") from error
         if not isinstance(part, Data):
-            raise SnapshotError(f"{what} gave a {type(part).__name__} where bytes belong")
+            raise SnapshotError(f"{what} must yield bytes, got {type(part).__name__}")
         pacer.did(len(part))
         yield part
 
@@ -156,8 +160,8 @@ class SnapshotStore:
 
     Arguments:
         files: The file system.
-        directory: The member's own, which the caller holds.
-        max_snapshot_bytes: A snapshot that a master sends may be this large.
+        directory: The member's data directory. The caller must hold its lock.
+        max_snapshot_bytes: The maximum size of a snapshot received from the master.
     """
 
     def __init__(
@@ -170,23 +174,23 @@ class SnapshotStore:
         self._ids: tuple[SnapshotId, ...] = ()
         self._incoming: Incoming | None = None
         self.damaged: list[str] = []
-        """What ``open`` found damaged: file and offset."""
+        """Descriptions of the corrupt snapshots that ``open`` found."""
 
     @property
     def ids(self) -> tuple[SnapshotId, ...]:
-        """The snapshots there are, all whole when they were last read; the newest first."""
+        """The ids of the stored snapshots, newest first. All were valid when last read."""
         return self._ids
 
     def open(self) -> list[SnapshotId]:
-        """Remove what a crash left, and read and check every snapshot.
+        """Remove temporary files left by a crash, and verify every snapshot.
 
-        A damaged one is told in ``damaged`` and renamed.
+        Corrupt snapshots are renamed and listed in ``damaged``.
 
         Returns:
-            The whole ones, the newest first.
+            The ids of the valid snapshots, newest first.
 
         Raises:
-            WrongDirectoryError: a snapshot of a future format version.
+            WrongDirectoryError: a snapshot has a newer format version.
             StorageError: the directory cannot be read or changed.
         """
         files, directory = self._files, self._directory
@@ -197,8 +201,8 @@ class SnapshotStore:
             leftovers = [name for name in names if is_unfinished(name)]
             for name in leftovers:
                 files.remove(f"{directory}/{name}")
-            held = snapshot_names(names)
-            for name in held:
+            stored = snapshot_names(names)
+            for name in stored:
                 path = f"{directory}/{name}"
                 try:
                     found.append(checked(files, path))
@@ -206,7 +210,7 @@ class SnapshotStore:
                     logger.warning("%s; the snapshot is not used", error)
                     self.damaged.append(str(error))
                     files.rename(path, damaged_path(path))
-            if held or leftovers:
+            if stored or leftovers:
                 # A crash may have come between a rename and the sync of the directory.
                 files.sync_directory(directory)
         except OSError as error:
@@ -223,18 +227,17 @@ class SnapshotStore:
         state: Iterable[Data] | Data,
         pause: Callable[[float], None] | None = None,
     ) -> SnapshotId:
-        """Write a snapshot. Returns when it is durable and was read back.
+        """Write a snapshot and return its id once it is durable and verified.
 
         Arguments:
             sessions: One item for each session.
-            state: The state as bytes, or in pieces of any size.
-            pause: Called again and again with the seconds of processor time that were used since it
-                was last called, so that the caller can wait a while. What it raises ends the
-                writing and is raised here.
+            state: The state, as bytes or as chunks of any size.
+            pause: Called regularly with the CPU seconds used since the previous call; it may sleep
+                to throttle the write. An exception from it aborts the write and propagates.
 
         Raises:
-            SnapshotError: it is not newer than the newest one (S5), or cannot be written, or one of
-                the iterables raised. There is no new file.
+            SnapshotError: the snapshot is not newer than the newest one (S5), the write failed, or
+                an iterable raised. No file is left.
             DiskFullError: no space. There is no new file.
         """
         path = snapshot_path(self._directory, head.position.seq)
@@ -246,7 +249,7 @@ class SnapshotStore:
             given("the sessions", sessions, pacer),
             state if isinstance(state, Data) else given("the state's snapshot", state, pacer),
         )
-        with self._tidying(path, temporary):
+        with self._cleanup_on_error(path, temporary):
             with contextlib.closing(LargeFile(self._files, temporary)) as file:
                 for part in parts:
                     file.append(part)
@@ -254,33 +257,37 @@ class SnapshotStore:
                 file.sync()
             found, back, _ = examine(self._files, temporary, pacer.did)
             if back.position != head.position or found.size_bytes != file.size_bytes:
-                raise SnapshotError(f"{temporary}: reads back other than it was written")
+                raise SnapshotError(
+                    f"{temporary}: verification failed: the data read back differs from the "
+                    "data written"
+                )
             self._publish(found, temporary, path)
         return found
 
     def _refuse_older(self, path: str, seq: int) -> None:
         if self._ids and seq <= self._ids[0].seq:
             raise SnapshotError(
-                f"{path}: is not written, because there is one up to {self._ids[0].seq} (S5)"
+                f"{path}: was not written, because a snapshot up to {self._ids[0].seq} already "
+                "exists (S5)"
             )
 
     def _publish(self, found: SnapshotId, temporary: str, path: str) -> None:
-        """Give a file that is durable its name, durably (D7)."""
+        """Durably rename a synced temporary file to its final name, and register it (D7)."""
         with self._lock:
             self._refuse_older(path, found.seq)
             self._files.rename(temporary, path)
             try:
                 self._files.sync_directory(self._directory)
             except OSError:
-                # Whether it is there after a crash is not known. It would do no harm.
+                # The file may reappear after a crash, which is harmless.
                 with contextlib.suppress(OSError):
                     self._files.remove(path)
                 raise
             self._ids = (found, *self._ids)
 
     @contextlib.contextmanager
-    def _tidying(self, path: str, temporary: str) -> Iterator[None]:
-        """Whatever goes wrong within leaves no file and tells what it was."""
+    def _cleanup_on_error(self, path: str, temporary: str) -> Iterator[None]:
+        """On failure, remove the temporary file and translate I/O and verification errors."""
         try:
             yield
         except Exception as error:
@@ -290,24 +297,24 @@ class SnapshotStore:
                 text = f"{path}: the snapshot cannot be written: {error}"
                 raise (shortage(error, text) or SnapshotError(text)) from error
             if isinstance(error, DamagedError | WrongDirectoryError):
-                raise SnapshotError(f"the snapshot is of no use: {error}") from error
+                raise SnapshotError(f"the snapshot failed verification: {error}") from error
             raise
 
     # -- receiving
 
     def receive(self, snapshot: SnapshotId, offset: int, chunk: bytes) -> int:
-        """Keep a piece of a snapshot that a master sends.
+        """Store a chunk of a snapshot sent by the master.
 
-        A piece of another snapshot drops what came before; a piece that is not the next one changes
-        nothing.
+        A chunk of a different snapshot discards the current transfer. An out-of-order chunk is
+        ignored.
 
         Returns:
-            The offset, in bytes, of the piece that is wanted next; the size if none is.
+            The byte offset of the next expected chunk, or the file size if all have arrived.
 
         Raises:
-            SnapshotError: it is larger than ``max_snapshot_bytes`` or than it says, or cannot be
-                written. What was received is dropped.
-            DiskFullError: no space. What was received is dropped.
+            SnapshotError: the snapshot exceeds ``max_snapshot_bytes`` or its declared size, or the
+                write failed. The transfer is discarded.
+            DiskFullError: the disk is full. The transfer is discarded.
         """
         if snapshot in self._ids:
             return snapshot.size_bytes
@@ -321,8 +328,8 @@ class SnapshotStore:
         with self._receiving(path, incoming):
             if offset + len(chunk) > snapshot.size_bytes:
                 raise SnapshotError(
-                    f"{path}: has {snapshot.size_bytes} bytes by its name, but a piece up to "
-                    f"{offset + len(chunk)} was sent"
+                    f"{path}: the declared size is {snapshot.size_bytes} bytes, but a chunk ends "
+                    f"at {offset + len(chunk)}"
                 )
             incoming.append(chunk)
         return incoming.size_bytes
@@ -330,11 +337,11 @@ class SnapshotStore:
     def _begin(self, snapshot: SnapshotId, path: str) -> Incoming:
         if snapshot.size_bytes > self._max_snapshot_bytes:
             raise SnapshotError(
-                f"{path}: {snapshot.size_bytes} bytes are not received: at most "
-                f"{self._max_snapshot_bytes} are"
+                f"{path}: a snapshot of {snapshot.size_bytes} bytes is too large to receive: the "
+                f"limit is {self._max_snapshot_bytes}"
             )
         temporary = f"{path.removesuffix('.snap')}.received.new"
-        with self._tidying(path, temporary):
+        with self._cleanup_on_error(path, temporary):
             free = self._files.free_bytes(self._directory)
             if free < snapshot.size_bytes:
                 raise DiskFullError(
@@ -345,7 +352,7 @@ class SnapshotStore:
 
     @contextlib.contextmanager
     def _receiving(self, path: str, incoming: Incoming) -> Iterator[None]:
-        with self._tidying(path, incoming.path):
+        with self._cleanup_on_error(path, incoming.path):
             try:
                 yield
             except Exception:
@@ -354,38 +361,40 @@ class SnapshotStore:
                 raise
 
     def finish(self, snapshot: SnapshotId) -> SnapshotHead:
-        """All pieces are there: check the file, make it durable and give it its name (D7).
+        """Sync, verify and publish a fully received snapshot (D7), and return its header.
 
-        Finishing once more what is finished changes nothing.
+        The call is idempotent.
 
         Raises:
-            SnapshotError: it is not what was promised, or not newer than the newest one, or pieces
-                are missing, or it cannot be written. What was received is dropped, so that the
-                transfer starts again.
-            DiskFullError: no space. What was received is dropped.
+            SnapshotError: the file is incomplete, does not match its id, is not newer than the
+                newest snapshot, or cannot be written. The transfer is discarded and must restart.
+            DiskFullError: the disk is full. The transfer is discarded.
         """
         if snapshot in self._ids:
             return self.head(snapshot)
         path = snapshot_path(self._directory, snapshot.seq)
         incoming = self._incoming
         if incoming is None or incoming.snapshot != snapshot:
-            raise SnapshotError(f"{path}: nothing was received of it")
+            raise SnapshotError(f"{path}: cannot finish the transfer: nothing was received")
         with self._receiving(path, incoming):
             if incoming.size_bytes != snapshot.size_bytes:
                 raise SnapshotError(
-                    f"{path}: {incoming.size_bytes} of {snapshot.size_bytes} bytes were received"
+                    f"{path}: only {incoming.size_bytes} of {snapshot.size_bytes} bytes were "
+                    "received"
                 )
             incoming.sync()
             found, head, totals = examine(self._files, incoming.path)
             if found != snapshot or totals.entries:
-                raise SnapshotError(f"{path}: what was received is not {snapshot} but {found}")
+                raise SnapshotError(
+                    f"{path}: received the wrong content: expected {snapshot}, got {found}"
+                )
             self._publish(found, incoming.path, path)
         self._incoming = None
         incoming.close()
         return head
 
     def drop_received(self) -> None:
-        """Give up what was received and is not finished, if there is anything."""
+        """Discard the partly received snapshot, if any."""
         incoming, self._incoming = self._incoming, None
         if incoming is not None:
             incoming.close()
@@ -395,18 +404,17 @@ class SnapshotStore:
     # -- reading
 
     def head(self, snapshot: SnapshotId) -> SnapshotHead:
-        """The head of a snapshot.
+        """Return the header of a snapshot.
 
         Raises:
-            DamagedError: it is damaged; names file and offset.
-            SnapshotError: there is no such snapshot, or no longer.
+            DamagedError: the file is corrupt.
+            SnapshotError: the snapshot does not exist.
         """
-        with self._there(snapshot) as path:
+        with self._existing_path(snapshot) as path:
             return SnapshotFile(self._files, path).head
 
     def read_chunk(self, snapshot: SnapshotId, offset: int, max_bytes: int) -> bytes:
-        """A piece of a file, for another member; ``b""`` at its end, or if it is gone or the disk
-        does not give it back."""
+        """Read a chunk to send to another member. Return ``b""`` at the end or if reading fails."""
         if snapshot not in self._ids or offset < 0:
             return b""
         path = snapshot_path(self._directory, snapshot.seq)
@@ -418,28 +426,28 @@ class SnapshotStore:
             return b""
 
     def load(self, snapshot: SnapshotId) -> tuple[SnapshotHead, list[bytes], StateReader]:
-        """Check a whole snapshot, and read its head and its sessions.
+        """Verify a snapshot and open it for installation.
 
         Returns:
-            Head, sessions, and the state, which is read, and checked once more, only as it is asked
-            for.
+            The header, the sessions, and a reader that streams the state and verifies it again.
 
         Raises:
-            DamagedError: it is damaged; names file and offset.
-            SnapshotError: there is no such snapshot, or no longer.
+            DamagedError: the file is corrupt.
+            SnapshotError: the snapshot does not exist.
         """
-        with self._there(snapshot) as path:
+        with self._existing_path(snapshot) as path:
             found, _, _ = examine(self._files, path)
             same(path, found, snapshot)
             return load_file(self._files, path)
 
     def verify(self, snapshot: SnapshotId, max_bytes: int) -> Iterator[int]:
-        """Read and check a whole snapshot, yielding the number of bytes after each slice of about
-        ``max_bytes``. Ends early if the file is removed meanwhile.
+        """Verify a snapshot in steps of about ``max_bytes``, yielding each step's size.
+
+        Iteration stops early if the file is removed.
 
         Raises:
-            DamagedError: it is damaged; names file and offset.
-            StorageError: it may not be read.
+            DamagedError: the file is corrupt.
+            StorageError: access to the file is denied.
         """
         path = snapshot_path(self._directory, snapshot.seq)
         done = 0
@@ -459,7 +467,7 @@ class SnapshotStore:
         same(path, SnapshotId(file.head.position, file.size_bytes, file.crc), snapshot)
 
     @contextlib.contextmanager
-    def _there(self, snapshot: SnapshotId) -> Iterator[str]:
+    def _existing_path(self, snapshot: SnapshotId) -> Iterator[str]:
         path = snapshot_path(self._directory, snapshot.seq)
         try:
             if snapshot not in self._ids:
@@ -471,17 +479,17 @@ class SnapshotStore:
     # -- removing
 
     def keep(self, snapshots: Collection[SnapshotId]) -> None:
-        """Remove all others, the oldest first, and those that were set aside as damaged.
+        """Remove all snapshots except ``snapshots``, oldest first, and any set aside as corrupt.
 
         Raises:
-            SnapshotError: one cannot be removed; it is not used any more all the same.
+            SnapshotError: a file cannot be removed. It is no longer used regardless.
         """
         directory = self._directory
         with self._lock:
-            gone = [held for held in self._ids if held not in snapshots]
-            self._ids = tuple(held for held in self._ids if held in snapshots)
+            obsolete = [stored for stored in self._ids if stored not in snapshots]
+            self._ids = tuple(stored for stored in self._ids if stored in snapshots)
             try:
-                paths = [snapshot_path(directory, held.seq) for held in reversed(gone)]
+                paths = [snapshot_path(directory, stored.seq) for stored in reversed(obsolete)]
                 names = self._files.list_directory(directory)
                 paths += [f"{directory}/{name}" for name in names if is_set_aside(name)]
                 for path in paths:
@@ -494,16 +502,16 @@ class SnapshotStore:
                 ) from error
 
     def set_aside(self, snapshot: SnapshotId) -> None:
-        """A snapshot is damaged: rename it, so that it is never believed again.
+        """Rename a corrupt snapshot so that it is never used again.
 
         Raises:
-            SnapshotError: it cannot be renamed; it is not used any more all the same.
+            SnapshotError: the file cannot be renamed. It is no longer used regardless.
         """
         path = snapshot_path(self._directory, snapshot.seq)
         with self._lock:
             if snapshot not in self._ids:
                 return
-            self._ids = tuple(held for held in self._ids if held != snapshot)
+            self._ids = tuple(stored for stored in self._ids if stored != snapshot)
             try:
                 self._files.rename(path, damaged_path(path))
                 self._files.sync_directory(self._directory)
@@ -511,5 +519,5 @@ class SnapshotStore:
                 raise SnapshotError(f"{path}: cannot be set aside: {error}") from error
 
     def close(self) -> None:
-        """Let go of what was received and is not finished."""
+        """Discard the partly received snapshot, if any."""
         self.drop_received()

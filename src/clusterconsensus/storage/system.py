@@ -1,12 +1,11 @@
-"""What operating systems do differently, so that nothing else has to know.
+"""Portable wrappers for syncing, preallocating and locking files.
 
-*Durable* is the word that matters. On Linux ``fdatasync`` returns when the drive has written, its
-own cache included. On macOS, which has no ``fdatasync``, ``fsync`` only hands the data to the
-drive, and ``F_FULLFSYNC`` has it written. Where a system or a file system cannot sync a directory
-by itself, everything is synced: slower, and as durable.
+On Linux, ``fdatasync`` returns once the drive has flushed its cache. macOS has no ``fdatasync``,
+and its ``fsync`` only passes data to the drive, so ``F_FULLFSYNC`` is used. If a directory cannot
+be synced individually, the entire system is synced, which is slower but equally durable.
 
-Windows has none of this. Members do not run there; the module can be imported all the same, since
-clients do.
+Members do not run on Windows, which lacks these calls. Clients do, so the module must be importable
+there.
 """
 
 from __future__ import annotations
@@ -23,10 +22,10 @@ except ModuleNotFoundError:  # Windows
 from clusterconsensus.errors import UnsupportedError
 
 UNLIMITED_BYTES = sys.maxsize
-"""The free space of a file system that has no size."""
+"""The free space reported for a file system without a size limit."""
 
 _UNSUPPORTED = {errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.ENOTTY}
-"""What is answered by a system, or a file system, that does not know what it is asked for."""
+"""The error numbers that mean an operation is unsupported."""
 
 _FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 _sync = getattr(os, "fdatasync", os.fsync)
@@ -34,33 +33,33 @@ _allocate = getattr(os, "posix_fallocate", None)
 
 
 def check_system() -> None:
-    """Whether members can run here.
+    """Check that this operating system can run a member.
 
     Raises:
-        UnsupportedError: this system has no locks that die with their process.
+        UnsupportedError: the system has no ``flock``.
     """
     if fcntl is None:
         raise UnsupportedError(
-            f"members do not run on {sys.platform}, which lacks what a durable directory needs; a "
-            "Client does. Use Linux (WSL and containers are fine), macOS or a BSD"
+            f"members do not run on {sys.platform}, which lacks the required file locking and "
+            "syncing; only a Client does. Use Linux (WSL and containers are fine), macOS or a BSD"
         )
 
 
 def sync_data(descriptor: int) -> None:
-    """Make what was written to a file durable, with what is needed to read it.
+    """Make a file's data durable, with the metadata needed to read it.
 
     Raises:
-        OSError: nothing is known about what was written since the last success.
+        OSError: any write since the last successful sync may be lost.
     """
     if not _full_sync(descriptor):
         _sync(descriptor)
 
 
 def sync_names(descriptor: int) -> None:
-    """Make the names in an open directory durable.
+    """Make file creations, renames and removals in an open directory durable.
 
     Raises:
-        OSError: nothing is known about what has changed since the last success.
+        OSError: any change since the last successful sync may be lost.
     """
     if _full_sync(descriptor):
         return
@@ -73,13 +72,12 @@ def sync_names(descriptor: int) -> None:
 
 
 def sync_everything() -> None:
-    """Make everything durable that was written anywhere on this machine. For names in a directory
-    that cannot be synced alone."""
+    """Sync all file systems, as a fallback for a directory that cannot be synced individually."""
     os.sync()
 
 
 def _full_sync(descriptor: int) -> bool:
-    """Have the drive write its cache too; False where that is not to be asked for."""
+    """Flush the drive's cache with ``F_FULLFSYNC``. Return False if that is unsupported."""
     if _FULL_SYNC is None:
         return False
     try:
@@ -87,15 +85,15 @@ def _full_sync(descriptor: int) -> bool:
     except OSError as error:
         if error.errno not in _UNSUPPORTED:
             raise
-        return False  # a network file system: an ordinary sync is all there is
+        return False  # network file systems support only an ordinary sync
     return True
 
 
 def allocate(descriptor: int, size_bytes: int) -> bool:
-    """Take the space for a file; False where it can only be taken by writing.
+    """Preallocate space for a file. Return False if that is unsupported.
 
     Raises:
-        OSError: there is no space for all of it.
+        OSError: there is not enough space.
     """
     if _allocate is None:
         return False
@@ -109,15 +107,16 @@ def allocate(descriptor: int, size_bytes: int) -> bool:
 
 
 def free_bytes(where: str | int) -> int:
-    """How many bytes may still be written to the file system of a directory, as far as it tells."""
+    """Return the free space that a directory's file system reports, in bytes."""
     found = os.statvfs(where)
-    # ramfs, and tmpfs without a size, have no blocks to count, none of them free.
+    # ramfs and unlimited tmpfs report zero total and zero free blocks.
     return found.f_bavail * found.f_frsize if found.f_blocks else UNLIMITED_BYTES
 
 
 def lock(descriptor: int, *, shared: bool = False) -> bool:
-    """Lock an open file as long as it is open, without waiting; False if somebody else has it
-    locked. Shared locks exclude none but the others.
+    """Try to ``flock`` an open file without waiting. Return False if a conflicting lock is held.
+
+    The lock lasts until the file is closed. Shared locks conflict only with exclusive ones.
 
     Raises:
         OSError: this file system has no locks.
@@ -132,8 +131,7 @@ def lock(descriptor: int, *, shared: bool = False) -> bool:
 
 
 def process_namespace() -> str:
-    """In which system of process ids this process has its own: containers have several on one
-    machine. Empty where there is only one."""
+    """Return the id of this process's PID namespace, or "" on systems without namespaces."""
     try:
         return os.readlink("/proc/self/ns/pid")
     except OSError:

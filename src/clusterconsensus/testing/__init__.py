@@ -1,7 +1,7 @@
-"""Suites for the parts that you bring yourself: a transport, a file system, a state machine.
+"""Conformance test suites for custom transports, storage backends and state machines.
 
-Each port of this library is a contract, and each suite tries one of them on your part, from pytest
-or without it::
+Each suite tests your implementation against one of the library's interfaces, with or without
+pytest::
 
     from clusterconsensus.testing import TransportSuite, examine
 
@@ -14,9 +14,8 @@ or without it::
 
 ``TemporaryStore`` and ``BlockingTemporaryStore`` are stores for the unit tests of an application.
 
-Reading order: ``suite``; ``transports`` with ``messages`` (messages and who judges them),
-``proxies`` (bad networks), ``peer_process`` (another process), ``harness`` (all of these together)
-and
+Reading order: ``suite``; ``transports`` with its helpers ``messages`` (test messages and a checking
+receiver), ``proxies`` (network faults), ``peer_process`` (a peer in a subprocess), ``harness`` and
 ``cluster``; ``files``; ``states``.
 """
 

@@ -1,4 +1,4 @@
-"""A small real cluster on somebody's transport, through the loss of its master."""
+"""An end-to-end failover test of a small cluster on the transport under test."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ QUICK = Settings(
     segment_bytes=256 * KIB,
 )
 CHANGES = 20
-"""How many changes are made before and after the loss."""
+"""The number of changes submitted before the failover, and again after it."""
 
 
 class Written:
-    """A state that keeps every change."""
+    """A state machine that records every change."""
 
     def __init__(self) -> None:
         self.changes: list[str] = []
@@ -48,11 +48,11 @@ class Written:
 async def live_through_a_failover(
     members: Sequence[Member], make: Callable[[str, str], Transport], directory: Path
 ) -> None:
-    """Found a cluster, write through every member, lose the master, and go on.
+    """Create a cluster, write through every member, stop the master, write again and verify.
 
     Raises:
         ConformanceError: a change was lost, or applied twice.
-        ConsensusError: something was not done in time.
+        ConsensusError: an operation timed out.
     """
     async with AsyncExitStack() as stack:
         participants: list[Participant[Written]] = []
@@ -83,11 +83,11 @@ async def live_through_a_failover(
             await others[number % len(others)].submit(expected[number])
         for participant in others:
             found = await participant.read(lambda state: list(state.changes))
-            require(found == expected, f"{expected} were submitted, and {found} is the state")
+            require(found == expected, f"submitted {expected}, but the state contains {found}")
 
 
 def settings_for(max_message_bytes: int) -> Settings:
-    """Settings of a cluster whose transport carries so much."""
+    """Return test settings that fit a transport's message size limit."""
     fit = (max_message_bytes - 64 * KIB) // 2
     return msgspec.structs.replace(
         QUICK,

@@ -1,9 +1,8 @@
-"""The conformance suite for ``Files``: does a journal keep its promises on yours?
+"""The conformance suite for storage backends that implement ``Files``.
 
-What matters is what is left after a crash, so the suite makes two kinds of them. A process can be
-killed anywhere: what it wrote must be seen by the next one, synced or not. A machine loses its
-power only where you say how (``lose_power``): a simulated disk does, and so does a virtual one that
-goes back to its last sync.
+The suite tests two kinds of crash. After a process is killed, the next process must see all its
+writes, synced or not. Power failures are tested only if you implement ``lose_power``, for example
+with a simulated disk or a virtual disk that reverts to its last sync.
 """
 
 from __future__ import annotations
@@ -29,31 +28,30 @@ from clusterconsensus.transport.tcp import TcpTransport
 
 DATA = bytes(range(256)) * 5
 POWER_FAILURES = 20
-"""How often the power fails in a check, each time with another outcome."""
+"""The number of seeds with which the power failure check runs."""
 
 
 class FilesSuite(Suite):
-    """Checks of ``Files``. Subclass it, and say how yours are made::
+    """Conformance checks for a ``Files`` implementation. Subclass it and implement ``make``::
 
         class TestMine(FilesSuite):
             def make(self, directory):
                 return MyFiles()
 
-    One check kills another process, which gets the subclass by its name: define it at the top of a
-    module.
+    Define the subclass at module level, because one check imports it in a subprocess.
     """
 
     def make(self, directory: str) -> Files:
-        """Make the files of a process.
+        """Create the ``Files`` implementation under test.
 
         Arguments:
-            directory: An empty directory of the real file system, whose path the checks use. If
-                yours are elsewhere, make one of the same path there.
+            directory: An empty real directory, whose path the checks use. A backend that stores
+                data elsewhere must create a directory with the same path.
         """
-        raise NotImplementedError(f"{type(self).__name__} does not say how files are made")
+        raise NotImplementedError(f"{type(self).__name__} must implement make()")
 
     def crash(self, directory: str, work: Callable[[Files, str], None]) -> Files:
-        """Have a process do something and be killed right behind it.
+        """Run ``work`` in a subprocess, and kill that process immediately afterwards.
 
         Returns:
             The files as the next process finds them.
@@ -65,20 +63,20 @@ class FilesSuite(Suite):
         ended = process.exitcode
         process.kill()
         process.join()
-        require(ended == -signal.SIGKILL, f"a process that wrote a little ended with {ended}")
+        require(ended == -signal.SIGKILL, f"the writing subprocess failed with exit code {ended}")
         return self.make(directory)
 
     def lose_power(self, files: Files, seed: int) -> Files:
-        """Let the machine lose its power, and start it again.
+        """Simulate a power failure and reboot. Override this to enable the power failure check.
 
         Arguments:
-            files: Are not used any more.
-            seed: Another one each time: what was not synced may be there or not.
+            files: The backend before the failure. It is not used again.
+            seed: A seed for choosing which unsynced writes survive.
 
         Returns:
-            The files as they are found then.
+            The backend after the reboot.
         """
-        raise unittest.SkipTest("these files cannot lose their power (lose_power)")
+        raise unittest.SkipTest("lose_power() is not implemented")
 
     @contextmanager
     def _fresh(self) -> Iterator[tuple[Files, str]]:
@@ -88,8 +86,9 @@ class FilesSuite(Suite):
     # -- the checks
 
     def test_what_is_written_is_read(self) -> None:
-        """Read what was written, at its offset and with zeros in between, and fewer bytes than
-        asked for only at the file's end. ``create`` empties a file, ``open`` does not."""
+        """``read`` must return the written bytes, with zeros in gaps, and may be short only at the
+        end of the file. ``create`` must truncate a file, and ``open`` must not.
+        """
         with self._fresh() as (files, directory):
             path = f"{directory}/file"
             _write(files.create(path), (10, DATA), (0, bytearray(b"ab")), (1, memoryview(b"xyz")))
@@ -98,7 +97,7 @@ class FilesSuite(Suite):
             _expect(files.read(path), expected, "read")
             _expect(files.read(path, 3, 9), expected[3:12], "read from 3, 9 bytes")
             _expect(files.read(path, end - 2, 9), expected[-2:], "read across the end")
-            _expect(files.read(path, end + 5), b"", "read behind the end")
+            _expect(files.read(path, end + 5), b"", "read past the end")
             _expect(files.size(path), end, "size")
             _write(files.open(path), (end, b"more"))
             _expect(files.read(path), expected + b"more", "read, after open and a write,")
@@ -106,7 +105,7 @@ class FilesSuite(Suite):
             _expect(files.read(path), b"", "read, after another create,")
 
     def test_reserved_space_reads_as_zeros(self) -> None:
-        """Give a file its size by ``reserve``, and zeros wherever nothing was written since."""
+        """``reserve`` must set the file's size, and unwritten parts must read as zeros."""
         with self._fresh() as (files, directory):
             path = f"{directory}/file"
             file = files.create(path)
@@ -117,8 +116,9 @@ class FilesSuite(Suite):
             _expect(files.read(path), expected, "read, after reserve and a write,")
 
     def test_names_come_and_go(self) -> None:
-        """Keep names in directories, list them sorted, and replace the target of a ``rename``. A
-        file that is open goes on under its new name."""
+        """Directory listings must be sorted and current, and ``rename`` must replace its target. An
+        open file must stay usable after a rename.
+        """
         with self._fresh() as (files, directory):
             deep = f"{directory}/deep"
             _expect(files.make_directory(deep), True, "make_directory")
@@ -134,21 +134,21 @@ class FilesSuite(Suite):
             files.remove(f"{deep}/c")
             _expect(files.list_directory(deep), ["b", "d"], "list_directory")
             _expect(files.list_directory(directory), ["deep"], "list_directory")
-            require(files.free_bytes(deep) > 0, "free_bytes tells that there is no space")
+            require(files.free_bytes(deep) > 0, "free_bytes reported no free space")
 
     def test_errors_are_os_errors(self) -> None:
-        """Raise ``OSError``, and nothing else, where a file or a directory is missing."""
+        """Operations on a missing file or directory must raise ``OSError``."""
         with self._fresh() as (files, directory):
-            gone = f"{directory}/gone"
+            missing = f"{directory}/gone"
             for name, call in (
-                ("read", lambda: files.read(gone)),
-                ("size", lambda: files.size(gone)),
-                ("open", lambda: files.open(gone)),
-                ("remove", lambda: files.remove(gone)),
-                ("rename", lambda: files.rename(gone, f"{directory}/other")),
-                ("create", lambda: files.create(f"{gone}/file")),
-                ("list_directory", lambda: files.list_directory(gone)),
-                ("sync_directory", lambda: files.sync_directory(gone)),
+                ("read", lambda: files.read(missing)),
+                ("size", lambda: files.size(missing)),
+                ("open", lambda: files.open(missing)),
+                ("remove", lambda: files.remove(missing)),
+                ("rename", lambda: files.rename(missing, f"{directory}/other")),
+                ("create", lambda: files.create(f"{missing}/file")),
+                ("list_directory", lambda: files.list_directory(missing)),
+                ("sync_directory", lambda: files.sync_directory(missing)),
             ):
                 try:
                     call()
@@ -156,28 +156,30 @@ class FilesSuite(Suite):
                     continue
                 except Exception as error:
                     raise ConformanceError(f"{name} raised {error!r}") from error
-                raise ConformanceError(f"{name} of what is missing raised nothing")
-            _expect(files.is_directory(gone), False, "is_directory")
+                raise ConformanceError(f"{name} did not raise for a missing path")
+            _expect(files.is_directory(missing), False, "is_directory")
 
     def test_a_lock_has_one_holder(self) -> None:
-        """Give a lock to one holder at a time, at once or not at all (``LockHeldError``), and let
-        ``lock_holder`` tell whether there is one."""
+        """``lock`` must be exclusive and raise ``LockHeldError`` instead of waiting.
+        ``lock_holder`` must report whether the lock is held.
+        """
         with self._fresh() as (files, directory):
             path = f"{directory}/lock"
             _expect(files.lock_holder(path), "", "lock_holder")
             lock = files.lock(path)
             with suppress(LockHeldError):
                 files.lock(path)
-                raise ConformanceError("a lock was given away twice")
-            require(files.lock_holder(path), "lock_holder does not tell who holds the lock")
+                raise ConformanceError("a lock was acquired twice")
+            require(files.lock_holder(path), "lock_holder returned no holder for a held lock")
             lock.release()
             lock.release()
             _expect(files.lock_holder(path), "", "lock_holder, after release,")
             files.lock(path).release()
 
     def test_a_killed_process_leaves_what_it_wrote(self) -> None:
-        """Keep nothing in the process: what ``pwrite`` was given is there when the process is
-        killed right behind it, and its locks are free."""
+        """``pwrite`` must not buffer in the process: after the process is killed, its writes must
+        be visible and its locks released.
+        """
         with TemporaryDirectory(prefix="clusterconsensus-") as directory:
             files = self.crash(directory, _leave_unsynced)
             _expect(files.list_directory(directory), ["file", "lock"], "list_directory")
@@ -186,11 +188,12 @@ class FilesSuite(Suite):
             try:
                 files.lock(f"{directory}/lock").release()
             except LockHeldError as error:
-                raise ConformanceError("a dead process holds its lock") from error
+                raise ConformanceError("the lock of a killed process is still held") from error
 
     def test_what_is_synced_outlives_a_power_failure(self) -> None:
-        """Make durable what ``datasync`` and ``sync_directory`` were called for, before they
-        return; and let a ``rename`` happen or not, with nothing in between."""
+        """``datasync`` and ``sync_directory`` must make changes durable before they return, and
+        ``rename`` must be atomic.
+        """
         for seed in range(POWER_FAILURES):
             with self._fresh() as (files, directory):
                 path = f"{directory}/file"
@@ -198,18 +201,23 @@ class FilesSuite(Suite):
                 files.sync_directory(directory)
                 _write(files.create(f"{path}.new"), (0, DATA[::-1]), sync=True)
                 files.rename(f"{path}.new", path)
-                left = self.lose_power(files, seed)
-                names = left.list_directory(directory)
-                require("file" in names, f"a synced name is gone; there is {names}")
-                found = left.read(path)
-                require(found in (DATA, DATA[::-1]), f"synced bytes are gone; found {found[:50]!r}")
-                _write(left.open(path), (0, b"last"), sync=True)
-                left = self.lose_power(left, seed)
-                _expect(left.read(path)[:4], b"last", "read, after datasync and a power failure,")
+                rebooted = self.lose_power(files, seed)
+                names = rebooted.list_directory(directory)
+                require("file" in names, f"a synced file was lost; the directory has {names}")
+                found = rebooted.read(path)
+                require(
+                    found in (DATA, DATA[::-1]), f"synced bytes were lost; found {found[:50]!r}"
+                )
+                _write(rebooted.open(path), (0, b"last"), sync=True)
+                rebooted = self.lose_power(rebooted, seed)
+                _expect(
+                    rebooted.read(path)[:4], b"last", "read, after datasync and a power failure,"
+                )
 
     def test_a_member_lives_on_it(self) -> None:
-        """Keep the journal and the snapshots of a real member, which reads while it writes, and
-        give all of it back to the next one."""
+        """The backend must store a real member's journal and snapshots, allow reads during writes,
+        and return all data after a restart.
+        """
         with self._fresh() as (files, directory):
             expected = [f"change {number}" * 50 for number in range(200)]
 
@@ -258,7 +266,7 @@ def _write(
 
 
 def _expect(found: object, expected: object, what: str) -> None:
-    require(found == expected, f"{what} gave {_short(found)}, not {_short(expected)}")
+    require(found == expected, f"{what} returned {_short(found)}, expected {_short(expected)}")
 
 
 def _short(value: object) -> str:

@@ -1,6 +1,6 @@
-"""What each check of a transport stands on: members with a transport each, and ways between them.
+"""The harness for transport checks, which creates, connects and cleans up test members.
 
-``TransportSuite`` is this with the checks.
+``TransportSuite`` adds the checks to it.
 """
 
 from __future__ import annotations
@@ -40,19 +40,19 @@ from clusterconsensus.transport.base import Transport
 SHOP, SHOQ = "shop", "shoq"
 """Two clusters whose names differ in one bit."""
 AFTERWARDS_SECONDS = 0.02
-"""How long a check goes on to listen after the last detachment, and lets sockets close."""
+"""How long a check waits at its end, to catch late deliveries and let sockets close."""
 THREAD = "clusterconsensus-testing"
 """The name of the thread that a check runs in."""
 
 
 class HarnessEndpoint:
-    """One transport with one member of one or more clusters, for a check.
+    """A test member with its own transport, attached to one or more clusters.
 
     Arguments:
-        suite: Makes the transport.
-        member: As its peers know it.
-        address: Where it listens, if not at the member's address.
-        speaker: Whom the transport speaks for, if not for the member.
+        suite: Creates the transport.
+        member: The member, with the address that its peers use.
+        address: The listen address, if it differs from the member's address.
+        speaker: The member id to authenticate as, if it differs from the member's id.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class HarnessEndpoint:
         self._suite.recorders.append(recorder)
 
     async def detach(self, cluster: str = SHOP) -> None:
-        """Detach a cluster; it may hear nothing any more."""
+        """Detach a cluster. Any later callback counts as a violation."""
         async with asyncio.timeout(self._suite.patience_seconds):
             await self.transport.detach(cluster)
         self.recorders[cluster].is_attached = False
@@ -91,7 +91,7 @@ class HarnessEndpoint:
 
 
 class TransportHarness(Suite):
-    """Makes transports, lets them meet, and runs a check to its end. See ``TransportSuite``."""
+    """The base of ``TransportSuite``, with the hooks and helpers that its checks use."""
 
     authenticates = False
     max_waiting_bytes = 64 * MIB
@@ -103,47 +103,46 @@ class TransportHarness(Suite):
     recorders: list[Recorder]
 
     def make(self, address: str, member_id: str) -> Transport:
-        """Make a transport that listens at an address once a cluster is attached.
+        """Create the transport under test. It must listen on ``address`` once attached.
 
         Arguments:
-            address: ``host:port`` of this machine.
-            member_id: The id of the member that it will speak for.
+            address: A local ``host:port``.
+            member_id: The member id that the transport authenticates as.
         """
-        raise NotImplementedError(f"{type(self).__name__} does not say how a transport is made")
+        raise NotImplementedError(f"{type(self).__name__} must implement make()")
 
-    # -- for transports that are not over TCP
+    # -- hooks to override for transports that do not use TCP
 
     def address(self) -> str:
-        """A new address that nobody uses."""
+        """Return a new, unused address."""
         return free_address()
 
     def damaging_way(self, target: str) -> AbstractAsyncContextManager[CorruptingProxy]:
-        """A way to an address that damages some of what passes it."""
+        """Start a proxy that forwards to ``target`` and corrupts some of the data."""
         return damaging_way(target)
 
     def silent_address(self) -> AbstractContextManager[str]:
-        """An address whose owner takes connections, and reads nothing."""
+        """Provide an address that accepts connections but never reads from them."""
         return silent_address()
 
     def neighbour(
         self, own: Member, to: Member, cluster: str
     ) -> AbstractAsyncContextManager[PeerProcess]:
-        """A member in another process, which answers each message."""
+        """Start a member in a subprocess that replies to each message."""
         return neighbour(self, own, to, cluster)
 
     def run(self, main: Coroutine[Any, Any, None]) -> None:
-        """Run a check to its end, in an event loop in a thread of its own, so that a transport that
-        blocks it is found out.
+        """Run a check in an event loop on a separate thread, to detect a transport that blocks.
 
         Raises:
-            ConformanceError: the event loop stood still for ``patience_seconds``.
+            ConformanceError: the event loop was blocked for ``patience_seconds``.
         """
         errors: list[BaseException] = []
-        turns = 0
+        ticks = 0
 
         def beat() -> None:
-            nonlocal turns
-            turns += 1
+            nonlocal ticks
+            ticks += 1
             asyncio.get_running_loop().call_later(0.05, beat)
 
         async def watched() -> None:
@@ -159,22 +158,22 @@ class TransportHarness(Suite):
         thread = threading.Thread(target=live, name=THREAD, daemon=True)
         thread.start()
         while thread.is_alive():
-            before = turns
+            before = ticks
             thread.join(self.patience_seconds)
-            if thread.is_alive() and turns == before:
+            if thread.is_alive() and ticks == before:
                 frame = sys._current_frames().get(thread.ident or 0)
                 stack = "".join(traceback.format_stack(frame)[-3:]) if frame else ""
                 raise ConformanceError(f"the event loop is blocked:\n{stack}")
         if errors:
             raise errors[0]
 
-    # -- what the checks share
+    # -- helpers for the checks
 
     def _try(self, main: Coroutine[Any, Any, None]) -> None:
         self.post = MessageFactory()
         self.recorders = []
         self.run(self._to_its_end(main))
-        gc.collect()  # what was left to the collector complains now, and not in another test
+        gc.collect()  # raise warnings about leaked resources now, not in a later test
 
     async def _to_its_end(self, main: Coroutine[Any, Any, None]) -> None:
         try:
@@ -191,7 +190,7 @@ class TransportHarness(Suite):
 
     @asynccontextmanager
     async def ends(self, names: str) -> AsyncIterator[list[HarnessEndpoint]]:
-        """Transports of several members, each attached, and detached again afterwards."""
+        """Yield one attached endpoint per character of ``names``, and detach them on exit."""
         async with AsyncExitStack() as stack:
             yield [await stack.enter_async_context(self.end(name)) for name in names]
 
@@ -199,7 +198,7 @@ class TransportHarness(Suite):
     async def end(
         self, name: str, *, address: str = "", reached_at: str = "", speaker: str = ""
     ) -> AsyncIterator[HarnessEndpoint]:
-        """One transport with a member of ``SHOP``; see ``HarnessEndpoint``."""
+        """Yield a ``HarnessEndpoint`` attached to the cluster ``SHOP``, and detach it on exit."""
         address = address or self.address()
         end = HarnessEndpoint(self, Member(name, reached_at or address), address, speaker)
         await end.attach()
@@ -217,7 +216,9 @@ class TransportHarness(Suite):
         size: int = SMALLEST_BYTES,
         cluster: str = SHOP,
     ) -> None:
-        """Send a message, again and again, until it is there."""
+        """Send a message, and retransmit it until it arrives or ``patience_seconds`` have
+        passed.
+        """
         message = source.send(target.member, size, cluster)
         loop = asyncio.get_running_loop()
         began, pause = loop.time(), AGAIN_SECONDS
@@ -227,8 +228,8 @@ class TransportHarness(Suite):
             if loop.time() > again:
                 require(
                     again < began + self.patience_seconds,
-                    f"a message of {size} bytes, sent again and again, has not arrived within "
-                    f"{self.patience_seconds:g} s",
+                    f"a message of {size} bytes has not arrived within {self.patience_seconds:g} "
+                    "s, despite retries",
                 )
                 source[cluster].send(source.transport, target.member, (message,))
                 pause *= 1.5
@@ -237,7 +238,7 @@ class TransportHarness(Suite):
 
     @asynccontextmanager
     async def _beside(self, a: HarnessEndpoint) -> AsyncIterator[tuple[Member, PeerProcess]]:
-        """A member in another process that has spoken with ``a``."""
+        """Start a member in a subprocess, and yield once it has exchanged messages with ``a``."""
         b = Member("b", self.address())
         self.post.made.update(answers(SHOP, b, a.member).made)
         async with self.neighbour(b, a.member, SHOP) as process:
@@ -245,11 +246,11 @@ class TransportHarness(Suite):
             yield b, process
 
     async def _ask(self, a: HarnessEndpoint, b: Member) -> None:
-        """Send until there is another answer."""
-        heard = len(a[SHOP].messages)
+        """Send messages from ``a`` to ``b`` until a new reply arrives."""
+        received = len(a[SHOP].messages)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.patience_seconds
-        while len(a[SHOP].messages) == heard:
-            require(loop.time() < deadline, "a member in another process does not answer")
+        while len(a[SHOP].messages) == received:
+            require(loop.time() < deadline, "timed out waiting for a reply from the subprocess")
             a.send(b)
             await asyncio.sleep(AGAIN_SECONDS)

@@ -1,7 +1,7 @@
-"""Messages to try a transport with, and a receiver that judges what it is given.
+"""Test messages for transports, and a receiver that checks what is delivered.
 
-The messages are real ones of the protocol, so that a transport may take them apart on the way and
-put them together again (``transport.envelope``). Each is unlike every other.
+The messages are unique and are valid protocol messages, so a transport may decode and re-encode
+them (``transport.envelope``).
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from clusterconsensus.transport.base import Transport
 SMALLEST_BYTES = 160
 """A message is at least this long."""
 AGAIN_SECONDS = 0.02
-"""What has not arrived is sent again after this long, and then after ever longer times."""
+"""The initial retransmission delay, which grows with each retry."""
 
 
 class MessageFactory:
-    """Makes messages, and knows all that it has made.
+    """A generator of unique test messages that remembers each one.
 
     Arguments:
-        seed: Of the messages' contents.
+        seed: The random seed for the messages' contents.
     """
 
     def __init__(self, seed: int = 1) -> None:
-        self._chance = Random(seed)
+        self._rng = Random(seed)
         self._count = 0
         self.made: dict[bytes, tuple[str, str]] = {}
         """Each message, with the cluster and the sender's id that it was made for."""
@@ -39,9 +39,9 @@ class MessageFactory:
     def write(
         self, cluster: str, source: Member, to: Member, size: int = SMALLEST_BYTES
     ) -> tuple[bytes, ...]:
-        """A new message of exactly ``size`` bytes, in the parts that ``send`` is given."""
+        """Create a message of exactly ``size`` bytes, split into parts for ``send``."""
         self._count += 1
-        body = self._chance.randbytes(size)
+        body = self._rng.randbytes(size)
         for disk in ("", "disk"):
             header = envelope.packed(
                 envelope.Header(
@@ -49,7 +49,7 @@ class MessageFactory:
                 )
             )
             length = size - len(header)
-            for _ in range(4):  # its own length is written in front of the body, in 2 to 5 bytes
+            for _ in range(4):  # adjust for the body's length prefix, which takes 2 to 5 bytes
                 message = envelope.encode(
                     Submit(self._count, Group(1, 1, self._count, 1, body[:length]))
                 )
@@ -62,12 +62,12 @@ class MessageFactory:
 
 
 class Recorder:
-    """A ``Receiver`` that keeps what it is given, and notes what no transport may do.
+    """A ``Receiver`` that records deliveries and violations of the transport contract.
 
     Arguments:
-        post: What was sent; all else was corrupted on the way, or invented.
-        cluster: What it is attached for.
-        authenticates: Whether the transport proves who speaks.
+        post: The factory of all sent messages. Any other message counts as corrupt.
+        cluster: The cluster that the receiver is attached to.
+        authenticates: Whether the transport authenticates senders.
     """
 
     def __init__(self, post: MessageFactory, cluster: str, authenticates: bool) -> None:
@@ -84,14 +84,14 @@ class Recorder:
     def receive(self, messages: Sequence[bytes], sender: str | None = None) -> None:
         self._called("receive")
         for message in messages:
-            self._judge(message, sender)
+            self._check_message(message, sender)
 
     def disconnected(self, member: Member) -> None:
         self._called("disconnected")
         self.lost.append(member)
 
     def send(self, transport: Transport, to: Member, parts: Sequence[bytes]) -> None:
-        """Send, and notice whether the transport calls back from within."""
+        """Send a message, checking that ``send`` neither raises nor calls the receiver."""
         self._sending = True
         try:
             transport.send(self._cluster, to, parts)
@@ -101,35 +101,37 @@ class Recorder:
             self._sending = False
 
     def check(self) -> None:
-        """See whether the transport has done anything that none may do.
+        """Check that no contract violation has been recorded.
 
         Raises:
-            ConformanceError: it has.
+            ConformanceError: the transport violated the contract.
         """
         require(not self._faults, "; ".join(self._faults[:3]))
 
     def _called(self, what: str) -> None:
         if threading.get_ident() != self._thread:
-            self._faults.append(f"{what} was called in another thread than that of the event loop")
+            self._faults.append(f"{what} was called outside the event loop's thread")
         if self._sending:
             self._faults.append(f"{what} was called from within send")
         if not self.is_attached:
             self._faults.append(f"{what} was called after detach had returned")
 
-    def _judge(self, message: object, sender: str | None) -> None:
+    def _check_message(self, message: object, sender: str | None) -> None:
         if not isinstance(message, bytes):
-            self._faults.append(f"a message was handed over as {type(message).__name__}, not bytes")
+            self._faults.append(f"a message was delivered as {type(message).__name__}, not bytes")
             return
         made = self._post.made.get(message)
         if made is None:
-            self._faults.append(f"{len(message)} bytes were handed over that nobody has sent")
+            self._faults.append(f"delivered {len(message)} bytes that match no sent message")
             return
         cluster, source = made
         if cluster != self._cluster:
-            self._faults.append(f"a message for {cluster!r} was handed over to {self._cluster!r}")
+            self._faults.append(f"a message for {cluster!r} was delivered to {self._cluster!r}")
         expected = source if self._authenticates else None
         if sender != expected:
-            self._faults.append(f"a message of {source!r} came with the sender {sender!r}")
+            self._faults.append(
+                f"a message from {source!r} was delivered with the sender {sender!r}"
+            )
         self.messages[message] = None
 
 
@@ -137,7 +139,7 @@ async def until(condition: Callable[[], object], seconds: float, otherwise: str)
     """Wait for a condition.
 
     Raises:
-        ConformanceError: ``otherwise``, if it has not come true in time.
+        ConformanceError: the wait timed out. The message starts with ``otherwise``.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds

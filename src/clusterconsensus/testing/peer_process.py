@@ -1,7 +1,7 @@
-"""A member in another process, which can be killed and stopped: nothing else ends like a process.
+"""A test member in a subprocess, so that checks can really kill and suspend it.
 
-The process makes its transport with the same suite, so the suite travels there: its class by name,
-its attributes by value (``multiprocessing``). It answers each message with one of its own.
+The subprocess creates its transport from a pickled copy of the suite (``multiprocessing``). It
+replies to every message.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ START_SECONDS = 60.0
 
 
 def answers(cluster: str, own: Member, to: Member) -> MessageFactory:
-    """All that a neighbour will ever say; the same in each process."""
+    """Generate all replies that the subprocess can send, identically in every process."""
     post = MessageFactory(seed=2)
     for _ in range(MAX_ANSWERS):
         post.write(cluster, own, to)
@@ -38,7 +38,7 @@ def answers(cluster: str, own: Member, to: Member) -> MessageFactory:
 
 
 class Answering:
-    """A receiver that answers every message."""
+    """A receiver that replies to every message."""
 
     def __init__(self, transport: Transport, own: Member, to: Member, cluster: str) -> None:
         self.transport = transport
@@ -57,14 +57,14 @@ class Answering:
 def live(
     suite: TransportHarness, own: Member, to: Member, cluster: str, parent: Connection
 ) -> None:
-    """The whole life of the process. Ends with its parent."""
+    """Run the subprocess's member until the parent process exits."""
 
     async def main() -> None:
         transport = suite.make(own.address, own.id)
         await transport.attach(cluster, own, Answering(transport, own, to, cluster))
         loop = asyncio.get_running_loop()
         ended = asyncio.Event()
-        loop.add_reader(parent.fileno(), ended.set)  # it only ever becomes readable by its end
+        loop.add_reader(parent.fileno(), ended.set)  # the pipe becomes readable only at EOF
         parent.send("ready")
         await ended.wait()
         os._exit(0)
@@ -73,21 +73,21 @@ def live(
 
 
 class PeerProcess:
-    """The other process."""
+    """A handle for killing, suspending and resuming the subprocess."""
 
     def __init__(self, process: SpawnProcess) -> None:
         self._process = process
 
     def kill(self) -> None:
-        """``kill -9``."""
+        """Kill the process with SIGKILL."""
         self._process.kill()
 
     def stop(self) -> None:
-        """Let it stand still; its connections stay."""
+        """Suspend the process with SIGSTOP. Its connections stay open."""
         self._signal(signal.SIGSTOP)
 
     def go_on(self) -> None:
-        """Let it run again."""
+        """Resume the process with SIGCONT."""
         self._signal(signal.SIGCONT)
 
     def _signal(self, number: signal.Signals) -> None:
@@ -99,21 +99,21 @@ class PeerProcess:
 async def neighbour(
     suite: TransportHarness, own: Member, to: Member, cluster: str
 ) -> AsyncIterator[PeerProcess]:
-    """A member in another process, ready to answer.
+    """Start a replying member in a subprocess, yield once it is ready, and kill it on exit.
 
     Raises:
-        EOFError: it could not start; its standard error tells why.
-        TimeoutError: it was not ready in time.
+        EOFError: the process failed to start; see its standard error.
+        TimeoutError: the process was not ready in time.
     """
     context = multiprocessing.get_context("spawn")
     here, there = context.Pipe()
     process = context.Process(target=live, args=(suite, own, to, cluster, there), daemon=True)
     loop = asyncio.get_running_loop()
-    await loop.run_in_executor(None, process.start)  # it waits for the process
+    await loop.run_in_executor(None, process.start)  # start() blocks
     there.close()
     try:
         if not await loop.run_in_executor(None, here.poll, START_SECONDS):
-            raise TimeoutError(f"another process was not ready within {START_SECONDS} s")
+            raise TimeoutError(f"timed out: the subprocess was not ready within {START_SECONDS} s")
         here.recv()
         yield PeerProcess(process)
     finally:

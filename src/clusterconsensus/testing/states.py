@@ -1,6 +1,6 @@
-"""The suite for state machines: by itself, and in simulated clusters where everything goes wrong.
+"""The conformance suite for state machines, alone and in simulated clusters with faults.
 
-It is ``simulation.check_state`` and ``simulation.run`` in the form of checks.
+It wraps ``simulation.check_state`` and ``simulation.run`` as checks.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from clusterconsensus.testing.suite import Suite, require
 
 
 class StateSuite(Suite):
-    """Checks of a ``State``. Subclass it, and name yours::
+    """Conformance checks for a ``State``. Subclass it and set ``state`` and ``change``::
 
         class TestStock(StateSuite):
             state = Stock
             change = any_change
 
     Attributes:
-        state: Makes an empty state; or its name, ``package.module:Factory``.
-        change: A function of a ``random.Random`` that returns one change, drawn from it alone; or
-            its name.
-        changes: How many changes are applied by themselves.
-        seeds: How many clusters are run; each has its own troubles.
+        state: A factory of empty states, or its import path (``package.module:Factory``).
+        change: A function that generates one change using only the given ``random.Random``, or its
+            import path.
+        changes: The number of changes in the standalone check.
+        seeds: The number of simulated clusters, each with different faults.
     """
 
     state: ClassVar[str | Callable[[], State]]
@@ -37,16 +37,18 @@ class StateSuite(Suite):
     seeds: ClassVar[int] = 10
 
     def test_it_is_a_state_machine(self) -> None:
-        """Let equal changes give equal answers on every member, today and after a restart: no
-        clock, no chance, no order of sets; and let ``install`` restore what ``snapshot`` was taken
-        from."""
+        """The state machine must be deterministic across members and restarts: it must not depend
+        on clocks, randomness or set order. ``install`` must restore the state that ``snapshot``
+        saved.
+        """
         state, change = self._parts()
         findings = check_state(state, change, changes=self.changes)
         require(findings.ok, findings.describe())
 
     def test_clusters_of_it_agree(self) -> None:
-        """Keep all members equal while machines are killed, frozen, cut off and damaged. A failure
-        names the seed; see ``docs/simulation.md`` for how to look at it."""
+        """All members must agree despite crashes, freezes, partitions and disk corruption. A
+        failure names its seed; see ``docs/simulation.md`` for how to replay it.
+        """
         state, change = self._parts()
         loaded, function = load_state(state), load_workload(change)
         for seed in range(self.seeds):
@@ -55,7 +57,7 @@ class StateSuite(Suite):
             require(result.violation is None, f"seed {seed}: {result.violation}")
 
     def _parts(self) -> tuple[Any, Any]:
-        """State and change as they were written: a function of a class is none of its methods."""
+        """Return the ``state`` and ``change`` attributes without binding them as methods."""
         parts = []
         for name in ("state", "change"):
             part = getattr_static(type(self), name, None)

@@ -1,8 +1,8 @@
-"""What all suites have in common: checks that a test runner finds, and that run without one, too.
+"""The base class and the standalone runner of the conformance suites.
 
-A check is a method ``test_...`` of a suite. Its docstring says what the contract asks for, and is
-what a failure advises. pytest collects a subclass whose name begins with ``Test``; ``examine`` runs
-any of them by itself and returns what it found.
+A check is a ``test_...`` method of a suite. Its docstring states the requirement and is shown as
+advice on failure. pytest collects subclasses whose names start with ``Test``; ``examine`` runs a
+suite without pytest and returns its findings.
 """
 
 from __future__ import annotations
@@ -15,31 +15,31 @@ from clusterconsensus.simulation.state_checks import Finding, Findings
 
 
 class ConformanceError(AssertionError):
-    """A part does not keep its contract; the message says what was seen."""
+    """The implementation under test violated its contract."""
 
 
 def require(condition: object, seen: str) -> None:
-    """Go on only if a condition holds. Unlike ``assert`` it also does under ``python -O``.
+    """Assert a condition. Unlike ``assert``, this also works under ``python -O``.
 
     Raises:
-        ConformanceError: with what was seen instead.
+        ConformanceError: the condition is false. ``seen`` is the message.
     """
     if not condition:
         raise ConformanceError(seen)
 
 
 class Suite:
-    """Checks of one part. Subclass one of its subclasses, and give it your part."""
+    """The base class of ``TransportSuite``, ``FilesSuite`` and ``StateSuite``."""
 
     def setup_method(self) -> None:
-        """Called before each check, by pytest and by ``examine``."""
+        """Set up a check. pytest and ``examine`` call this before each one."""
 
     def teardown_method(self) -> None:
-        """Called after each check, however it ended."""
+        """Clean up after a check, whether it passed or failed."""
 
 
 def checks_of(suite: type[Suite]) -> list[str]:
-    """The names of a suite's checks, in the order in which they are written."""
+    """Return the names of a suite's checks, in definition order."""
     names: dict[str, None] = {}
     for owner in reversed(suite.__mro__):
         names.update(dict.fromkeys(name for name in vars(owner) if name.startswith("test_")))
@@ -50,12 +50,12 @@ def examine(suite: type[Suite], *, only: str | None = None) -> Findings:
     """Run the checks of a suite without a test runner.
 
     Arguments:
-        suite: The class with your part; made anew for each check, without arguments.
-        only: The name of one check; all of them without it.
+        suite: Your suite subclass. It is instantiated without arguments for each check.
+        only: The name of a single check to run. By default, all checks run.
 
     Returns:
-        An error for each check that failed. ``describe()`` tells all of it, ``ok`` whether all
-        is well.
+        The findings, with one error per failed check. ``ok`` is true if none failed; ``describe()``
+        formats a report.
 
     Raises:
         ValueError: the suite has no check of this name.
@@ -66,14 +66,14 @@ def examine(suite: type[Suite], *, only: str | None = None) -> Findings:
     found: list[Finding] = []
     checked: list[str] = []
     for name in names if only is None else [only]:
-        one = suite()
-        check: Callable[[], None] = getattr(one, name)
+        instance = suite()
+        check: Callable[[], None] = getattr(instance, name)
         try:
-            one.setup_method()
+            instance.setup_method()
             try:
                 check()
             finally:
-                one.teardown_method()
+                instance.teardown_method()
         except unittest.SkipTest as reason:
             checked.append(f"{name}: does not apply: {reason}")
         except Exception as error:

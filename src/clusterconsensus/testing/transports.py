@@ -1,8 +1,8 @@
-"""The conformance suite for transports: does yours carry a cluster?
+"""The conformance suite for transports.
 
-Each check makes two or more of your transports and treats them as a network and other people do. A
-transport may lose messages, repeat them and change their order, so a check sends what has not
-arrived again; what it may never do is written at each check.
+The checks create instances of your transport and expose them to network and peer failures. A
+transport may lose, duplicate and reorder messages, so the checks retransmit. Each check's docstring
+states its requirement.
 
 See ``transport.base`` for the contract, and ``docs/extending.md`` for how to write one.
 """
@@ -28,27 +28,29 @@ from clusterconsensus.testing.suite import ConformanceError, require
 
 
 class TransportSuite(TransportHarness):
-    """Checks of a ``Transport``. Subclass it, and say how yours is made::
+    """Conformance checks for a ``Transport``. Subclass it and implement ``make``::
 
         class TestMine(TransportSuite):
             def make(self, address, member_id):
                 return MyTransport(address)
 
-    One part of the checks runs in another process, which gets the subclass by its name and the
-    attributes of the instance by value: define the class at the top of a module.
+    Define the subclass at module level, with picklable attributes, because part of the suite runs
+    in a subprocess.
 
     Attributes:
-        authenticates: Whether your transport proves who speaks (``Receiver.receive``). If so,
-            ``make`` gives each member a transport that speaks for ``member_id`` and no other.
-        max_waiting_bytes: How much may wait for one peer that does not take it (64 MiB).
-        news_seconds: How soon your transport hears that a process is gone (5 s).
-        silence_seconds: How long a check watches a peer that says nothing (0.5 s).
-        patience_seconds: How long a check waits for anything else (20 s).
+        authenticates: Whether the transport authenticates senders (``Receiver.receive``). If so,
+            ``make`` must return a transport with credentials for ``member_id`` only.
+        max_waiting_bytes: The most that the transport may buffer for one unresponsive peer (64
+            MiB).
+        news_seconds: The time within which the transport must report a killed peer (5 s).
+        silence_seconds: How long a check verifies that a suspended peer is not reported (0.5 s).
+        patience_seconds: The timeout for everything else (20 s).
     """
 
     def test_messages_of_every_size_arrive_whole(self) -> None:
-        """Hand each message over whole, as one ``bytes``, whatever its size up to
-        ``max_message_bytes`` and however many parts ``send`` was given."""
+        """Each message up to ``max_message_bytes`` must be delivered intact as one ``bytes``
+        object, regardless of how many parts were passed to ``send``.
+        """
 
         async def main() -> None:
             async with self.ends("ab") as (a, b):
@@ -62,7 +64,7 @@ class TransportSuite(TransportHarness):
         self._try(main())
 
     def test_what_is_too_large_is_dropped(self) -> None:
-        """Drop a message above ``max_message_bytes`` whole, and carry the next one."""
+        """A message above ``max_message_bytes`` must be dropped without affecting later ones."""
 
         async def main() -> None:
             async with self.ends("ab") as (a, b):
@@ -74,8 +76,9 @@ class TransportSuite(TransportHarness):
         self._try(main())
 
     def test_clusters_are_kept_apart(self) -> None:
-        """Serve any number of clusters at once, and hand a message over to its own cluster only;
-        what is for a cluster that is not attached is dropped."""
+        """The transport must serve several clusters at once, deliver each message only to its own
+        cluster, and drop messages for unattached clusters.
+        """
 
         async def main() -> None:
             async with self.ends("ab") as (a, b):
@@ -94,21 +97,21 @@ class TransportSuite(TransportHarness):
         self._try(main())
 
     def test_damaged_bytes_are_never_believed(self) -> None:
-        """Check what arrives, with a checksum or better: what was damaged on the way is dropped, or
-        the connection with it, and what comes after is carried again. TCP's own checksum does not
-        suffice."""
+        """The transport must detect corruption, drop the message or the connection, and then resume
+        delivery. TCP's own checksum is not enough.
+        """
 
         async def main() -> None:
             address = self.address()
             async with (
-                self.damaging_way(address) as way,
+                self.damaging_way(address) as proxy,
                 self.end("a") as a,
-                self.end("b", address=address, reached_at=way.address) as b,
+                self.end("b", address=address, reached_at=proxy.address) as b,
             ):
                 await a.attach(SHOQ)
                 await b.attach(SHOQ)
                 deadline = asyncio.get_running_loop().time() + self.patience_seconds
-                while not way.is_harmless:
+                while not proxy.is_harmless:
                     for size in (SMALLEST_BYTES, 3 * KIB, 20 * KIB):
                         for cluster in (SHOP, SHOQ):
                             a.send(b.member, size, cluster)
@@ -116,7 +119,7 @@ class TransportSuite(TransportHarness):
                     await asyncio.sleep(0.01)
                     require(
                         asyncio.get_running_loop().time() < deadline,
-                        "after some bits were damaged nothing more is sent",
+                        "the transport stopped sending after data was corrupted",
                     )
                 for cluster in (SHOP, SHOQ):
                     await self.deliver(a, b, cluster=cluster)
@@ -124,9 +127,9 @@ class TransportSuite(TransportHarness):
         self._try(main())
 
     def test_sending_never_raises_or_blocks(self) -> None:
-        """Let ``send`` return at once and raise nothing, whoever the message is for and whatever
-        has become of him: drop what cannot be sent, and count it. One peer that does not read must
-        not keep the others waiting."""
+        """``send`` must never block or raise, whatever the recipient's address or state. It must
+        drop and count undeliverable messages. A peer that does not read must not delay others.
+        """
 
         async def main() -> None:
             nowhere = [Member("x", address) for address in ("", "nonsense", "127.0.0.1:0", "::1:7")]
@@ -143,15 +146,16 @@ class TransportSuite(TransportHarness):
                         a.send(member)
                     Recorder(self.post, SHOQ, False).send(a.transport, b.member, post)
                     await self.deliver(a, b)
-                    require(a.transport.statistics(), "statistics() tells nothing")
+                    require(a.transport.statistics(), "statistics() returned no counters")
                     await a.detach()
                 a.send(b.member)
 
         self._try(main())
 
     def test_what_waits_is_bounded(self) -> None:
-        """Keep at most so much for a peer that does not take it (``max_waiting_bytes``) and drop
-        the rest: a peer may stay away for ever."""
+        """The transport must buffer at most ``max_waiting_bytes`` for an unresponsive peer and drop
+        the rest, because the peer may never return.
+        """
 
         async def main() -> None:
             was_tracing = tracemalloc.is_tracing()
@@ -169,7 +173,7 @@ class TransportSuite(TransportHarness):
         self._try(main())
 
     async def _pile_up(self, a: HarnessEndpoint, peer: Member, what: str) -> None:
-        """Send far more than may wait, and see how much more memory is in use."""
+        """Send twice the buffer limit, and check that memory use stays within the limit."""
         size = min(256 * KIB, a.transport.max_message_bytes)
         parts = self.post.write(SHOP, a.member, peer, size)
         before = tracemalloc.get_traced_memory()[0]
@@ -184,10 +188,11 @@ class TransportSuite(TransportHarness):
         )
 
     def test_only_the_end_of_a_process_is_news(self) -> None:
-        """Call ``disconnected`` when a peer's process is gone, soon and without being asked to
-        send: that its connections are reset or closed tells it (E13), and a new master can be
-        elected at once. Do not call it for any other member, nor for one that is merely silent, be
-        it idle, slow or stopped: that would unseat a master that lives."""
+        """The transport must call ``disconnected`` promptly when a peer's process exits, even if
+        nothing is being sent, so that a new master can be elected immediately. A reset or closed
+        connection shows the exit (E13). It must not report an idle, slow or suspended peer, because
+        that would depose a live master.
+        """
 
         async def main() -> None:
             async with self.ends("ac") as (a, c), self._beside(a) as (b, process):
@@ -197,14 +202,17 @@ class TransportSuite(TransportHarness):
                 for _ in range(10):
                     a.send(b)
                     await asyncio.sleep(self.silence_seconds / 10)
-                require(not a[SHOP].lost, f"{a[SHOP].lost} was reported, and nobody was gone")
+                require(
+                    not a[SHOP].lost,
+                    f"{a[SHOP].lost} was reported as disconnected, but no process had exited",
+                )
                 process.go_on()
                 await self._ask(a, b)
                 process.kill()
                 await until(
                     lambda: a[SHOP].lost,
                     self.news_seconds,
-                    f"that the process of {b} was killed was not reported",
+                    f"the killed process of {b} was not reported",
                 )
                 await self.deliver(a, c)
                 require(set(a[SHOP].lost) == {b}, f"{set(a[SHOP].lost)} was reported, not {b}")
@@ -212,8 +220,7 @@ class TransportSuite(TransportHarness):
         self._try(main())
 
     def test_a_member_that_comes_back_is_reached(self) -> None:
-        """Reach a peer again soon after it was away, at the same address: let the time between two
-        tries have an end."""
+        """The transport must reconnect soon after a peer restarts: its backoff must be bounded."""
 
         async def main() -> None:
             async with self.end("a") as a:
@@ -227,16 +234,17 @@ class TransportSuite(TransportHarness):
         self._try(main())
 
     def test_detaching_leaves_nothing(self) -> None:
-        """After the last ``detach`` leave nothing running and nothing open, and deliver nothing;
-        attach again whenever you are asked to. ``detach`` may be called twice, and lasts a bounded
-        time, whatever the peers do."""
+        """After the last ``detach``, the transport must have no tasks or open descriptors, deliver
+        nothing, and be reusable. ``detach`` must be idempotent and take a bounded time, regardless
+        of the peers.
+        """
 
         async def main() -> None:
             gone = Member("c", self.address())
             open_before: set[int] = set()
             async with self.ends("ab") as (a, b):
-                for turn in range(4):
-                    if turn:
+                for cycle in range(4):
+                    if cycle:
                         await a.attach()
                         await b.attach()
                     await self.deliver(a, b)
@@ -246,19 +254,20 @@ class TransportSuite(TransportHarness):
                         await end.detach()
                         await end.detach()
                     self._require_no_tasks()
-                    if turn == 1:  # what a library opens once and keeps is there by now
+                    if cycle == 1:  # descriptors that a library keeps permanently are open by now
                         open_before = open_descriptors()
-            await until(  # threads of a library's own may close theirs a little later
+            await until(  # a library's threads may close their descriptors slightly later
                 lambda: len(open_descriptors()) <= len(open_before),
                 self.patience_seconds,
-                "the descriptors of two more lives of two transports were not closed",
+                "the descriptors of detached transports were not closed",
             )
 
         self._try(main())
 
     def test_what_cannot_be_attached_is_an_error(self) -> None:
-        """Raise ``TransportError`` for a cluster that is attached already, and for an address that
-        cannot be listened on."""
+        """``attach`` must raise ``TransportError`` if the cluster is already attached or listening
+        fails.
+        """
 
         async def main() -> None:
             async with self.end("a") as a:
@@ -275,22 +284,24 @@ class TransportSuite(TransportHarness):
         self._try(main())
 
     def test_nobody_speaks_for_another(self) -> None:
-        """Where a transport proves who speaks, drop what a member sends in another one's name."""
+        """An authenticating transport must drop an impostor's messages or report the real
+        sender.
+        """
         if not self.authenticates:
-            raise unittest.SkipTest("this transport does not prove who speaks")
+            raise unittest.SkipTest("this transport does not authenticate senders")
 
         async def main() -> None:
             async with self.ends("ab") as (a, b), self.end("a", speaker="c") as impostor:
                 await self.deliver(a, b)
                 for _ in range(20):
-                    impostor.send(b.member)  # if it arrives, then with the sender "c"
+                    impostor.send(b.member)  # if it is delivered, its sender must be "c"
                     await asyncio.sleep(AGAIN_SECONDS)
                 await self.deliver(a, b)
 
         self._try(main())
 
     def test_a_cluster_lives_on_it(self) -> None:
-        """Carry a real cluster of three members through the loss of its master."""
+        """A real three-member cluster must survive the loss of its master on this transport."""
 
         async def main() -> None:
             members = [Member(name, self.address()) for name in "abc"]
@@ -302,7 +313,7 @@ class TransportSuite(TransportHarness):
 
 
 def open_descriptors() -> set[int]:
-    """The sockets and files that this process has open; none where the system does not tell."""
+    """Return this process's open file descriptors, or an empty set if ``/proc`` is unavailable."""
     try:
         names: Iterable[str] = os.listdir("/proc/self/fd")
     except OSError:

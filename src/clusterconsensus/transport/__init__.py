@@ -1,1 +1,1 @@
-"""How messages travel between members."""
+"""Transports, which carry messages between members."""

@@ -1,4 +1,4 @@
-"""Network addresses as people write them, and what the system finds behind them."""
+"""Parsing, resolving, listening on and connecting to ``host:port`` addresses."""
 
 from __future__ import annotations
 
@@ -16,18 +16,19 @@ from clusterconsensus.errors import TransportError
 SocketAddress = tuple[str, int] | tuple[str, int, int, int]
 
 SILENT_SECONDS = 0.25
-"""An address that has not answered after this long is not waited for alone (RFC 8305)."""
+"""How long to wait for one address before also trying a host's next address (RFC 8305)."""
 UNHEARD_SECONDS = 10.0
-"""A connection whose other side acknowledges nothing for this long is given up, where the system
-can do that by itself. The name is then looked up again: a host that was replaced may have another
-address, and the old one is silent."""
+"""How long sent data may stay unacknowledged before the system closes the connection
+(``TCP_USER_TIMEOUT``, where available). Reconnecting resolves the name again, which finds a
+replaced host at its new address.
+"""
 
 
 def parse_address(address: str) -> tuple[str, int]:
-    """Split ``"host:port"`` into host and port. An IPv6 host stands in brackets: ``"[::1]:7001"``.
+    """Split ``"host:port"`` into host and port. An IPv6 host needs brackets: ``"[::1]:7001"``.
 
     Raises:
-        TransportError: naming the address and what is wrong with it.
+        TransportError: the address is invalid.
     """
     if address != "" and (objection := objection_to_address(address)):
         raise TransportError(objection)
@@ -40,7 +41,7 @@ def parse_address(address: str) -> tuple[str, int]:
         host = host[1:-1]
     elif ":" in host:
         raise TransportError(
-            f"the address {address!r} is ambiguous: an IPv6 host stands in brackets"
+            f"the address {address!r} is ambiguous: an IPv6 host must be in brackets"
         )
     if not host or not host.isprintable() or any(character in host for character in " []@/"):
         raise TransportError(f"the address {address!r} has no usable host")
@@ -48,27 +49,29 @@ def parse_address(address: str) -> tuple[str, int]:
 
 
 def check_reachable(address: str, *, any_port: bool = False) -> None:
-    """Refuse an address at which others cannot reach anybody, though it can be listened on.
+    """Check that peers can connect to an address, which rules out wildcards such as 0.0.0.0.
 
     Arguments:
-        any_port: Whether port 0 will do.
+        any_port: Whether to allow port 0.
 
     Raises:
-        TransportError: it is none, or means every address of a host, or any port.
+        TransportError: the address is invalid, has a wildcard host, or has port 0.
     """
     host, port = parse_address(address)
     if port == 0 and not any_port:
-        raise TransportError(f"the address {address!r} has port 0, which nobody can be reached at")
+        raise TransportError(
+            f"the address {address!r} has port 0, which other members cannot connect to"
+        )
     with contextlib.suppress(ValueError):
         if ipaddress.ip_address(host).is_unspecified:
             raise TransportError(
-                f"{address} means every address of this host, and is none at which others can "
-                "reach it: listen there, and give the member the address or name that others know"
+                f"{address} is a wildcard address, which other members cannot connect to: use it "
+                "only for listening, and give the member a reachable address or host name"
             )
 
 
 def is_local(address: str) -> bool:
-    """Whether an address is one that only this host reaches. No name is looked up."""
+    """Return whether an address is a loopback address, without a DNS lookup."""
     host, _ = parse_address(address)
     with contextlib.suppress(ValueError):
         return ipaddress.ip_address(host).is_loopback
@@ -83,22 +86,22 @@ def format_address(host: str, port: int) -> str:
 async def listen(
     loop: asyncio.AbstractEventLoop, address: str, backlog: int
 ) -> list[socket.socket]:
-    """Listening sockets for every address behind a name that this host has; all on one port.
+    """Open a listening socket for each local address that a name resolves to, on one port.
 
-    A name may have addresses that this host lacks: in many containers ``localhost`` is also
-    ``::1``, and there is no IPv6.
+    Addresses that this host lacks are skipped: in many containers, ``localhost`` also resolves to
+    ``::1`` although there is no IPv6.
 
     Raises:
-        TransportError: naming the address and the system's reason.
+        TransportError: listening failed.
     """
     host, port = parse_address(address)
     with contextlib.ExitStack() as opened:
         sockets: list[socket.socket] = []
         missing: OSError | None = None
         try:
-            for family, place in dict.fromkeys(await _resolve(loop, host, port)):
+            for family, sockaddr in dict.fromkeys(await _resolve(loop, host, port)):
                 try:
-                    sock = opened.enter_context(_bound(family, (place[0], port, *place[2:])))
+                    sock = opened.enter_context(_bound(family, (sockaddr[0], port, *sockaddr[2:])))
                     sock.listen(backlog)
                 except OSError as error:
                     if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
@@ -115,15 +118,15 @@ async def listen(
         return sockets
 
 
-def _bound(family: socket.AddressFamily, place: tuple[Any, ...]) -> socket.socket:
-    # asyncio sets TCP_NODELAY only on sockets that say that they are TCP's.
+def _bound(family: socket.AddressFamily, sockaddr: tuple[Any, ...]) -> socket.socket:
+    # asyncio sets TCP_NODELAY only on sockets created with IPPROTO_TCP.
     sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        sock.bind(place)
+        sock.bind(sockaddr)
     except BaseException:
         sock.close()
         raise
@@ -131,10 +134,10 @@ def _bound(family: socket.AddressFamily, place: tuple[Any, ...]) -> socket.socke
 
 
 async def check_free(loop: asyncio.AbstractEventLoop, address: str) -> None:
-    """See whether an address can be listened on, for a library that does not tell why it cannot.
+    """Check that an address can be bound, for libraries that do not report why binding failed.
 
     Raises:
-        TransportError: naming the address and the system's reason.
+        TransportError: binding failed. The message includes the system's reason.
     """
     for sock in await listen(loop, address, 1):
         sock.close()
@@ -142,39 +145,39 @@ async def check_free(loop: asyncio.AbstractEventLoop, address: str) -> None:
 
 REMEDIES = {
     errno.EADDRINUSE: (
-        ". Somebody listens there already: another process, perhaps this very member, started "
-        "before; or an earlier participant of this program that was not closed. End that one, or "
-        "take another port"
+        ". The port is held by another process, possibly an earlier instance of this member, or "
+        "by an unclosed participant of this program. Stop it, or use another port"
     ),
     errno.EADDRNOTAVAIL: (
         ". That is not an address of this host: listen on one that is, or on 0.0.0.0 for all"
     ),
-    errno.EACCES: ". Ports below 1024 may need a permission of their own: take a higher one",
+    errno.EACCES: ". Ports below 1024 may need special privileges: use a higher port",
 }
-"""What to do where an address cannot be listened on."""
+"""Advice appended to listen errors, by errno."""
 
 
 def cannot_listen(address: str, error: OSError | UnicodeError) -> TransportError:
-    """The error for an address that the system does not let us listen on, with its reason."""
+    """Return the error for a failure to listen, with the system's reason and a remedy."""
     remedy = REMEDIES.get(error.errno or 0, "") if isinstance(error, OSError) else ""
     return TransportError(f"cannot listen on {address}: {reason_to_fail(error)}{remedy}")
 
 
 def reason_to_fail(error: BaseException) -> str:
-    """What an error of the network means, in the words of the system."""
+    """Return a short description of a network error."""
     if isinstance(error, OSError) and error.errno and not isinstance(error, socket.gaierror):
         return os.strerror(error.errno)
     if isinstance(error, TimeoutError):
-        return "no answer"
+        return "timed out"
     return str(error) or type(error).__name__
 
 
 async def connect(loop: asyncio.AbstractEventLoop, host: str, port: int) -> socket.socket:
-    """Open a TCP connection to one of the addresses behind a name. The next one is tried when the
-    one before has failed, and beside it when that has been silent for a while.
+    """Open a TCP connection to one of the addresses that ``host`` resolves to.
+
+    The next address is tried when an attempt fails, or in parallel after ``SILENT_SECONDS``.
 
     Raises:
-        ConnectionError: every address refused or reset: nobody is there.
+        ConnectionError: every address refused or reset the connection.
         OSError: anything else, such as an unknown name or a host that cannot be reached.
     """
     addresses = await _resolve(loop, host, port)
@@ -184,12 +187,12 @@ async def connect(loop: asyncio.AbstractEventLoop, host: str, port: int) -> sock
     failure: BaseException | None = None
     dials: dict[asyncio.Task[socket.socket], None] = {}
     try:
-        for place, (family, address) in enumerate(addresses, 1):
+        for attempt, (family, address) in enumerate(addresses, 1):
             dials[loop.create_task(_dial(loop, family, address))] = None
-            patience = SILENT_SECONDS if place < len(addresses) else None
+            timeout = SILENT_SECONDS if attempt < len(addresses) else None
             while dials:
                 done, _ = await asyncio.wait(
-                    dials, timeout=patience, return_when=asyncio.FIRST_COMPLETED
+                    dials, timeout=timeout, return_when=asyncio.FIRST_COMPLETED
                 )
                 for dial in done:
                     del dials[dial]
@@ -200,7 +203,7 @@ async def connect(loop: asyncio.AbstractEventLoop, host: str, port: int) -> sock
                         refusal = error
                     else:
                         failure = error
-                if patience is not None:
+                if timeout is not None:
                     break
         raise failure or refusal or OSError(f"the name {host!r} has no address")
     finally:
@@ -210,7 +213,7 @@ async def connect(loop: asyncio.AbstractEventLoop, host: str, port: int) -> sock
 
 
 def _close(dial: asyncio.Task[socket.socket]) -> None:
-    """Nobody wants the connection any more."""
+    """Close the socket of a connection attempt that is no longer needed."""
     if not dial.cancelled() and dial.exception() is None:
         dial.result().close()
 
@@ -225,9 +228,9 @@ async def _dial(
             sock.setsockopt(socket.IPPROTO_TCP, option, int(UNHEARD_SECONDS * 1000))
         await loop.sock_connect(sock, address)
         if sock.getsockname() == sock.getpeername():
-            # A dial to a free port of the range that the system also takes local ports from can
-            # meet itself (a simultaneous open); nobody is there.
-            raise ConnectionRefusedError("the dial has met itself")
+            # Connecting to a free ephemeral port can connect a socket to itself (TCP simultaneous
+            # open). That means nothing is listening.
+            raise ConnectionRefusedError("the socket connected to itself")
     except BaseException:
         sock.close()
         raise
@@ -238,7 +241,7 @@ async def _resolve(
     loop: asyncio.AbstractEventLoop, host: str, port: int
 ) -> list[tuple[socket.AddressFamily, SocketAddress]]:
     try:
-        # A literal address needs no look-up, and so no thread.
+        # A literal address needs no DNS lookup, and therefore no thread.
         found = socket.getaddrinfo(
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
         )
@@ -248,8 +251,7 @@ async def _resolve(
 
 
 def within_file_limit(most: int, part: int = 2) -> int:
-    """So many connections, or fewer where they would take more than one ``part``-th of the files
-    that this process may open (``ulimit -n``): more than half."""
+    """Return ``most``, capped at ``1/part`` of the open-file limit (``ulimit -n``)."""
     try:
         import resource
     except ModuleNotFoundError:  # Windows has no such limit

@@ -1,22 +1,21 @@
-"""The transport port: how a participant reaches its peers. A contract, which anybody can fulfil.
+"""The transport interface, through which a participant reaches its peers.
 
-**What a transport may do.** Lose messages, repeat them, delay them, change their order. The
-protocol bears all of that; it is only slower for it.
+**A transport may** lose, duplicate, delay or reorder messages. This only slows the protocol down.
 
-**What it may never do.** Hand over bytes that nobody sent, be they cut, joined or damaged on the
-way (TCP's own checksum does not suffice); hand a message over to another cluster; call a sender
-proven that is not; block the event loop; keep without a limit what cannot be sent.
+**It must not** deliver truncated, merged or corrupt messages (TCP's checksum is not enough),
+deliver a message to the wrong cluster, report an unauthenticated sender as authenticated, block the
+event loop, or buffer without limit.
 
-**What it had better do.** Tell soon that a peer's process is gone (``Receiver.disconnected``): a
-new master is elected within milliseconds then, and otherwise after an election timeout.
+**It should** report promptly that a peer's process has exited (``Receiver.disconnected``). A new
+master is then elected within milliseconds instead of after an election timeout.
 
-``clusterconsensus.testing.TransportSuite`` tries each of these on a transport of your own.
+``clusterconsensus.testing.TransportSuite`` tests a custom transport against these rules.
 
-A message is ``transport.envelope``'s: a header and a message of the protocol. Most transports carry
-it as opaque bytes; one that gives it another form on the way must make the very same bytes again.
+A message consists of a header and a protocol message (``transport.envelope``). Most transports
+treat it as opaque bytes; one that re-encodes it must reproduce exactly the same bytes.
 
-A transport may also carry the calls of clients that are no members. It then has a method ``serve``
-(``ServingTransport``), and each participant gives it a ``ClientHandler`` that answers them.
+A transport may also serve external clients. It then implements ``serve`` (``ServingTransport``),
+through which each participant registers a ``ClientHandler``.
 """
 
 from __future__ import annotations
@@ -30,127 +29,129 @@ from clusterconsensus.errors import TransportError
 
 
 class Receiver(Protocol):
-    """What a participant offers to its transport.
+    """The callbacks through which a transport delivers messages and events to a participant.
 
-    Called in the event loop that the cluster was attached in, never from within ``send``, and not
-    any more once ``detach`` has returned. Its methods are quick and never raise.
+    The transport must call them in the event loop that called ``attach``, never from within
+    ``send``, and never after ``detach`` has returned. They return quickly and never raise.
     """
 
     def receive(self, messages: Sequence[bytes], sender: str | None = None) -> None:
-        """Messages have arrived for this cluster.
+        """Deliver messages that arrived for this cluster.
 
         Arguments:
-            messages: Each as ``send`` was given it, in one piece. Those that came together are best
-                handed over together.
-            sender: The id of the member that the transport has *proven* them to come from, by a
-                certificate for instance; None where it proves nothing, whatever the sender says of
-                himself. A message in which another member speaks is dropped then (I4).
+            messages: Complete messages, each the concatenation of the parts passed to ``send``.
+                Messages that arrived together should be delivered together.
+            sender: The sender's member id if the transport has *authenticated* it, for example by
+                certificate; otherwise None. If it is set, messages that claim another sender are
+                dropped (I4).
         """
         ...
 
     def disconnected(self, member: Member) -> None:
-        """The connection to this member was reset, closed or refused: news that its process is
-        gone (E13).
+        """Report that a member is down: its connection was reset, closed or refused (E13).
 
-        Mere silence is not reported: nobody can tell it from a network that is slow. To say it
-        twice does no harm; to say it of a member that lives costs an election.
+        Do not report timeouts, which may only mean a slow network. A duplicate report is harmless;
+        reporting a live member can cause an election.
         """
         ...
 
 
 class Transport(Protocol):
-    """Carries whole messages between members. One transport serves any number of clusters.
+    """The interface for sending messages between members. Clusters can share a transport.
 
-    It is told where to listen when it is made, and peers are told where to reach it by the
-    ``Member.address`` of each cluster; behind a proxy or with ``0.0.0.0`` these differ.
+    The listen address is passed to the constructor. Peers connect to each cluster's
+    ``Member.address``, which differs from it when a proxy or ``0.0.0.0`` is used.
     """
 
     async def attach(self, cluster: str, member: Member, receiver: Receiver) -> None:
-        """Start to deliver what arrives for a cluster; listens from the first attachment on.
+        """Start delivering a cluster's messages. The first attachment starts listening.
 
         Arguments:
-            cluster: The cluster's name. What arrives for one that is not attached is dropped.
-            member: This process's member of it, as its peers know it.
-            receiver: Who is told.
+            cluster: The cluster's name. Messages for unattached clusters are dropped.
+            member: The local member, with the address that its peers use.
+            receiver: Receives the messages and disconnect reports.
 
         Raises:
-            TransportError: the address cannot be listened on, or the cluster is attached already.
+            TransportError: listening failed, or the cluster is already attached.
         """
         ...
 
     async def detach(self, cluster: str) -> None:
-        """Stop to deliver; after the last detachment nothing of the transport is left running or
-        open, and it can be attached again.
+        """Stop delivering a cluster's messages.
 
-        What was sent before is given a short time to leave, and that time is bounded whatever the
-        peers do. Safe to repeat, and without an effect for a cluster that is not attached.
+        Queued messages get a short, bounded time to be sent, regardless of the peers. After the
+        last detachment, the transport has no running tasks or open sockets and can be attached
+        again. Detaching a cluster that is not attached does nothing.
         """
         ...
 
     def send(self, cluster: str, to: Member, parts: Sequence[bytes]) -> None:
         """Send the concatenation of ``parts`` as one message to a member.
 
-        Never blocks and never raises, whatever the member's address is and whether the cluster is
-        attached or not: what cannot be sent soon is dropped whole and counted. What waits for one
-        peer is bounded, and keeps no other peer waiting. A peer that was away is tried again, after
-        pauses that have a limit.
+        This never blocks or raises, even for an invalid address or an unattached cluster. A message
+        that cannot be sent soon is dropped entirely and counted. Each peer's queue is bounded and
+        does not delay other peers. An unreachable peer is retried with bounded backoff.
         """
         ...
 
     @property
     def max_message_bytes(self) -> int:
-        """The largest message it carries. A participant refuses a transport that carries less than
-        its own ``max_message_bytes``."""
+        """The maximum message size. It must be at least the participant's ``max_message_bytes``."""
         ...
 
     def statistics(self) -> dict[str, int]:
-        """Counters since the start, by name: frames sent, dropped, refused and why."""
+        """Return cumulative counters by name, such as messages sent, dropped and refused."""
         ...
 
 
 @runtime_checkable
 class AddressedTransport(Protocol):
-    """A transport that knows what an address is, and why nobody is reached at one. Without these
-    two a participant takes any short text for an address, and tells less when nobody answers."""
+    """An optional transport interface for validating addresses and explaining send failures.
+
+    Without it, a participant accepts any short string as an address and gives less detail about
+    unreachable members.
+    """
 
     def check_address(self, address: str, *, own: bool = False) -> None:
-        """See whether a member could be reached at an address; asks nobody.
+        """Check that an address is valid for a member, without using the network.
 
         Arguments:
-            own: Whether it is that of the member that this transport is for, which may stay alone
-                and then needs no port that others know.
+            own: Whether this is the local member's address. A single-member cluster needs no fixed
+                port.
 
         Raises:
-            TransportError: naming the address and what is wrong with it.
+            TransportError: the address is invalid.
         """
         ...
 
     def obstacle(self, cluster: str, to: Member) -> str:
-        """Why what was sent to a member last does not arrive; empty where nothing is known to stand
-        against it."""
+        """Return why messages to a member are not arriving, or "" if no problem is known."""
         ...
 
 
 @runtime_checkable
 class QueueingTransport(Protocol):
-    """A transport that tells what waits in its queues. Without this a participant may send again
-    what has not left yet."""
+    """An optional transport interface that reports the send backlog.
+
+    Without it, a participant may retransmit messages that are still queued.
+    """
 
     def backlog_seconds(self, cluster: str, to: Member) -> float:
-        """For how long the oldest message of a cluster to a member has been waiting to leave; 0
-        where none waits."""
+        """Return the age of a cluster's oldest queued message to a member, or 0 if none is
+        queued.
+        """
         ...
 
 
 def check_address(transport: Transport | None, address: object, *, own: bool = False) -> None:
-    """Refuse what is no address at which others reach a member.
+    """Check that ``address`` is a valid address for a member.
 
     Arguments:
-        transport: What would carry messages there, if that is known.
+        transport: The transport whose rules apply, if known.
         own: As for ``AddressedTransport.check_address``.
 
     Raises:
-        TransportError: naming it, and what is wrong with it.
+        TransportError: the address is invalid.
     """
     if transport is not None and isinstance(transport, AddressedTransport):
         transport.check_address(cast("str", address), own=own)
@@ -159,29 +160,32 @@ def check_address(transport: Transport | None, address: object, *, own: bool = F
 
 
 class ClientHandler(Protocol):
-    """Where a participant answers calls of clients that are no members. Used in the event loop."""
+    """A participant's handler for calls from external clients. Used in the event loop."""
 
     async def answer(self, call: Call, caller: str = "") -> object:
-        """Do what a call asks for, and return plain data (see ``calls``). Whether the caller may
-        ask is for the transport to judge, before (``calls.permission``).
+        """Execute a call and return its result as plain data (see ``calls``).
+
+        The transport must check the caller's permission first (``calls.permission``).
 
         Arguments:
-            caller: Who asks, as a certificate has *proven* it (``tls.caller_in``), the same through
-                every transport and after a renewal; empty where nothing is proven.
+            caller: The identity in the client's certificate (``tls.caller_in``), which is stable
+                across transports and renewals; empty if unauthenticated.
 
         Raises:
-            ConsensusError: as the method of ``Participant`` that does the same.
+            ConsensusError: as for the corresponding method of ``Participant``.
         """
         ...
 
 
 @runtime_checkable
 class ServingTransport(Protocol):
-    """A transport that carries the calls of clients, too."""
+    """A transport that also serves external clients."""
 
     def serve(self, cluster: str, desk: ClientHandler) -> None:
-        """Answer clients that name this cluster by its desk, until it is detached. Called once
-        after each ``attach``."""
+        """Route a cluster's client calls to the handler ``desk`` until the cluster is detached.
+
+        The participant calls this once after each ``attach``.
+        """
         ...
 
 

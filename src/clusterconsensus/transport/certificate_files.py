@@ -1,18 +1,15 @@
-"""Files with certificates and private keys in PEM: their faults, their dates, and their newest
-content while a process runs.
+"""PEM certificate and key files: diagnostics, reloading and validity periods.
 
-**Faults.** TLS libraries say "PEM lib" of whatever they do not like. People save these files with
-editors and shells that put them into another form, or confuse them, and want to hear which file it
-is and what to do.
+**Diagnostics.** TLS libraries report nearly every problem as "PEM lib". Editors and shells often
+re-encode these files, and users mix them up, so errors must name the file and the remedy.
 
-**Replacement.** Whoever replaces a certificate writes files and tells nobody. So before each
-handshake the files are looked at (a few calls of ``stat``), and read again when they are others.
-What cannot be used, such as a new certificate whose key is not there yet, or one that others will
-refuse, is logged, and what was good before stays in use: a slip of the hand does not take a running
-member off the network.
+**Reloading.** Certificates are replaced without notifying the process, so the files are checked
+with ``stat`` before each handshake and reread if they changed. Unusable files, such as a
+certificate whose key is not written yet or one that peers would reject, are logged, and the
+previous ones stay in use. A mistake thus cannot disconnect a running member.
 
-**Dates.** Python's ``ssl`` tells until when a peer's certificate is good and of no file, so the two
-dates are read here: a certificate in DER is a tree of fields, each with its kind and its length.
+**Validity.** Python's ``ssl`` reports the validity of a peer's certificate but not of a file, so
+the two dates are parsed here from DER, a tree of tag-length-value fields.
 """
 
 from __future__ import annotations
@@ -37,12 +34,14 @@ _BLOCK = re.compile(rb"^-----BEGIN ([A-Z0-9 ]+)-----", re.MULTILINE)
 _INSIDE = re.compile(rb"-----BEGIN [A-Z0-9 ]+-----(.*?)-----END ", re.DOTALL)
 _TEXT = frozenset(range(32, 127)) | {9, 10, 13}
 _INTEGER, _OBJECT, _SEQUENCE = b"\x02", b"\x06", b"\x30"
-"""How fields in DER begin."""
+"""DER tags."""
 
 
 def fault_in(path: str | Path, wanted: str) -> str | None:
-    """Why there is no ``CERTIFICATE`` or ``KEY`` in a file, in words that follow the file's name;
-    None if it looks as it should."""
+    """Describe why a file has no usable ``CERTIFICATE`` or ``KEY``; None if it looks valid.
+
+    The text is meant to follow the file's name in an error message.
+    """
     try:
         data = Path(path).read_bytes()
     except OSError as error:
@@ -64,16 +63,16 @@ def fault_in(path: str | Path, wanted: str) -> str | None:
     kinds = [kind.decode() for kind in _BLOCK.findall(data.removeprefix(b"\xef\xbb\xbf"))]
     if not kinds:
         return _without_blocks(path, data, wanted)
-    held = {KEY if kind.endswith("PRIVATE KEY") else kind.lower() for kind in kinds}
+    present = {KEY if kind.endswith("PRIVATE KEY") else kind.lower() for kind in kinds}
     if (wanted == KEY and "ENCRYPTED PRIVATE KEY" in kinds) or b"Proc-Type: 4,ENCRYPTED" in data:
         return f"its {KEY} has a password, and must have none (openssl pkey -in {path} -out NEW)"
-    if not any(wanted in kind for kind in held):
-        return f"it holds no {wanted} but: {', '.join(sorted(held))}"
+    if not any(wanted in kind for kind in present):
+        return f"it holds no {wanted}, only: {', '.join(sorted(present))}"
     if data.count(b"-----BEGIN ") != data.count(b"-----END "):
-        return "it is cut off: what begins with -----BEGIN must have its end, too"
+        return "it is truncated: each -----BEGIN line must have a matching -----END line"
     for inside in _INSIDE.findall(data):
-        before, *lines, behind = inside.split(b"\n") if b"\n" in inside else (inside, b"")
-        if before.strip() or behind.strip():
+        before, *lines, after = inside.split(b"\n") if b"\n" in inside else (inside, b"")
+        if before.strip() or after.strip():
             return (
                 "line breaks are lost: each -----BEGIN ...----- and each -----END ...----- must be "
                 "a line of its own"
@@ -102,7 +101,7 @@ def _binary(path: str | Path, data: bytes, wanted: str) -> str:
     elif data[at : at + 1] == _OBJECT:
         kind, command = "PKCS#7", "pkcs7 -inform der -print_certs"
     elif wanted == CERTIFICATE and data[at : at + 1] == _INTEGER:
-        return f"it holds no {wanted} but: {KEY}"
+        return f"it holds no {wanted}, only: {KEY}"
     else:
         kind, command = "DER", f"{'x509' if wanted == CERTIFICATE else 'pkey'} -inform der"
     return f"it is binary ({kind}) and must be text (PEM): openssl {command} -in {path} -out NEW"
@@ -113,22 +112,22 @@ logger = logging.getLogger("clusterconsensus.transport")
 T = TypeVar("T")
 
 RETRY_SECONDS = 60.0
-"""Files that cannot be used are tried, and logged, again after this long."""
+"""The interval at which unusable files are retried and logged again."""
 SETTLE_SECONDS = 5.0
-"""Whoever replaces several files needs a moment: so long nothing is said of those that do not fit
-together."""
+"""How long after a file change errors are not logged, since related files may still be pending."""
 
 Stamp = tuple[tuple[int, ...] | None, ...]
 
 
 class FileReloader(Generic[T]):
-    """What is made of some files, and made again whenever they were replaced. Safe in any thread.
+    """A value that is loaded from files and reloaded when they change. Thread-safe.
 
     Arguments:
         paths: The files.
-        make: Reads them; raises ``TransportError`` if they cannot be used. The first failure is the
-            caller's, a later one is logged.
-        compare: Gets a new value and the one in use; raises ``TransportError`` if that is better.
+        make: Loads the value, or raises ``TransportError``. The constructor propagates a failure;
+            later failures are logged.
+        compare: Called with the new and the current value; raises ``TransportError`` to keep the
+            current one.
     """
 
     def __init__(
@@ -140,21 +139,21 @@ class FileReloader(Generic[T]):
         self._paths = paths
         self._make = make
         self._compare = compare
-        self._stamp = self._look()  # before they are read: a change meanwhile is seen next time
+        self._stamp = self._look()  # taken first, so a concurrent change is seen next time
         self._value = make()
         self._failed_at: float | None = None
 
     def get(self) -> T:
-        """The same object as before unless the files were replaced by others that can be used."""
+        """Return the value, which is the same object until the files are successfully reloaded."""
         stamp = self._look()
         now = time.monotonic()
         retry = self._failed_at is not None and now - self._failed_at >= RETRY_SECONDS
         if stamp != self._stamp or retry:
             self._stamp = stamp
             try:
-                made = self._make()
-                self._compare(made, self._value)
-                self._value = made
+                loaded = self._make()
+                self._compare(loaded, self._value)
+                self._value = loaded
                 self._failed_at = None
             except TransportError as error:
                 self._failed_at = now
@@ -162,7 +161,7 @@ class FileReloader(Generic[T]):
                 if 0 <= time.time() - changed_at < SETTLE_SECONDS:
                     self._failed_at += SETTLE_SECONDS - RETRY_SECONDS
                 else:
-                    logger.error("%s; what was read before stays in use", printable(error))
+                    logger.error("%s; the previously loaded version stays in use", printable(error))
         return self._value
 
     def _look(self) -> Stamp:
@@ -170,7 +169,7 @@ class FileReloader(Generic[T]):
 
 
 def _stamp(path: str | os.PathLike[str]) -> tuple[int, ...] | None:
-    """Differs when a file, or what a link leads to, was replaced or written to."""
+    """Return a fingerprint that changes when a file or symlink target is modified or replaced."""
     try:
         found = os.stat(path)
     except OSError:
@@ -179,13 +178,13 @@ def _stamp(path: str | os.PathLike[str]) -> tuple[int, ...] | None:
 
 
 class RenewedContext(ssl.SSLContext):
-    """A context whose every new connection uses the newest files.
+    """An SSL context that uses the latest certificate files for each new connection.
 
-    Of what a caller changes on it only ``check_hostname`` counts.
+    Changes to attributes other than ``check_hostname`` have no effect.
 
     Arguments:
         protocol: ``ssl.PROTOCOL_TLS_SERVER`` or ``ssl.PROTOCOL_TLS_CLIENT``.
-        newest: Gives a context of the newest files, which checks host names or does not.
+        newest: Called with ``check_hostname``; returns a context for the latest files.
     """
 
     def __new__(cls, protocol: int, *_: object) -> RenewedContext:
@@ -198,11 +197,11 @@ class RenewedContext(ssl.SSLContext):
         return self._newest(self.check_hostname)
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
-        """As ``SSLContext.wrap_bio``; what asyncio calls for each connection."""
+        """Call ``wrap_bio`` on the latest context. asyncio uses this for each connection."""
         return self._current().wrap_bio(*arguments, **options)
 
     def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
-        """As ``SSLContext.wrap_socket``."""
+        """Call ``wrap_socket`` on the latest context."""
         return self._current().wrap_socket(*arguments, **options)
 
 
@@ -211,42 +210,43 @@ _CERTIFICATE = re.compile(
 )
 _VERSION = 0xA0
 _SHORT_YEAR = 0x17
-"""UTCTime; the other kind of time has a year of four digits."""
+"""The DER tag of UTCTime, which has a two-digit year. GeneralizedTime has four digits."""
 
 
 class Validity(NamedTuple):
-    """When a certificate begins and ends to be good, in seconds since 1970."""
+    """A certificate's validity period, in seconds since the Unix epoch."""
 
     begins: float
     ends: float
 
 
 def certificates(data: bytes) -> list[bytes]:
-    """All certificates of a file in PEM, in DER. Also those that are indented, or begin behind
-    another one in its last line, as ``cat`` leaves them.
+    """Return all certificates in PEM data, as DER.
+
+    This accepts indented certificates, and those that ``cat`` joined without a line break.
 
     Raises:
-        ValueError: one of them is none.
+        ValueError: a certificate is malformed.
     """
     return [ssl.PEM_cert_to_DER_cert(found.decode("ascii")) for found in _CERTIFICATE.findall(data)]
 
 
 def periods(data: bytes) -> list[Validity]:
-    """Those of all certificates of a file in PEM.
+    """Return the validity period of each certificate in PEM data.
 
     Raises:
-        ValueError: one of them is none.
+        ValueError: a certificate is malformed.
     """
     return list(map(_period, certificates(data)))
 
 
 def _period(der: bytes) -> Validity:
     _, at, _ = _field(der, 0)  # the certificate
-    _, at, _ = _field(der, at)  # what is signed of it
+    _, at, _ = _field(der, at)  # its signed part (TBSCertificate)
     kind, _, end = _field(der, at)
     if kind == _VERSION:
         _, _, end = _field(der, end)
-    for _ in ("algorithm", "issuer"):  # behind the serial number
+    for _ in ("algorithm", "issuer"):  # the fields after the serial number
         _, _, end = _field(der, end)
     _, at, _ = _field(der, end)
     _, _, end = _field(der, at)
@@ -254,9 +254,9 @@ def _period(der: bytes) -> Validity:
 
 
 def _field(der: bytes, at: int) -> tuple[int, int, int]:
-    """The kind of the field at a place, where its content begins, and where that ends."""
+    """Return the tag, content start and content end of the DER field at offset ``at``."""
     if at + 2 > len(der):
-        raise ValueError("the certificate is cut off")
+        raise ValueError("the certificate is truncated")
     kind, length, begin = der[at], der[at + 1], at + 2
     if length & 0x80:
         size = length & 0x7F

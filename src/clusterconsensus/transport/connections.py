@@ -1,8 +1,7 @@
-"""The connection manager: which cluster sends and receives through which connection.
+"""The base class of connection-oriented transports, which maps clusters to connections.
 
-Every transport over connections has a *server*, through which others speak to it, and a *peer* for
-each address that it sends to. Clusters that come and go, their channels, limits, and the end of all
-of it are here.
+Such a transport has a *server* for incoming messages and a *peer* for each address it sends to.
+This module handles attaching and detaching clusters, their channels, limits and shutdown.
 
 Nothing runs before the first ``attach`` and nothing after the last ``detach``. A transport belongs
 to the event loop that it is attached in and is not thread-safe.
@@ -29,9 +28,9 @@ from clusterconsensus.transport.peer import Channel, Peer
 from clusterconsensus.transport.tls import Tls, check_protection
 
 LINGER_SECONDS = 0.5
-"""How long ``detach`` lets what was sent before leave."""
+"""How long ``detach`` waits for queued messages to be sent."""
 MAX_PEERS = 1024
-"""Addresses that one transport sends to; an unused one makes room for a new one."""
+"""The maximum number of destination addresses. At the limit, an idle peer is evicted."""
 
 
 class Server(Protocol):
@@ -39,33 +38,35 @@ class Server(Protocol):
 
     @property
     def connections(self) -> Sized:
-        """Those that stand."""
+        """The open incoming connections."""
         ...
 
     async def start(self) -> str:
-        """Listen, and return the address with the port that is really used.
+        """Start listening and return the address with the bound port.
 
         Raises:
-            TransportError: naming the address and the system's reason.
+            TransportError: listening failed.
         """
         ...
 
     async def stop(self) -> None:
-        """Stop to listen and end every connection; returns when all are gone."""
+        """Stop listening, close all connections and wait until they are closed."""
         ...
 
     def attached(self, attachment: Attachment) -> None:
-        """Take what was refused because this cluster was not here."""
+        """Start accepting a newly attached cluster's messages, also on refused channels."""
         ...
 
     def detached(self, attachment: Attachment) -> None:
-        """Refuse what is for this cluster from now on."""
+        """Start refusing a detached cluster's messages."""
         ...
 
 
 class ConnectionManager(ABC):
-    """Implements ``Transport`` but for ``send``, given a server and what connects to a peer.
-    ``TcpTransport`` tells what the arguments mean."""
+    """A base for ``Transport`` implementations. See ``TcpTransport`` for the arguments.
+
+    Subclasses provide ``send``, the server, and a way to connect to a peer.
+    """
 
     def __init__(
         self,
@@ -81,7 +82,7 @@ class ConnectionManager(ABC):
         self._attachments: dict[str, Attachment] = {}
         self._tls = None if tls is None else tls.for_members(self._member_ids)
         self._checked: set[str] = set()
-        """The members for whom the own certificate was looked at."""
+        """The ids of the members for which the local certificate was already checked."""
         self._plain_text = plain_text
         self._settings = (settings or Settings()).validate()
         self._counters = Counters()
@@ -89,42 +90,44 @@ class ConnectionManager(ABC):
         self._server: Server | None = None
         self._peers: dict[str, Peer] = {}
         self._retiring: set[Peer] = set()
-        """Those that are about to end, and may have been replaced."""
+        """Peers that are shutting down. Their addresses may already have new peers."""
         self._listening: str | None = None
         self._lock: tuple[asyncio.AbstractEventLoop, asyncio.Lock] | None = None
 
     @abstractmethod
     def _new_server(self, endpoint: Endpoint) -> Server:
-        """Make the receiving side, which does not listen yet. It tells the endpoint
-        (``heard_from``) the address of each member that begins to speak."""
+        """Create the server, without starting it.
+
+        The server must call ``Endpoint.heard_from`` with the address of each member that connects.
+        """
 
     @abstractmethod
     async def _connect(self, peer: Peer) -> None:
         """Make a connection to a peer; see ``Peer``."""
 
     def _key(self, to: Member) -> str:
-        """Members with the same key share a peer; by default those at one address."""
+        """Return the key by which members share a peer; by default their address."""
         return to.address
 
     @property
     def address(self) -> str:
-        """The address given, and while listening with the port that is really used."""
+        """The listen address. While listening, it has the port that was actually bound."""
         return self._listening or self._address
 
     async def attach(self, cluster: str, member: Member, receiver: Receiver) -> None:
-        """Start to deliver what arrives for a cluster; listens from the first attachment on.
+        """Start delivering a cluster's messages. The first attachment starts listening.
 
         Arguments:
-            cluster: the cluster's name, at most 255 bytes in UTF-8.
-            member: this process's member of it, as its peers know it.
-            receiver: called in the event loop.
+            cluster: The cluster's name, at most 255 bytes in UTF-8.
+            member: The local member, with the address that its peers use.
+            receiver: Receives the messages and disconnect reports, in the event loop.
 
         Raises:
             TransportError: the address cannot be listened on, the files for TLS cannot be used, the
                 member's address needs ``tls`` or ``plain_text``, the cluster is attached already,
                 a name is too long, or the transport is in use in another event loop.
 
-        **Cancellation**: the cluster is not attached then.
+        **Cancellation**: the cluster stays unattached.
         """
         for name in (cluster, member.id, member.address):
             if not name or len(name.encode()) > MAX_NAME_BYTES:
@@ -146,7 +149,7 @@ class ConnectionManager(ABC):
         return [attachment.member.id for attachment in tuple(self._attachments.values())]
 
     def _check_certificate(self, endpoint: Endpoint, member_id: str) -> None:
-        """Say at once if others will refuse this process as a member, and why."""
+        """Log an error if peers will reject the local certificate for this member."""
         if self._tls is None or member_id in self._checked:
             return
         self._checked.add(member_id)
@@ -175,11 +178,12 @@ class ConnectionManager(ABC):
         return endpoint, server
 
     async def detach(self, cluster: str) -> None:
-        """Stop to deliver. What was sent before is given ``LINGER_SECONDS`` to leave; after the
-        last detachment nothing of the transport is left running. Safe to repeat.
+        """Stop delivering a cluster's messages. Idempotent.
 
-        **Cancellation**: what was sent before may be lost; everything still ends, unless the call
-        was still waiting for another ``attach`` or ``detach``.
+        Queued messages get ``LINGER_SECONDS`` to be sent. The last detachment stops the transport.
+
+        **Cancellation**: queued messages may be lost. The detachment still completes, unless the
+        call was waiting for another ``attach`` or ``detach``.
         """
         async with self._exclusive():
             attachment = self._attachments.pop(cluster, None)
@@ -204,7 +208,7 @@ class ConnectionManager(ABC):
                     await self._stop()
 
     async def _stop(self) -> None:
-        """End everything. Only waits for the loop to close sockets, which takes a few turns."""
+        """Abort all peers and stop the server, waiting only for the loop to close the sockets."""
         peers = [*self._peers.values(), *self._retiring]
         server, self._server = self._server, None
         self._endpoint = None
@@ -221,31 +225,31 @@ class ConnectionManager(ABC):
     def send(self, cluster: str, to: Member, parts: Sequence[bytes]) -> None:
         """Send the concatenation of ``parts`` as one message to a member.
 
-        Never blocks and never raises. Messages to one member arrive in order while its connection
-        stands. What cannot be sent is dropped whole and counted in ``statistics``.
+        This never blocks or raises. Messages to one member arrive in order within a connection. A
+        message that cannot be sent is dropped entirely and counted in ``statistics``.
         """
 
     def check_address(self, address: str, *, own: bool = False) -> None:
-        """See whether a member could be reached at an address; asks nobody.
+        """Check that an address is valid for a member, without using the network.
 
         Arguments:
-            own: Whether it is that of a member of this transport, which may stay alone.
+            own: Whether this is a local member's address, which may have port 0.
 
         Raises:
-            TransportError: naming the address and what is wrong with it.
+            TransportError: the address is invalid.
         """
         check_reachable(address, any_port=own)
 
     def obstacle(self, cluster: str, to: Member) -> str:
-        """Why what was sent to a member last does not arrive; empty where nothing is known to stand
-        against it."""
+        """Return why messages to a member are not arriving, or "" if no problem is known."""
         attachment = self._attachments.get(cluster)
         channel = None if attachment is None else attachment.channels.get(to)
         return "" if channel is None else channel.obstacle or channel.peer.obstacle
 
     def backlog_seconds(self, cluster: str, to: Member) -> float:
-        """For how long the oldest message of a cluster to a member has been waiting to leave; 0
-        where none waits."""
+        """Return the age of a cluster's oldest queued message to a member, or 0 if none is
+        queued.
+        """
         attachment = self._attachments.get(cluster)
         channel = None if attachment is None else attachment.channels.get(to)
         return 0.0 if channel is None else channel.peer.backlog_seconds(channel)
@@ -256,10 +260,11 @@ class ConnectionManager(ABC):
         return self._settings.max_message_bytes
 
     def statistics(self) -> dict[str, int]:
-        """Counters since the transport was made (see ``endpoint.Counters``), and how many of each
-        are there now: ``now_listening``, ``now_connected``, ``now_accepted``, ``now_queued_bytes``.
-        With TLS also for how many seconds the certificate is good: ``now_certificate_seconds`` from
-        now on, ``now_certificate_whole_seconds`` in all.
+        """Return the cumulative counters (``endpoint.Counters``) and the current gauges.
+
+        The gauges are ``now_listening``, ``now_connected``, ``now_accepted`` and
+        ``now_queued_bytes``. With TLS, ``now_certificate_seconds`` is the certificate's remaining
+        lifetime and ``now_certificate_whole_seconds`` its total lifetime.
         """
         numbers: dict[str, int] = msgspec.structs.asdict(self._counters)
         peers = self._peers.values()
@@ -272,11 +277,13 @@ class ConnectionManager(ABC):
             numbers["now_certificate_whole_seconds"] = int(period.ends - period.begins)
         return numbers
 
-    # Inside
+    # Internals
 
     def _exclusive(self) -> asyncio.Lock:
-        """One attachment or detachment at a time; a transport may be used in one loop after
-        another, but not in two at once."""
+        """Return the lock that serializes ``attach`` and ``detach``.
+
+        A transport may be reused in another event loop, but not used in two at once.
+        """
         loop = asyncio.get_running_loop()
         if self._lock is None or self._lock[0] is not loop:
             if self._endpoint is not None:
@@ -285,8 +292,7 @@ class ConnectionManager(ABC):
         return self._lock[1]
 
     def _channel(self, cluster: str, to: Member, size: int) -> Channel | None:
-        """The channel for a message of so many bytes; None, which is counted, if there cannot be
-        one."""
+        """Return the channel for a message of ``size`` bytes, or count a drop and return None."""
         attachment = self._attachments.get(cluster)
         if attachment is None:
             self._counters.dropped_not_attached += 1
@@ -304,7 +310,7 @@ class ConnectionManager(ABC):
         return attachment.channels.get(to) or self._open_channel(attachment, to)
 
     def _open_channel(self, attachment: Attachment, to: Member) -> Channel | None:
-        """The first message to this member: find or make its peer, and open a channel."""
+        """Open a channel for the first message to a member, creating its peer if needed."""
         endpoint = self._endpoint
         if endpoint is None:
             self._counters.dropped_not_attached += 1
@@ -329,7 +335,7 @@ class ConnectionManager(ABC):
         return channel
 
     def _make_room(self) -> bool:
-        """Forget a peer that is not in use; False if there is none."""
+        """Evict an idle peer. Return False if there is none."""
         for peer in self._peers.values():
             if peer.is_idle and not peer.queue:
                 for channel in peer.channels.values():
@@ -340,7 +346,7 @@ class ConnectionManager(ABC):
         return False
 
     def _retire(self, peer: Peer) -> None:
-        """Let a peer that finishes do so by itself; its address may get a new one meanwhile."""
+        """Let a peer shut down in the background, and free its address for a new peer."""
         for key in [key for key, other in self._peers.items() if other is peer]:
             del self._peers[key]
         if not peer.done.done():

@@ -1,4 +1,4 @@
-"""This process's end of all connections: counters, a log, TLS, and the clusters that are attached.
+"""State shared by a transport's connections: counters, logging, TLS and attached clusters.
 
 There is one ``Endpoint`` for each transport and running loop. No state is global, so any number of
 transports live in one process.
@@ -28,36 +28,35 @@ if TYPE_CHECKING:
 logger = logging.getLogger("clusterconsensus.transport")
 
 DIAL_SECONDS = 2.0
-"""A dial that has not connected after this long has failed."""
+"""The timeout for establishing a TCP connection."""
 HANDSHAKE_SECONDS = 2.0
-"""The same for a TLS handshake."""
+"""The timeout for a TLS handshake."""
 REPEAT_SECONDS = 60.0
-"""The same warning about the same peer is logged again after this long."""
+"""The minimum interval between identical warnings about one peer."""
 NOT_ATTACHED = "not attached here"
-"""These words stand in every refusal of a cluster that a process does not have, or not yet, or no
-more."""
+"""The phrase by which peers recognize the refusal of an unattached cluster. It must not change."""
 MAX_REMEMBERED_LINES = 256
-"""Lines remembered for that; beyond it the oldest is forgotten, and may be logged again."""
+"""The number of distinct warnings tracked for rate limiting. The oldest is evicted first."""
 
 
 class Counters(msgspec.Struct):
-    """What happened since the transport was made. Only ever counted up."""
+    """A transport's cumulative event counters."""
 
     messages_sent: int = 0
-    """Handed to the system's socket, which is not the same as arrived."""
+    """Messages written to a socket. They may not have arrived."""
     writes: int = 0
-    """How often messages were handed over, any number at a time."""
+    """Socket writes, each with any number of messages."""
     bytes_sent: int = 0
     messages_received: int = 0
     bytes_received: int = 0
     dropped_queue_full: int = 0
-    """Messages that were the oldest in a full queue (``peer_queue_bytes``)."""
+    """Messages evicted from a full send queue (``peer_queue_bytes``)."""
     dropped_stale: int = 0
     """Messages that waited too long for a peer that cannot be dialed."""
     dropped_too_large: int = 0
     """Messages above ``max_message_bytes``."""
     dropped_unreadable: int = 0
-    """Messages that are none of the protocol's, where a transport puts them into another form."""
+    """Messages that the transport could not convert to its wire format."""
     dropped_refused: int = 0
     """Messages for a cluster that the peer refuses for now."""
     dropped_not_attached: int = 0
@@ -67,20 +66,19 @@ class Counters(msgspec.Struct):
     dials: int = 0
     dials_failed: int = 0
     connected: int = 0
-    """Dials that were welcomed."""
+    """Outgoing connections that completed the handshake."""
     connections_lost: int = 0
-    """Welcomed connections that broke or were closed by the other side."""
+    """Established outgoing connections that failed or were closed by the peer."""
     accepted: int = 0
     greeted: int = 0
-    """Accepted connections whose hello was good."""
+    """Incoming connections that sent a valid hello."""
     handshake_timeouts: int = 0
     tls_failures: int = 0
-    """TLS handshakes that failed, dialed or accepted: mostly over a certificate that one side does
-    not believe."""
+    """Failed TLS handshakes in either direction, usually due to an untrusted certificate."""
     wrong_certificates: int = 0
-    """Channels refused because the other side's certificate does not speak for the member."""
+    """Channels refused because the peer's certificate was not issued to the member."""
     turned_away: int = 0
-    """Accepted connections above a limit on their number."""
+    """Incoming connections closed because of a connection limit."""
     refusals_sent: int = 0
     refusals_received: int = 0
     fault_foreign: int = 0
@@ -90,31 +88,34 @@ class Counters(msgspec.Struct):
     fault_malformed: int = 0
     fault_truncated: int = 0
     receiver_errors: int = 0
-    """Exceptions out of a ``Receiver``."""
+    """Exceptions raised by a ``Receiver``."""
     disconnects: int = 0
     """Calls of ``Receiver.disconnected``."""
 
     def fault(self, fault: Fault) -> None:
-        """Count a fault of a peer's bytes."""
+        """Count a protocol error in data received from a peer."""
         name = f"fault_{fault.value}"
         setattr(self, name, getattr(self, name) + 1)
 
 
 class RateLimitedLog:
-    """Logs each warning about a peer once in a while, however often there is reason to. Used in the
-    event loop."""
+    """A logger that suppresses repeated warnings about a peer. Used in the event loop."""
 
     def __init__(self) -> None:
         self._last: dict[tuple[str, str], float] = {}
 
     def note(self, peer: str, kind: str, detail: str) -> None:
-        """As ``warn``, for what happens whenever members start and stop. The members
-        themselves tell who is away."""
+        """Like ``warn``, but at debug level, for events that are normal when members restart.
+
+        The participant reports unreachable members itself.
+        """
         self.warn(peer, kind, detail, level=logging.DEBUG)
 
     def warn(self, peer: str, kind: str, detail: str, *, level: int = logging.WARNING) -> None:
-        """Log unless the same was logged lately. ``kind`` names the warning; ``detail`` may hold
-        what the peer has said, as it is."""
+        """Log ``detail``, unless a warning of this ``kind`` about the peer was logged recently.
+
+        ``detail`` is escaped, so it may contain untrusted text.
+        """
         key = (peer, kind)
         now = asyncio.get_running_loop().time()
         last = self._last.pop(key, None)
@@ -126,13 +127,15 @@ class RateLimitedLog:
         self._last[key] = last
 
     def forget(self, peer: str) -> None:
-        """The peer is well again: its next warning is logged."""
+        """Reset the rate limit for a peer that has recovered, so that its next warning is
+        logged.
+        """
         for key in [key for key in self._last if key[0] == peer]:
             del self._last[key]
 
 
 class Attachment:
-    """A cluster that is attached here: its name, its member here, and who receives."""
+    """A cluster attached to a transport: its name, local member and receiver."""
 
     __slots__ = ("_endpoint", "_extra", "channels", "cluster", "is_live", "member", "receiver")
 
@@ -144,14 +147,13 @@ class Attachment:
         self.member = member
         self.receiver = receiver
         self.channels: dict[Member, Channel] = {}
-        """To the cluster's other members."""
+        """The outgoing channels to the cluster's other members."""
         self._extra = {"cluster": cluster, "member": member.id}
         self.is_live = True
-        """False from the detachment on: the receiver is not called any more."""
+        """False after detachment, when the receiver must no longer be called."""
 
     def receive(self, messages: Sequence[bytes], sender: str | None = None) -> None:
-        """Messages have arrived: count them, and hand them over. An exception of the receiver ends
-        here."""
+        """Count incoming messages and pass them to the receiver. Log any exception it raises."""
         counters = self._endpoint.counters
         if not self.is_live:
             counters.dropped_not_attached += len(messages)
@@ -167,7 +169,7 @@ class Attachment:
             )
 
     def disconnected(self, member: Member) -> None:
-        """Tell that a member's process is gone (E13)."""
+        """Notify the receiver that a member's process is down (E13)."""
         if not self.is_live:
             return
         self._endpoint.counters.disconnects += 1
@@ -184,7 +186,7 @@ class Attachment:
 
 
 class Endpoint:
-    """What every connection of one transport needs to know, for one running loop.
+    """The state shared by all connections of a transport in one event loop.
 
     Raises:
         TransportError: the files for TLS cannot be used.
@@ -203,7 +205,7 @@ class Endpoint:
         self.accepting = None if tls is None else tls.server_context()
         self.dialing = None if tls is None else tls.client_context()
         if self.dialing is not None:
-            self.dialing.check_hostname = False  # each channel is checked, by ``speaks_for``
+            self.dialing.check_hostname = False  # ``speaks_for`` checks each channel instead
         self.address = address
         self.settings = settings
         self.counters = counters
@@ -211,21 +213,21 @@ class Endpoint:
         self.run = self.random.getrandbits(63)
         self.log = RateLimitedLog()
         self.attachments: dict[str, Attachment] = {}
-        """By the cluster's name."""
+        """The attached clusters, by name."""
         self.peers: dict[str, Peer] = {}
 
     def why_refused(self, member_id: str) -> str:
-        """Why others would refuse the certificate of this process for a member; see ``Tls``."""
+        """Return why peers would reject the local certificate for a member, or ""."""
         if self.tls is None or self.accepting is None or self.dialing is None:
             return ""
         return self.tls.why_refused(member_id, self.accepting, self.dialing)
 
     async def dial(self, address: str, connection: Callable[[], asyncio.BaseProtocol]) -> None:
-        """Connect to an address, with TLS where this process has it.
+        """Connect to an address, using TLS if configured.
 
         Raises:
-            ConnectionAbortedError: the TLS handshake has taken too long.
-            ConnectionError: nobody is there.
+            ConnectionAbortedError: the TLS handshake timed out.
+            ConnectionError: the connection was refused or reset.
             OSError: anything else, such as an unknown name or a host that cannot be reached.
         """
         async with asyncio.timeout(DIAL_SECONDS):
@@ -243,7 +245,7 @@ class Endpoint:
             )
 
     def heard_from(self, address: str) -> None:
-        """A member that is reached at this address has just begun to speak."""
+        """Reset the reconnect backoff for an address whose member has just contacted this one."""
         for peer in self.peers.values():
             if peer.address == address:
                 peer.hurry()

@@ -1,12 +1,12 @@
-"""What a transport carries, seen from inside: who speaks to whom, and one message of the protocol.
+"""The message envelope: a header with sender and recipient, followed by a protocol message.
 
 ::
 
     length of the header (2 bytes, big endian) | header | message
 
-Header and message are MessagePack. To most transports a message is opaque bytes. One that puts it
-into another form on the way (JSON, protocol buffers) takes it apart with ``opened`` and, at the
-other end, makes the very same bytes again with ``sealed``.
+Both parts are MessagePack. Most transports treat an envelope as opaque bytes. One that re-encodes
+it (JSON, protocol buffers) decodes it with ``opened``, and the receiving side reproduces the same
+bytes with ``sealed``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ VERSION = 1
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Who speaks to whom. ``cluster_id`` and ``to_disk`` are empty where they are not known yet."""
+    """A message's sender and recipient. ``cluster_id`` and ``to_disk`` are empty if unknown."""
 
     version: int
     cluster_id: str
@@ -31,37 +31,36 @@ class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class EnvelopeError(ValueError):
-    """Bytes that are no header and message."""
+    """The bytes are not a valid envelope."""
 
 
 encode = msgspec.msgpack.Encoder().encode
-"""Makes the bytes of a header or of a message."""
+"""Encode a header or a message."""
 decode_header = msgspec.msgpack.Decoder(Header).decode
 decode_message = msgspec.msgpack.Decoder(Message).decode
 UNDECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
-"""What these two raise. Text that is none, and nesting without end, come out of msgspec as they
-are."""
+"""The errors that the decoders raise. msgspec does not wrap invalid UTF-8 or excessive nesting."""
 
 
 def packed(header: Header) -> bytes:
-    """A header with its length before it: what stands before a message."""
+    """Encode a header with its length prefix."""
     encoded = encode(header)
     return len(encoded).to_bytes(2, "big") + encoded
 
 
 def sealed(header: Header, message: Message) -> bytes:
-    """The bytes of a message and its header."""
+    """Encode a header and a message as an envelope."""
     return packed(header) + encode(message)
 
 
 def opened(data: bytes) -> tuple[Header, Message]:
-    """Header and message of these bytes.
+    """Decode an envelope into its header and message.
 
     Raises:
-        EnvelopeError: they are none.
+        EnvelopeError: the bytes are not a valid envelope.
     """
     size = 2 + int.from_bytes(data[:2], "big")
     try:
         return decode_header(data[2:size]), decode_message(memoryview(data)[size:])
     except UNDECODABLE as error:
-        raise EnvelopeError(f"{len(data)} bytes are no message: {error}") from None
+        raise EnvelopeError(f"{len(data)} bytes are not a valid message: {error}") from None

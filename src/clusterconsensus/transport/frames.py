@@ -1,22 +1,22 @@
-"""The bytes that two transports exchange over a stream: preamble, frames, control messages.
+"""The wire format of the TCP transport: preamble, frames and control messages.
 
-A stream begins, in each direction, with eight bytes that never change their meaning: a magic and a
-version. So a program that is not one of ours, or is one of another version, is told apart before
-anything else of it is believed. What follows is a sequence of *frames*::
+Each direction of a stream starts with a fixed eight-byte preamble, a magic string and a version, so
+that another protocol or version is detected before any data is trusted. A sequence of *frames*
+follows::
 
     length u32 | crc u32 | channel u32 | content (length bytes)      all numbers big-endian
 
-``crc`` is the CRC-32 of the content, started from the channel number, so a flipped bit in either is
-noticed; one in ``length`` moves the content and is noticed too. ``length`` is compared with a limit
-before any memory is set aside for it.
+``crc`` is the CRC-32 of the content, seeded with the channel number, so it detects a flipped bit in
+either. A flipped bit in ``length`` changes the content and is detected too. ``length`` is checked
+against a limit before any memory is allocated.
 
 Channel 0 carries the *control messages* below, in msgpack. Every other channel belongs to one
 cluster: the dialer announces it with ``Open``, and its content is a participant's message, opaque
 here. Streams are used in one direction: the dialer sends ``Hello``, ``Open``, ``Close`` and
 messages; the listener answers with ``Welcome``, ``Refused`` and ``Accepted`` only.
 
-``FrameParser`` turns received bytes into frames. It does no I/O, owns the buffer that the socket
-is read into, and whatever the bytes are raises nothing but ``FrameError``.
+``FrameParser`` splits received bytes into frames. It does no I/O, owns the receive buffer, and
+raises only ``FrameError`` for any input.
 """
 
 from __future__ import annotations
@@ -39,27 +39,27 @@ CONTROL = 0
 MAX_CHANNEL = 0xFFFF_FFFF
 
 MAX_CONTROL_BYTES = 4096
-"""The largest control message; what a stranger can make us buffer before it has said hello."""
+"""The maximum size of a control message, which also bounds buffering before a valid hello."""
 MAX_NAME_BYTES = 255
 """The longest cluster name, member id, address or reason, so that a control message always fits."""
 READ_BYTES = 256 * 1024
-"""How much one read of a greeted connection may bring; the pages are only touched when used."""
+"""The receive buffer size after the handshake. Its memory pages are touched only when used."""
 JOINED_BYTES = 4096
-"""A frame with a shorter content is one piece: to copy it costs less than several checksums."""
+"""Shorter frames are joined into one buffer: the copy is cheaper than several checksum calls."""
 _MIN_ROOM_BYTES = 4096
 
 
 class Fault(StrEnum):
-    """Why bytes from a peer were not believed."""
+    """The reason why data from a peer was rejected."""
 
     FOREIGN = "foreign"
-    """The stream does not begin as ours do."""
+    """The stream does not start with this protocol's magic string."""
     VERSION = "version"
-    """The other side speaks another version of this protocol."""
+    """The peer uses another version of this protocol."""
     OVERSIZED = "oversized"
     """A frame is longer than its limit."""
     CHECKSUM = "checksum"
-    """A frame's content does not fit its checksum."""
+    """A frame's content does not match its checksum."""
     MALFORMED = "malformed"
     """A control message cannot be decoded, is out of place, or names a channel that is not open."""
     TRUNCATED = "truncated"
@@ -71,10 +71,10 @@ Frame = tuple[int, bytes]
 
 
 class FrameError(Exception):
-    """The stream cannot be read any further.
+    """A protocol error after which the stream cannot be read any further.
 
-    ``fault`` is the kind, for counting; ``frames`` are the whole and intact frames that were found
-    before the fault in the same piece of the stream.
+    ``fault`` classifies the error for the counters. ``frames`` holds the valid frames that preceded
+    it in the same read.
     """
 
     def __init__(self, fault: Fault, detail: str, frames: list[Frame] | None = None):
@@ -85,8 +85,11 @@ class FrameError(Exception):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
-    """The dialer's first message. ``address`` is where it listens, for people to read. ``run`` is
-    random for each life of a transport: it tells a reconnection from a restart."""
+    """The dialer's first message.
+
+    ``address`` is its listen address, for diagnostics. ``run`` is chosen randomly whenever the
+    transport starts, and distinguishes a reconnection from a restart.
+    """
 
     address: str
     run: int
@@ -103,27 +106,26 @@ class Open(msgspec.Struct, frozen=True, array_like=True, tag="open"):
 
 
 class Close(msgspec.Struct, frozen=True, array_like=True, tag="close"):
-    """The dialer's member of this channel's cluster has left the process."""
+    """The dialer closes a channel because its cluster was detached."""
 
     channel: int
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):
-    """The listener's answer to ``Hello``: messages may follow."""
+    """The listener's response to ``Hello``, after which the dialer may send messages."""
 
     address: str
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
-    """The listener does not take this channel; channel 0 means the whole connection, which it then
-    closes."""
+    """The listener rejects a channel. Channel 0 rejects the connection, which is then closed."""
 
     channel: int
     reason: str
 
 
 class Accepted(msgspec.Struct, frozen=True, array_like=True, tag="accepted"):
-    """A channel that was refused is taken from now on: its cluster was attached meanwhile."""
+    """The listener now accepts a refused channel, because its cluster has been attached."""
 
     channel: int
 
@@ -135,13 +137,15 @@ _decoder: msgspec.msgpack.Decoder[Control] = msgspec.msgpack.Decoder(Control)
 
 
 def preamble(version: int = VERSION) -> bytes:
-    """The first bytes of a stream."""
+    """Return the magic string and version that start a stream."""
     return MAGIC + version.to_bytes(2, "big")
 
 
 def frame(channel: int, size: int, parts: Sequence[bytes]) -> tuple[bytes, ...]:
-    """One whole frame, in pieces. Its content has ``size`` bytes and is the concatenation of
-    ``parts``; those of a long one are not copied, so that all that it is sent to share them."""
+    """Return a frame as a tuple of buffers. Its content is ``parts``, totaling ``size`` bytes.
+
+    The parts of a large frame are not copied, so all recipients share them.
+    """
     if size < JOINED_BYTES:
         content = b"".join(parts)
         return (HEADER.pack(size, crc32(content, channel), channel) + content,)
@@ -152,41 +156,40 @@ def frame(channel: int, size: int, parts: Sequence[bytes]) -> tuple[bytes, ...]:
 
 
 def encode_frame(channel: int, parts: Sequence[bytes]) -> bytes:
-    """One whole frame whose content is the concatenation of ``parts``."""
+    """Encode a frame whose content is the concatenation of ``parts``."""
     return b"".join(frame(channel, sum(map(len, parts)), parts))
 
 
 def encode_control(message: Control) -> bytes:
-    """One whole frame with a control message."""
+    """Encode a control message as a frame."""
     return encode_frame(CONTROL, (_encoder.encode(message),))
 
 
 def decode_control(content: bytes) -> Control:
-    """Read a control message.
+    """Decode a control message.
 
     Raises:
-        FrameError: it is none, or holds a name or a number out of its bounds.
+        FrameError: the message is malformed, or its channel number is out of range.
     """
     try:
         message = _decoder.decode(content)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise FrameError(Fault.MALFORMED, f"a control message cannot be decoded: {error}") from None
     if isinstance(message, Open | Close | Accepted) and not 0 < message.channel <= MAX_CHANNEL:
-        raise FrameError(Fault.MALFORMED, f"no channel can have the number {message.channel}")
+        raise FrameError(Fault.MALFORMED, f"invalid channel number {message.channel}")
     return message
 
 
 class FrameParser:
-    """Cuts a byte stream into frames.
+    """An incremental parser that splits a byte stream into frames.
 
-    The caller reads from its socket into ``buffer()`` and says with ``advance(count)`` how much
-    came. The buffer is used again and again; it grows only for a frame that does not fit, and then
-    only to a multiple of what has already arrived, so that a header that merely claims a long
-    frame costs nothing, while the copying stays linear.
+    The caller reads into ``buffer()`` and then calls ``advance(count)``. The buffer is reused. It
+    grows only for a frame that does not fit, and only to a multiple of the bytes already received,
+    so a false length allocates nothing and copying stays linear.
 
     Arguments:
-        limit: the longest content of a frame in bytes; may be changed between two calls.
-        read_bytes: the usual size of the buffer.
+        limit: The maximum content size of a frame, in bytes. It may be changed between calls.
+        read_bytes: The normal size of the buffer.
     """
 
     __slots__ = ("_buffer", "_end", "_greeted", "_need", "_start", "_view", "limit", "read_bytes")
@@ -199,16 +202,16 @@ class FrameParser:
         self._start = 0
         self._end = 0
         self._need = 0
-        """The bytes of the frame that has begun, header included; 0 when that is not known."""
+        """The total size of the incomplete frame, including its header; 0 if unknown."""
         self._greeted = False
 
     @property
     def partial(self) -> int:
-        """How many bytes of an unfinished frame are waiting."""
+        """The number of buffered bytes of an incomplete frame."""
         return self._end - self._start
 
     def buffer(self, sizehint: int = -1) -> memoryview:
-        """Where the next bytes go; never empty. It serves asyncio as ``get_buffer``."""
+        """Return a nonempty buffer for the next read. Usable as asyncio's ``get_buffer``."""
         start, end = self._start, self._end
         capacity = len(self._buffer)
         if start == end:
@@ -224,7 +227,7 @@ class FrameParser:
         return self._view[end:] if end else self._view
 
     def _move(self, capacity: int) -> None:
-        """Bring the waiting bytes to the front of a buffer of this size."""
+        """Move the unparsed bytes to the front of a buffer of size ``capacity``."""
         have = self._end - self._start
         if capacity == len(self._buffer):
             self._view[:have] = self._view[self._start : self._end]
@@ -236,10 +239,10 @@ class FrameParser:
         self._start, self._end = 0, have
 
     def advance(self, count: int) -> list[Frame]:
-        """Take ``count`` new bytes of the buffer and return the frames that are now complete.
+        """Parse ``count`` newly received bytes and return the completed frames.
 
         Raises:
-            FrameError: the stream is not to be read any further.
+            FrameError: the data is invalid, and the stream must be closed.
         """
         end = self._end = self._end + count
         frames: list[Frame] = []
@@ -270,11 +273,13 @@ class FrameParser:
         return frames
 
     def _read_preamble(self) -> bool:
-        """Whether the preamble is complete; a wrong one is told at its first wrong byte."""
+        """Return whether the preamble is complete. Raise ``FrameError`` as soon as it is wrong."""
         got = bytes(self._view[: min(self._end, PREAMBLE_BYTES)])
         magic = got[: len(MAGIC)]
         if magic != MAGIC[: len(magic)]:
-            hint = ": that is TLS, and this side speaks plain text" if magic[:1] == b"\x16" else ""
+            hint = (
+                ": the peer uses TLS, but this side uses plain text" if magic[:1] == b"\x16" else ""
+            )
             raise FrameError(
                 Fault.FOREIGN, f"the stream begins with {magic!r}, not {MAGIC!r}{hint}"
             )
@@ -283,7 +288,7 @@ class FrameParser:
         version = int.from_bytes(got[len(MAGIC) :], "big")
         if version != VERSION:
             raise FrameError(
-                Fault.VERSION, f"the other side speaks version {version}, this side {VERSION}"
+                Fault.VERSION, f"the peer uses protocol version {version}, this side {VERSION}"
             )
         self._start = PREAMBLE_BYTES
         self._greeted = True

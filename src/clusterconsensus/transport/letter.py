@@ -1,4 +1,4 @@
-"""Where programs import ``opened`` and ``sealed`` from, which are ``transport.envelope``'s."""
+"""Compatibility aliases for names that are defined in ``transport.envelope``."""
 
 from clusterconsensus.transport.envelope import EnvelopeError as LetterError
 from clusterconsensus.transport.envelope import Header, opened, packed, sealed

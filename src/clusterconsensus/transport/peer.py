@@ -1,26 +1,24 @@
-"""The sending side, whatever carries it: a peer is everything that is sent to one address.
+"""The transport-independent sending side: the queue and connection for one remote address.
 
-Each cluster has a ``Channel`` to each of its members, and those to one address share a ``Peer``. It
-has one connection, which it makes when there is something to send, and makes again when that ends::
+Each cluster has a ``Channel`` to each of its members, and channels to the same address share a
+``Peer``. A peer has one connection, which is opened on demand and reopened after a failure::
 
     idle ──something to send──▶ dialing ──reached──▶ greeting ──welcomed──▶ ready
      ▲                             │                    │                     │
      └────── back-off, then idle ◀─┴─────────── failed ─┴─────────────────────┘
 
-Messages wait in a bounded queue (``send_queue``) until the other side has welcomed the connection,
-so that a refusal loses none of them. Nothing is dialed for its own sake: an idle peer that is gone
-costs nothing. How a connection is made and what is said on it is its transport's: ``Connection``.
+Messages wait in a bounded queue (``send_queue``) until the handshake completes, so a refused
+connection loses none. A peer dials only when needed, so an idle peer that is down costs nothing.
+Each transport supplies its wire protocol as a ``Connection``.
 
-**Back-off.** After a failure the next dial waits 50 ms, doubling to 2 s, times a random factor. A
-connection that lasted a second clears that, and so does a word from the peer itself: it is
-evidently alive. Messages that waited ``STALE_SECONDS`` for a peer that still cannot be dialed are
-dropped.
+**Backoff.** After a failure, the next dial waits 50 ms, doubling up to 2 s, with jitter. A
+connection that lasts a second resets the backoff, as does incoming contact from the peer. When a
+dial fails, messages older than ``STALE_SECONDS`` are dropped.
 
-**News (E13).** Each attached cluster with a channel to the peer hears ``disconnected`` when the
-connection ends by EOF or reset, when a dial is refused (so at most once per back-off attempt), and
-when the peer refuses the cluster or the connection. A dial that times out, an unreachable network
-or an unknown name is silence, and is not reported; nor is a TLS handshake that fails, because
-somebody lives there.
+**Failure detection (E13).** Each cluster with a channel to the peer receives ``disconnected`` on
+EOF or reset, when a dial is refused (at most once per attempt), and when the peer rejects the
+cluster or the connection. Timeouts, unreachable networks and unknown names prove nothing and are
+not reported. Neither is a failed TLS handshake, which shows that a process is running.
 """
 
 from __future__ import annotations
@@ -42,13 +40,13 @@ from clusterconsensus.transport.tls import reason_of
 BACKOFF_SECONDS = 0.05
 MAX_BACKOFF_SECONDS = 2.0
 STABLE_SECONDS = 1.0
-"""A connection that lasted this long was a success: the next dial does not wait."""
+"""How long a connection must last to reset the backoff."""
 STALE_SECONDS = 5.0
-"""A message that waited this long when a dial fails is dropped."""
+"""The age at which queued messages are dropped when a dial fails."""
 
 
 class Channel:
-    """The way of one cluster to one member through a peer's connection."""
+    """One cluster's message stream to one member, multiplexed over a peer's connection."""
 
     __slots__ = ("attachment", "failures", "member", "number", "obstacle", "peer", "refused_until")
 
@@ -58,28 +56,31 @@ class Channel:
         self.attachment = attachment
         self.member = member
         self.refused_until = 0.0
-        """While the peer refuses the cluster: when to ask again. 0 when it does not."""
+        """The time at which to retry a refused channel, or 0 if it is not refused."""
         self.failures = 0
         self.obstacle = ""
-        """Why the peer does not take the cluster's messages, if it said so last."""
+        """Why the peer currently refuses the channel, or ""."""
 
     def is_taken(self) -> None:
-        """The peer takes the cluster's messages."""
+        """Mark the channel as accepted by the peer, and reset its backoff."""
         self.refused_until = 0.0
         self.failures = 0
         self.obstacle = ""
 
 
 class Connection(ABC):
-    """What a transport says on a connection to a peer. It calls ``Peer.reached`` once it stands,
-    ``welcomed`` when messages may follow, and ``closed`` or ``lost`` when nothing is left of it."""
+    """The transport-specific part of an outgoing connection.
+
+    It must call ``Peer.reached`` once connected, ``welcomed`` after the handshake, and ``closed``
+    or ``lost`` once fully closed.
+    """
 
     names: frozenset[str] = frozenset()
-    """Those in the certificate of the process that was reached."""
+    """The DNS names in the peer's certificate."""
     is_direct = False
-    """A message may be written at once, because none waits."""
+    """Whether a message may be written immediately, because none is queued."""
     paused_at: float | None = None
-    """Since when it takes no more."""
+    """The time at which flow control paused writing, or None."""
 
     def write(self, data: bytes) -> None:
         """Write a message at once; called only while ``is_direct``."""
@@ -87,32 +88,34 @@ class Connection(ABC):
 
     @abstractmethod
     def wake(self) -> None:
-        """Something waits in the peer's queue."""
+        """Schedule sending of the messages in the peer's queue."""
 
     @abstractmethod
     def open(self, channel: Channel) -> None:
-        """Tell the other side of a new channel, or again of one that it refused."""
+        """Announce a new channel to the peer, or retry a refused one."""
 
     @abstractmethod
     def close(self, channel: Channel) -> None:
-        """A cluster is detached: tell the other side, behind what waits on its channel. Nothing
-        does on a connection that was not welcomed yet."""
+        """Notify the peer, after the channel's queued messages, that its cluster was detached.
+
+        If the handshake is incomplete, those messages are dropped instead.
+        """
 
     @abstractmethod
     def finish(self) -> None:
-        """Send what waits, then end."""
+        """Send the queued messages, then close."""
 
     @abstractmethod
     def abort(self) -> None:
-        """End now."""
+        """Close immediately."""
 
 
 class Peer:
-    """Everything that is sent to one address.
+    """The channels, send queue and outgoing connection for one remote address.
 
     Arguments:
-        address: As members name it.
-        connect: Makes a connection to the peer that it is given, which then has been ``reached``.
+        address: The remote address, as in ``Member.address``.
+        connect: Opens a connection for the given peer, and ensures that ``reached`` is called.
     """
 
     def __init__(
@@ -126,30 +129,29 @@ class Peer:
         self.channels: dict[int, Channel] = {}
         self.queue = SendQueue(endpoint.settings.peer_queue_bytes, endpoint.counters)
         self.connection: Connection | None = None
-        """The one in use, which was welcomed."""
+        """The active connection, which has completed its handshake."""
         self.obstacle = ""
-        """Why no connection stands, since the last attempt; empty while one does."""
+        """Why the last connection or attempt failed; empty while connected."""
         self.run: int | None = None
-        """The run number of the process that welcomed last, where it tells one; None once that
-        process is known to be gone."""
+        """The remote run number from the last handshake; None if unknown or the process is down."""
         self.is_finishing = False
-        """About to end: only what waits is still sent."""
+        """Whether the peer is shutting down, and only sends what is already queued."""
         self.done: asyncio.Future[None] = endpoint.loop.create_future()
-        """Done when nothing of it is left."""
+        """Resolves when shutdown is complete."""
         self._connect = connect
         self._loop = endpoint.loop
         self._counters = endpoint.counters
         self._dial: asyncio.Task[None] | None = None
         self._greeting: Connection | None = None
-        """One that stands, and was not welcomed yet."""
+        """The connection whose handshake is in progress."""
         self._connections: set[Connection] = set()
-        """All of which something is left."""
+        """All connections that are not fully closed yet."""
         self._next_dial: asyncio.TimerHandle | None = None
         self._next_dial_at = 0.0
         self._last_dial_at = 0.0
         self._failures = 0
         self._unanswered = 0
-        """Greetings in a row at which the connection was ended."""
+        """The number of consecutive connections that were closed during the handshake."""
         self._ready_since = 0.0
         self._last_number = 0
         self._last_sender: Channel | None = None
@@ -157,17 +159,16 @@ class Peer:
 
     @property
     def is_idle(self) -> bool:
-        """Neither connected nor dialing."""
+        """Whether the peer is neither connected nor connecting."""
         return self.connection is None and self._greeting is None and self._dial is None
 
     @property
     def ready_seconds(self) -> float:
-        """For how long the connection in use has been welcome."""
+        """The time since the active connection completed its handshake."""
         return self._loop.time() - self._ready_since
 
     def backlog_seconds(self, channel: Channel) -> float:
-        """For how long the oldest message of a channel has been waiting to leave; 0 where none
-        waits."""
+        """Return the age of a channel's oldest unsent message, or 0 if there is none."""
         paused_at = None if self.connection is None else self.connection.paused_at
         since = [when for when in (self.queue.since(channel.number), paused_at) if when is not None]
         return self._loop.time() - min(since) if since else 0.0
@@ -175,7 +176,7 @@ class Peer:
     # Channels
 
     def open_channel(self, attachment: Attachment, member: Member) -> Channel:
-        """The way of one cluster to one member by this peer."""
+        """Create a cluster's channel to a member, and announce it if connected."""
         self._last_number += 1
         channel = Channel(self, self._last_number, attachment, member)
         self.channels[channel.number] = channel
@@ -185,9 +186,9 @@ class Peer:
         return channel
 
     def close_channel(self, channel: Channel) -> None:
-        """The cluster is detached. What it sent still leaves if a connection stands."""
+        """Close a detached cluster's channel. Its queued messages are still sent if connected."""
         if len(self.channels) == 1:
-            self.finish()  # the last one: the end of the connection says it all
+            self.finish()  # closing the connection also closes its last channel
             return
         del self.channels[channel.number]
         for connection in (self.connection, self._greeting):
@@ -197,26 +198,25 @@ class Peer:
             self._counters.dropped_not_attached += self.queue.keep(self.channels)
 
     def leads_to(self, connection: Connection, channel: Channel) -> bool:
-        """Whether the other side has proven to be the channel's member, as far as it has to."""
+        """Return whether the connection authenticates the channel's member; True without TLS."""
         tls = self.endpoint.tls
         return tls is None or tls.name_shown(connection.names, channel.member.id) is not None
 
     # Sending
 
     def send(self, channel: Channel, size: int, parts: tuple[bytes, ...]) -> None:
-        """Send one message, now or when it can be. Never raises.
+        """Send or queue one message. Never raises.
 
-        While nothing waits, a message is written at once: one system call, no detour through
-        another turn of the loop. But where another channel speaks than the time before, many
-        clusters share the connection, and the next of them is about to speak as well. So this
-        message waits for the end of the loop's iteration, and all that come until then are one
-        write.
+        If the queue is empty, the message is written immediately, without waiting for a loop
+        iteration. If the previous message used another channel, however, several clusters share the
+        connection and more messages are likely. They are then combined into one write at the end of
+        the iteration.
 
         Arguments:
-            size: What counts of the message, in bytes.
-            parts: The message as it stands on a connection of this transport.
+            size: The message size in bytes, for the queue limit and statistics.
+            parts: The message in the transport's wire format.
         """
-        if channel.refused_until and not self._asks_again(channel):
+        if channel.refused_until and not self._retry_refused(channel):
             self._counters.dropped_refused += 1
             return
         connection = self.connection
@@ -231,16 +231,18 @@ class Peer:
             self.endpoint.log.warn(
                 self.address,
                 "queue full",
-                f"more than peer_queue_bytes ({self.endpoint.settings.peer_queue_bytes}) wait to "
-                "be sent; the oldest messages are dropped",
+                "the send queue exceeds peer_queue_bytes "
+                f"({self.endpoint.settings.peer_queue_bytes}); the oldest messages are dropped",
             )
         if connection is not None:
             connection.wake()
         elif self.is_idle:
             self._dial_when_due()
 
-    def _asks_again(self, channel: Channel) -> bool:
-        """Whether a refused channel may be tried again; if so, announces it."""
+    def _retry_refused(self, channel: Channel) -> bool:
+        """Announce a refused channel again if its backoff has expired. Return whether it is
+        usable.
+        """
         if self._loop.time() < channel.refused_until:
             return False
         channel.refused_until = 0.0
@@ -251,18 +253,20 @@ class Peer:
     # Dialing
 
     def watch(self) -> None:
-        """Keep a connection though nothing waits, to hear of the end of the process."""
+        """Connect even if nothing is queued, in order to detect when the remote process exits."""
         if self.is_idle and self._next_dial is None:
             self._dial_when_due()
 
     def renew(self) -> None:
-        """Make another connection, which takes the place of the one in use once it is welcome."""
+        """Open a new connection, which replaces the active one after its handshake."""
         if self._dial is None and self._greeting is None:
             self._begin_dial()
 
     def hurry(self) -> None:
-        """The peer has just spoken to us, so it is alive: forget the back-off, and what it refused
-        (bounded, because anybody can speak in its name: not twice within the first delay)."""
+        """Reset the dial and channel backoffs, because the peer has just made contact.
+
+        The contact may be spoofed, so dials stay at least ``BACKOFF_SECONDS`` apart.
+        """
         self._failures = 0
         soonest = max(self._loop.time(), self._last_dial_at + BACKOFF_SECONDS)
         self._next_dial_at = min(self._next_dial_at, soonest)
@@ -298,38 +302,40 @@ class Peer:
         if error is None:
             self._end_if_finished()
             return
-        # A name can also fail to be encoded (UnicodeError): whatever it is, it is the dial that
-        # failed, and a peer must not be dialing for ever.
+        # Treat any exception, such as a UnicodeError for the host name, as a failed dial, so that
+        # the peer never gets stuck dialing.
         reason = reason_to_fail(error)
         self._unanswered = 0
         if isinstance(error, ssl.SSLError):
             self._counters.tls_failures += 1
-            reason = f"the TLS handshake fails: {reason_of(error)}"
-        # Aborted is what asyncio calls a handshake that takes too long.
+            reason = f"the TLS handshake failed: {reason_of(error)}"
+        # asyncio reports a TLS handshake timeout as ConnectionAbortedError.
         is_timeout = isinstance(error, ConnectionAbortedError)
         self._counters.handshake_timeouts += is_timeout
         is_refused = isinstance(error, ConnectionError) and not is_timeout
-        self.failed(None, f"cannot be dialed: {reason}", news=is_refused, is_usual=is_refused)
+        self.failed(None, f"failed to connect: {reason}", is_down=is_refused, is_usual=is_refused)
 
-    # What connections tell
+    # Callbacks from connections
 
     def reached(self, connection: Connection) -> bool:
-        """A connection stands. False, and it ends, if it leads to no member that is meant."""
+        """Register a new connection. If its certificate matches no channel, abort and return
+        False.
+        """
         self._dial = None
         self._greeting = connection
         self._connections.add(connection)
         if any(self.leads_to(connection, channel) for channel in self.channels.values()):
             return True
         self._counters.wrong_certificates += 1
-        meant = sorted({channel.member.id or "any member" for channel in self.channels.values()})
-        detail = f"shows a certificate that does not speak for {', '.join(meant)}"
-        self.break_off(connection, detail, news=False)
+        expected = sorted({channel.member.id or "any member" for channel in self.channels.values()})
+        detail = f"presented a certificate that was not issued to {', '.join(expected)}"
+        self.break_off(connection, detail, is_down=False)
         return False
 
     def welcomed(self, connection: Connection) -> None:
-        """The peer takes messages on this connection from now on."""
+        """Make a connection the active one after its handshake."""
         if self.connection is not None:
-            self.connection.finish()  # what was sent before still leaves on it
+            self.connection.finish()  # earlier messages are still sent on the old connection
         self.connection = connection
         self._greeting = None
         self._ready_since = self._loop.time()
@@ -338,14 +344,14 @@ class Peer:
         self._counters.connected += 1
 
     def refused(self, channel: Channel, reason: str) -> None:
-        """The peer does not take a cluster for now."""
+        """Handle the peer's refusal of a channel: back off, log, and report a disconnect."""
         self._counters.refusals_received += 1
         channel.refused_until = self._loop.time() + self._delay(channel.failures)
         channel.failures += 1
         cluster = channel.attachment.cluster
         is_absent = NOT_ATTACHED in reason
         channel.obstacle = (
-            f"a process answers there, and none of its clusters is called {cluster!r}"
+            f"a process is listening there, but none of its clusters is called {cluster!r}"
             if is_absent
             else f"it refuses this cluster: {reason[:200]}"
         )
@@ -357,47 +363,49 @@ class Peer:
         )
         channel.attachment.disconnected(channel.member)
 
-    def break_off(self, connection: Connection, detail: str, *, news: bool) -> None:
-        """End a connection from this side."""
+    def break_off(self, connection: Connection, detail: str, *, is_down: bool) -> None:
+        """Abort a connection and record the failure."""
         connection.abort()
         if connection in (self.connection, self._greeting):
-            self.failed(connection, detail, news=news)
+            self.failed(connection, detail, is_down=is_down)
 
     def on_fault(self, connection: Connection, error: FrameError) -> None:
-        """What came back cannot be believed."""
+        """Count a protocol error in the peer's response and abort the connection."""
         self._counters.fault(error.fault)
-        # Another program at the peer's address means that the peer's own is not there.
-        news = error.fault in (Fault.FOREIGN, Fault.VERSION)
-        self.break_off(connection, f"answers what cannot be believed: {error.detail}", news=news)
+        # If another program has the address, the member's process is not running there.
+        is_down = error.fault in (Fault.FOREIGN, Fault.VERSION)
+        self.break_off(connection, f"sent an invalid response: {error.detail}", is_down=is_down)
 
     def lost(self, connection: Connection, error: Exception | None) -> None:
-        """A socket is closed, not by this side's doing unless the connection was finishing."""
+        """Handle a closed socket, as a failure unless this side was closing the connection."""
         is_ready = connection is self.connection
         if (is_ready or connection is self._greeting) and not self.is_finishing:
             self._counters.connections_lost += is_ready
-            # A timeout of the system's own (ETIMEDOUT) or an unreachable host is silence.
-            news = error is None or isinstance(error, ConnectionError)
+            # ETIMEDOUT or an unreachable host does not prove that the process is down.
+            is_down = error is None or isinstance(error, ConnectionError)
             reason = str(error or "closed by the peer")
             may_be_tls = False
             if not is_ready:
                 self._unanswered += 1
-                reason += " before it said anything"
-                # Once may be a process that has just ended.
+                reason += " during the handshake"
+                # A single occurrence may just be a process that is exiting.
                 may_be_tls = self._unanswered > 1 and self.endpoint.tls is None
-                reason += "; does it speak TLS?" if may_be_tls else ""
-            detail = f"the connection is lost: {reason}"
-            self.failed(connection, detail, news=news, is_usual=news and not may_be_tls)
+                reason += "; does the peer require TLS?" if may_be_tls else ""
+            detail = f"the connection was lost: {reason}"
+            self.failed(connection, detail, is_down=is_down, is_usual=is_down and not may_be_tls)
         self.closed(connection)
 
     def closed(self, connection: Connection) -> None:
-        """Nothing is left of a connection."""
+        """Unregister a connection that is fully closed."""
         self._connections.discard(connection)
         self._forget(connection)
         self._end_if_finished()
 
     def parted(self, connection: Connection, pause: float) -> None:
-        """The other side ends a connection in good order, as servers do. Make another for what
-        waits, or after a pause to see whether it is still there."""
+        """Handle a graceful close by the server.
+
+        Redial immediately if messages are queued; otherwise after ``pause``, as a liveness check.
+        """
         self._forget(connection)
         self._next_dial_at = self._loop.time()
         if not self.is_finishing:
@@ -408,22 +416,23 @@ class Peer:
         connection: Connection | None,
         detail: str,
         *,
-        news: bool,
+        is_down: bool,
         is_usual: bool = False,
         is_in_doubt: bool = False,
     ) -> None:
-        """A connection, or a dial, has ended: say so, and decide when to dial again.
+        """Log a failed connection or dial, and schedule the next attempt.
 
         Arguments:
-            news: Whether that tells that the process is gone (E13).
-            is_usual: As it does whenever a member stops.
-            is_in_doubt: Dial again though nothing waits, to see whether the process is there.
+            news: Whether the failure shows that the remote process is down (E13).
+            is_usual: Whether the failure is normal when a member stops; it is then logged at debug
+                level.
+            is_in_doubt: Redial even if nothing is queued, to check whether the process is running.
         """
         was_ready = connection is not None and connection is self.connection
         self._forget(connection)
         now, log = self._loop.time(), self.endpoint.log
         for channel in self.channels.values():
-            channel.refused_until = 0.0  # the next connection asks afresh
+            channel.refused_until = 0.0  # the next connection announces all channels again
             channel.obstacle = ""
         if was_ready and now - self._ready_since >= STABLE_SECONDS:
             self._failures = 0
@@ -442,7 +451,7 @@ class Peer:
             else:
                 log.warn(self.address, "dial", detail)
         if self.connection is not None:
-            return  # it was to be replaced, and goes on
+            return  # only the replacement failed; the active connection continues
         self.obstacle = detail
         if self.is_finishing:
             self._end_if_finished()
@@ -451,12 +460,12 @@ class Peer:
         self.queue.drop_before(now - STALE_SECONDS)
         if (self.queue or is_in_doubt) and self.is_idle:
             self._dial_when_due()
-        if news:
+        if is_down:
             self.run = None
             self.report_gone()
 
     def report_gone(self) -> None:
-        """Tell every cluster that the process at this address is gone (E13)."""
+        """Notify every cluster that the process at this address is down (E13)."""
         for channel in list(self.channels.values()):
             channel.attachment.disconnected(channel.member)
 
@@ -470,10 +479,10 @@ class Peer:
         longest = min(MAX_BACKOFF_SECONDS, BACKOFF_SECONDS * 2.0 ** min(failures, 16))
         return longest * self.endpoint.random.uniform(0.5, 1.0)
 
-    # Ending
+    # Shutdown
 
     def finish(self) -> None:
-        """Send what waits if a connection stands or is about to, then end. ``done`` tells when."""
+        """Send queued messages if connected or connecting, then shut down and resolve ``done``."""
         self.is_finishing = True
         connection = self.connection or self._greeting
         if connection is not None:
@@ -482,7 +491,7 @@ class Peer:
             self.abort()
 
     def abort(self) -> None:
-        """End now. ``done`` tells when nothing is left."""
+        """Shut down immediately. ``done`` resolves when all connections are closed."""
         self.is_finishing = True
         self._cancel_next_dial()
         if self._dial is not None:

@@ -1,7 +1,7 @@
-"""Transports by name, so that a configuration file can choose one, and any package can bring one.
+"""Lookup of transports by name, for configuration files and third-party plugins.
 
-A package registers its transport as an entry point of the group ``clusterconsensus.transports``;
-those of this library are registered likewise. Nothing is imported before it is asked for.
+Packages, including this one, register transports as entry points in the group
+``clusterconsensus.transports``. A transport is imported only when it is requested.
 """
 
 from __future__ import annotations
@@ -19,8 +19,10 @@ GROUP = "clusterconsensus.transports"
 
 
 def transports() -> dict[str, str]:
-    """The transports that are installed: their names, in order, and the packages that bring them.
-    What such a package needs itself may still be missing."""
+    """Return the installed transports, sorted by name, with the package that provides each.
+
+    A listed transport's dependencies may still be missing.
+    """
     return {
         name: " and ".join(_package(point) for point in points)
         for name, points in sorted(_registered().items())
@@ -30,25 +32,25 @@ def transports() -> dict[str, str]:
 def make_transport(
     name: str, address: str, *, settings: Settings | None = None, **options: object
 ) -> Transport:
-    """Make a transport that is chosen by its name.
+    """Create a transport by name.
 
     Arguments:
-        name: ``"tcp"``, or another one of ``transports``.
+        name: ``"tcp"``, or another name from ``transports``.
         address: ``"host:port"`` to listen on.
-        settings: Limits; the same as the participant's.
-        options: What else this transport takes; see its own page.
+        settings: The participant's settings, which supply the limits.
+        options: Further arguments for the transport's constructor.
 
     Raises:
-        TransportError: there is none of this name, or more than one; it cannot be imported; or
-            the address cannot be used.
+        TransportError: the name is unknown or ambiguous, the import failed, or the address is
+            invalid.
     """
     registered = _registered()
     points = registered.get(name, [])
     if not points:
         known = ", ".join(sorted(registered)) or "none: is clusterconsensus installed?"
-        raise TransportError(f"there is no transport {name!r}; installed are {known}")
+        raise TransportError(f"there is no transport {name!r}; installed: {known}")
     if len(points) > 1:
-        raise TransportError(f"{transports()[name]} both bring a transport {name!r}: remove one")
+        raise TransportError(f"{transports()[name]} both provide a transport {name!r}: remove one")
     try:
         factory = points[0].load()
     except (ImportError, AttributeError) as error:
@@ -60,8 +62,8 @@ def make_transport(
 
 
 def _registered() -> dict[str, list[EntryPoint]]:
-    """By name; the same place in two copies of a package counts once."""
-    from importlib.metadata import entry_points  # slow, and most programs never ask
+    """Return the entry points by name, ignoring duplicates with the same target."""
+    from importlib.metadata import entry_points  # slow to import, and rarely needed
 
     found: dict[str, dict[str, EntryPoint]] = {}
     for point in entry_points(group=GROUP):

@@ -1,12 +1,12 @@
-"""What waits to be sent to one peer: a bounded queue of whole messages for each channel.
+"""A peer's bounded send queue, with fair scheduling between channels.
 
-The clusters that two processes share have a channel each, and take turns: one that floods the
-connection delays the others by a small share of a write, not by all that it has to say.
+Each cluster that two processes share has its own channel. Channels are served round-robin, so a
+busy cluster delays the others by only a small share of a write, not by its entire backlog.
 
-A full queue drops the *oldest* messages of the channel that has most waiting: in this protocol the
-newest say most (a later ballot, a later commit sequence), a gap is noticed and filled by the
-receiver's answer (R3), and what is old would be refused anyway. What waited long for a peer that
-still cannot be dialed is dropped for the same reason. Messages are dropped whole, never cut.
+A full queue drops the *oldest* messages of the fullest channel. Newer messages supersede them (a
+later ballot or commit sequence), the receiver's reply reveals gaps so that they are refilled (R3),
+and old messages would be rejected anyway. Stale messages to an unreachable peer are dropped for the
+same reason. Messages are never truncated.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from collections.abc import Container
 from clusterconsensus.transport.endpoint import Counters
 
 MESSAGE_BYTES = 128
-"""What a waiting message costs beside its content, so that many small ones count too."""
+"""The overhead charged per queued message, so that the limit also bounds small messages."""
 WRITE_BYTES = 256 * 1024
-"""What waits is joined into writes of about this size."""
+"""The approximate size of a write that combines queued messages."""
 SHARE_BYTES = 32 * 1024
-"""About how much of it one channel has before the next one's turn."""
+"""The approximate number of bytes taken from one channel before moving to the next."""
 
 
 class _Waiting:
-    """A message, or the closing of a channel, on its way."""
+    """A queued message or channel-close frame."""
 
     __slots__ = ("cost", "is_message", "parts", "since")
 
@@ -37,7 +37,7 @@ class _Waiting:
 
 
 class _Queue:
-    """What waits on one channel."""
+    """The queued frames of one channel."""
 
     __slots__ = ("items", "size")
 
@@ -46,18 +46,18 @@ class _Queue:
         self.size = 0
 
     def pop(self) -> _Waiting:
-        """Remove the oldest."""
+        """Remove and return the oldest frame."""
         item = self.items.popleft()
         self.size -= item.cost
         return item
 
 
 class SendQueue:
-    """The frames that wait for one peer, at most ``limit`` bytes (or one message, if that is more).
+    """The frames queued for one peer: at most ``limit`` bytes, or a single larger message.
 
     Arguments:
-        limit: content and ``MESSAGE_BYTES`` of each message are counted against it.
-        counters: where drops and what is taken are counted.
+        limit: The capacity. Each message counts with its size plus ``MESSAGE_BYTES``.
+        counters: Counts the sent and dropped messages.
     """
 
     __slots__ = ("_counters", "_limit", "_queues", "size")
@@ -67,7 +67,7 @@ class SendQueue:
         self._limit = limit
         self._counters = counters
         self._queues: dict[int, _Queue] = {}
-        """By channel, the one whose turn is next first; none is empty."""
+        """The nonempty queues by channel, in round-robin order."""
 
     def __len__(self) -> int:
         return sum(len(queue.items) for queue in self._queues.values())
@@ -76,12 +76,12 @@ class SendQueue:
         return bool(self._queues)
 
     def since(self, channel: int) -> float | None:
-        """When the oldest frame that waits on a channel was added; None where none waits."""
+        """Return when a channel's oldest queued frame was added, or None if there is none."""
         queue = self._queues.get(channel)
         return None if queue is None else queue.items[0].since
 
     def add(self, channel: int, size: int, parts: tuple[bytes, ...], now: float) -> int:
-        """Append a message's frame; returns how many old messages had to go for it."""
+        """Queue a message. Return the number of older messages dropped to make room."""
         cost = size + MESSAGE_BYTES
         queue = self._append(channel, _Waiting(cost, parts, now, True))
         dropped = 0
@@ -91,7 +91,7 @@ class SendQueue:
         return dropped
 
     def add_control(self, channel: int, frame: bytes) -> None:
-        """Append a control message's frame, to leave after what waits on its channel already."""
+        """Queue a control frame after the messages of its channel."""
         self._append(channel, _Waiting(0, (frame,), 0.0, False))
 
     def _append(self, channel: int, item: _Waiting) -> _Queue:
@@ -104,7 +104,7 @@ class SendQueue:
         return queue
 
     def _drop_oldest(self, newest: _Queue) -> bool:
-        """Drop one message of the fullest channel, but not the last one of ``newest``."""
+        """Drop the fullest channel's oldest message, but never the one just added to ``newest``."""
         fullest: _Queue | None = None
         for queue in self._queues.values():
             if queue is newest and len(queue.items) == 1:
@@ -119,9 +119,8 @@ class SendQueue:
         return True
 
     def take(self) -> bytes:
-        """Remove frames, a share of each channel in turn, joined for one write; empty when nothing
-        waits."""
-        pieces: list[bytes] = []
+        """Dequeue frames round-robin and join them for one write. Return ``b""`` if empty."""
+        chunks: list[bytes] = []
         gathered = messages = 0
         queues = self._queues
         while queues and gathered < WRITE_BYTES:
@@ -130,7 +129,7 @@ class SendQueue:
             enough = min(gathered + SHARE_BYTES, WRITE_BYTES)
             while queue.items and gathered < enough:
                 item = queue.pop()
-                pieces.extend(item.parts)
+                chunks.extend(item.parts)
                 gathered += item.cost
                 messages += item.is_message
             if queue.items:
@@ -138,11 +137,13 @@ class SendQueue:
         self.size -= gathered
         self._counters.messages_sent += messages
         self._counters.bytes_sent += gathered - messages * MESSAGE_BYTES
-        return b"".join(pieces)
+        return b"".join(chunks)
 
     def take_turn(self) -> tuple[int, list[tuple[bytes, ...]]]:
-        """Remove what waits on the channel whose turn it is, as much as for one write: its number,
-        and the parts of each frame. For connections on which channels do not mix."""
+        """Dequeue one write's worth of frames from the next channel; return its number and them.
+
+        This is for transports that cannot mix channels in one write.
+        """
         channel = next(iter(self._queues))
         queue = self._queues.pop(channel)
         frames: list[tuple[bytes, ...]] = []
@@ -159,17 +160,19 @@ class SendQueue:
         return channel, frames
 
     def keep(self, channels: Container[int]) -> int:
-        """Drop what waits on any other channel: a new connection will not know it. Returns how many
-        messages that were."""
-        gone = 0
+        """Drop the frames of all channels not in ``channels``; return the number of messages.
+
+        A new connection would not know those channels.
+        """
+        dropped = 0
         for channel in [channel for channel in self._queues if channel not in channels]:
             queue = self._queues.pop(channel)
-            gone += sum(item.is_message for item in queue.items)
+            dropped += sum(item.is_message for item in queue.items)
             self.size -= queue.size
-        return gone
+        return dropped
 
     def drop_before(self, time: float) -> None:
-        """Drop the messages that were added before this time; only when none is a closing."""
+        """Drop the messages queued before ``time``. The queue must hold no control frames."""
         for channel, queue in list(self._queues.items()):
             while queue.items and queue.items[0].since < time:
                 self.size -= queue.pop().cost

@@ -1,25 +1,26 @@
-"""Mutual TLS: who a certificate speaks for. And where plain text is allowed.
+"""Mutual TLS authentication of members and clients, and the rules for plain text.
 
-Both sides of every connection show a certificate that the cluster's own authority has signed. What
-it may do stands in its subject alternative names, as DNS names, because every TLS library can check
-those:
+Both sides of a connection present a certificate signed by the cluster's certificate authority (CA).
+Its roles are DNS names among the subject alternative names, which every TLS library can check:
 
-- ``a.member.clusterconsensus.internal`` speaks for the member with the id ``a``, and for no other;
-- ``submit.client.clusterconsensus.internal`` lets a client have changes applied; likewise ``read``
-  and ``admin`` (``calls.Permission``).
+- ``a.member.clusterconsensus.internal`` authenticates the member with the id ``a``;
+- ``submit.client.clusterconsensus.internal`` lets a client submit changes; likewise ``read`` and
+  ``admin`` (``calls.Permission``).
 
-A certificate may have several. Host names and addresses in it mean nothing here: a member is who it
-is wherever it runs (I5). ``.internal`` is reserved for private use, so no public authority signs
-such names.
+A certificate may have several such names. Host names and IP addresses in it are ignored, because a
+member's identity does not depend on its location (I5). ``.internal`` is reserved for private use,
+so no public CA signs these names.
 
-**For transports.** Each asks ``check_protection`` for every address before it uses it. One on
-Python's ``ssl`` makes ``server_context()`` and ``client_context()`` once and keeps them: each new
-connection gets the newest files by itself. One on another library takes ``pem()`` before each
-handshake and compares by ``is``. Both ask what ``for_members`` returns: it takes no new certificate
-that others would refuse. Whom a certificate speaks for is asked of ``speaks_for`` where it came in,
-of ``name_shown`` where it was dialed, and of ``permissions`` for a client; with *all* its names
-(``names_in``). A TLS library's own check of a name is not enough: it takes ``A`` for ``a``, and
-``*.member...`` for everybody. No connection should live on for ``LONGEST_CONNECTION_SECONDS``.
+**For transport authors.** Call ``check_protection`` on every address before using it. Use the
+object returned by ``for_members``, which does not load a new certificate that peers would reject.
+With Python's ``ssl``, create ``server_context()`` and ``client_context()`` once; each new
+connection uses the latest files. With another library, call ``pem()`` before each handshake and
+detect changes with ``is``.
+
+Pass *all* names of a certificate (``names_in``) to ``speaks_for`` for an incoming member, to
+``name_shown`` for an outgoing connection, and to ``permissions`` for a client. A TLS library's own
+name check is not enough, because it ignores case and accepts wildcards. Close every connection
+within ``LONGEST_CONNECTION_SECONDS``.
 """
 
 from __future__ import annotations
@@ -53,16 +54,17 @@ from clusterconsensus.transport.certificate_files import (
 )
 
 CONNECTION_SECONDS = 3600.0
-"""A connection is replaced after at most this long."""
+"""The age by which a TLS connection is replaced with a new one."""
 LONGEST_CONNECTION_SECONDS = 2 * CONNECTION_SECONDS
-"""One that was not is ended after this long: so a certificate that has ended, or whose authority is
-believed no more, does not live on in it."""
+"""The age at which a TLS connection is closed, so that expired or distrusted certificates lose
+access.
+"""
 MEMBER_NAME = "{id}.member.clusterconsensus.internal"
 CLIENT_NAME = "{permission}.client.clusterconsensus.internal"
 EXPIRED = 10
 """X509_V_ERR_CERT_HAS_EXPIRED of OpenSSL."""
 ANOTHER_KEY = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
-"""What OpenSSL says of a key that is not the certificate's; the last one where the kinds differ."""
+"""OpenSSL's reasons for a key that does not match the certificate; the last for different types."""
 
 
 @dataclass(frozen=True)
@@ -75,32 +77,34 @@ class Pem:
 
 
 @dataclass(frozen=True)
-class _Held:
-    """All that is made of one state of the files."""
+class _Loaded:
+    """The contents, SSL contexts and validity period loaded from one version of the files."""
 
     pem: Pem
     accepting: dict[tuple[str, ...], ssl.SSLContext]
-    """By the protocols that clients may choose from."""
+    """Server contexts, by their ALPN protocols."""
     dialing: dict[bool, ssl.SSLContext]
-    """By whether they check host names."""
+    """Client contexts, by their ``check_hostname`` setting."""
     period: Validity | None
 
 
 @dataclass(frozen=True, kw_only=True)
 class Tls:
-    """The files of one process, in PEM. They may be replaced at any time: the next handshake uses
-    the new ones. Files that cannot be used, or by which others would refuse this member, are logged
-    and change nothing.
+    """A mutual TLS configuration: the PEM files with the certificate, key and trusted CAs.
+
+    The files may be replaced at any time, and the next handshake uses the new ones. Files that are
+    unusable, or that peers would reject, are logged and ignored.
 
     Arguments:
-        certificate: This process's certificate, with those between it and the authority behind it.
+        certificate: This process's certificate, followed by any intermediate certificates.
         key: Its private key, without a password.
-        authority: The certificates of the authorities that are believed, and of no others.
-        member_name: The name in a certificate that speaks for the member ``{id}``. For an authority
-            that cannot sign the usual name; equal on all members.
+        authority: The certificates of the trusted certificate authorities (CAs). No others are
+            trusted.
+        member_name: The template of the DNS name that authenticates the member ``{id}``. Change it
+            if your CA cannot sign the default. It must be the same on all members.
 
     Raises:
-        TransportError: ``member_name`` does not tell members apart, or not from clients.
+        TransportError: ``member_name`` lacks ``{id}``, or also matches client names.
         SettingsError: a path is empty.
     """
 
@@ -109,9 +113,9 @@ class Tls:
     authority: str | os.PathLike[str]
     member_name: str = MEMBER_NAME
     _paths: tuple[str, str, str] = field(init=False, repr=False, compare=False)
-    """Where the files are, whatever becomes of the working directory."""
+    """The absolute paths of the files, unaffected by changes of the working directory."""
     _members: Callable[[], Iterable[str]] = field(init=False, repr=False, compare=False)
-    """See ``for_members``."""
+    """Returns the ids of the local members; see ``for_members``."""
     _allows_tls12: bool = field(default=False, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -132,32 +136,38 @@ class Tls:
                 )
 
     def for_members(self, ids: Callable[[], Iterable[str]], *, allow_tls12: bool = False) -> Tls:
-        """The same files, for a process that others are to take for members: a new certificate that
-        they would refuse is used only if they would refuse the former one, too.
+        """Return a copy that checks reloaded certificates against the local members' ids.
+
+        A new certificate that peers would reject is used only if they would also reject the current
+        one, or if a CA was withdrawn.
 
         Arguments:
-            ids: Tells the ids of these members; called in any thread.
+            ids: Returns the ids of the local members. It may be called in any thread.
             allow_tls12: Accept TLS 1.2 as well, for a port that serves third-party clients.
         """
         found = copy(self)
-        for made in ("_newest", "_protocols"):
-            vars(found).pop(made, None)
+        for cached in ("_newest", "_protocols"):
+            vars(found).pop(cached, None)
         vars(found)["_members"] = ids
         vars(found)["_allows_tls12"] = allow_tls12
         return found
 
     def name_of(self, member_id: str) -> str:
-        """The name that the certificate of a member must have."""
+        """Return the DNS name that a member's certificate must contain."""
         return self.member_name.replace("{id}", member_id)
 
     def speaks_for(self, names: Iterable[str], member_id: str) -> bool:
-        """Whether a certificate with these names may speak for a member. Exact: letter case counts,
-        and a ``*`` stands for itself."""
+        """Return whether a certificate with these names authenticates a member.
+
+        The match is case-sensitive and does not expand wildcards.
+        """
         return self.name_of(member_id) in names
 
     def name_shown(self, names: Iterable[str], member_id: str) -> str | None:
-        """The name by which a certificate speaks for the member that a dialer means, if it has one.
-        An empty id means any member: whoever wants to join may know an address alone (I1)."""
+        """Return the certificate name that authenticates ``member_id``, or None.
+
+        An empty id matches any member, because a joining member may know only an address (I1).
+        """
         if member_id:
             return self.name_of(member_id) if self.speaks_for(names, member_id) else None
         before, _, after = self.member_name.partition("{id}")
@@ -169,8 +179,10 @@ class Tls:
     def why_refused(
         self, member_id: str, accepting: ssl.SSLContext, dialing: ssl.SSLContext
     ) -> str:
-        """Why other members, with the same authority and ``member_name``, would not take this
-        process for the member; empty if they would. Its own two contexts shake hands to find out.
+        """Return why peers would reject the local certificate for a member, or "".
+
+        This runs an in-memory handshake between the two contexts, and so assumes that peers have
+        the same CAs and ``member_name``.
         """
         there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
         dialer = dialing.wrap_bio(back, there)
@@ -181,30 +193,30 @@ class Tls:
             except ssl.SSLWantReadError:
                 pass
             except ssl.SSLError as error:
-                return f"with its own authority it is refused: {reason_of(error)}"
+                return f"verification against the configured CA failed: {reason_of(error)}"
         names = names_in(dialer.getpeercert())
         if self.speaks_for(names, member_id):
             return ""
-        held = printable(", ".join(sorted(names)), 200) or "no DNS name"
-        return f"it should have the name {self.name_of(member_id)}, and has {held}"
+        present = printable(", ".join(sorted(names)), 200) or "no DNS name"
+        return f"it must have the name {self.name_of(member_id)}, but has {present}"
 
     def permissions(self, names: Iterable[str]) -> frozenset[Permission]:
-        """What a client with a certificate of these names may do."""
-        held = frozenset(names)
+        """Return the permissions granted by a client certificate with these names."""
+        present = frozenset(names)
         return frozenset(
             permission
             for permission in Permission
-            if CLIENT_NAME.format(permission=permission) in held
+            if CLIENT_NAME.format(permission=permission) in present
         )
 
     def server_context(self, protocols: Sequence[str] = ()) -> ssl.SSLContext:
-        """For connections that are accepted, now and later: make it once.
+        """Return an SSL context for incoming connections. Create it once; it reloads the files.
 
         Arguments:
-            protocols: What clients may choose from, by ALPN's names, the preferred one first.
+            protocols: The ALPN protocols to offer, in order of preference.
 
         Raises:
-            TransportError: a file cannot be read or is not what it should be.
+            TransportError: a file is unreadable or invalid.
         """
         chosen = tuple(protocols)
         context = RenewedContext(ssl.PROTOCOL_TLS_SERVER, lambda _: self._accepting(chosen))
@@ -213,9 +225,11 @@ class Tls:
         return context
 
     def client_context(self) -> ssl.SSLContext:
-        """For connections that are dialed, now and later: make it once. The caller checks whom it
-        has reached (``name_shown``); ``server_hostname=tls.name_of(id)`` may do so before. Without
-        a ``server_hostname`` set ``check_hostname`` to False.
+        """Return an SSL context for outgoing connections. Create it once; it reloads the files.
+
+        The caller must verify the peer with ``name_shown``. Pass
+        ``server_hostname=tls.name_of(id)`` for an additional early check, or else set
+        ``check_hostname`` to False.
 
         Raises:
             TransportError: as for ``server_context``.
@@ -228,7 +242,7 @@ class Tls:
         return context
 
     def pem(self) -> Pem:
-        """What the files hold; the same object until they were replaced. Safe in any thread.
+        """Return the files' contents, as the same object until they are reloaded. Thread-safe.
 
         Raises:
             TransportError: as for ``server_context``, and only at the first call.
@@ -236,68 +250,72 @@ class Tls:
         return self._newest.get().pem
 
     def period(self) -> Validity | None:
-        """When what this process shows begins and ends to be good: its certificate, those between
-        it and the authority, and the newest of the authorities. None where that cannot be read."""
+        """Return the validity period of the certificate that expires first, or None if unreadable.
+
+        The local certificate, its intermediates and the longest-valid CA are considered.
+        """
         try:
             return self._newest.get().period
         except TransportError:
             return None
 
     def expired(self) -> str:
-        """That this certificate has expired, to follow the reason of a failure: whoever refuses it
-        hangs up without a word. Empty while it is good."""
+        """Return an error message suffix if the local certificate has expired, otherwise "".
+
+        A peer that rejects the certificate disconnects without giving a reason.
+        """
         period = self.period()
         if period is None or period.ends > time.time():
             return ""
         return f"; the certificate {self.certificate} has expired"
 
     def _accepting(self, protocols: tuple[str, ...]) -> ssl.SSLContext:
-        """The newest context for connections that are accepted."""
-        made = self._newest.get().accepting
-        if protocols not in made:  # the first listener with these
+        """Return the latest server context for these ALPN protocols."""
+        cached = self._newest.get().accepting
+        if protocols not in cached:  # the first listener with these protocols
             self._protocols.add(protocols)
-            made[protocols] = self._make(ssl.PROTOCOL_TLS_SERVER, protocols)
-        return made[protocols]
+            cached[protocols] = self._make(ssl.PROTOCOL_TLS_SERVER, protocols)
+        return cached[protocols]
 
     @cached_property
     def _protocols(self) -> set[tuple[str, ...]]:
-        """What the listeners let their clients choose from."""
+        """The ALPN protocol lists in use by listeners."""
         return {()}
 
     @cached_property
-    def _newest(self) -> FileReloader[_Held]:
-        """One for all users, so that they agree on what is used, and a fault is told once."""
+    def _newest(self) -> FileReloader[_Loaded]:
+        """The reloader shared by all contexts, so that they agree and errors are logged once."""
         return FileReloader(self._paths, self._read, self._compare)
 
-    def _compare(self, new: _Held, used: _Held) -> None:
-        """Examine new files as others will, and tell what they will say.
+    def _compare(self, new: _Loaded, used: _Loaded) -> None:
+        """Verify reloaded files as peers would, and log any rejection.
 
         Raises:
-            TransportError: they will refuse the new certificate, and not the one in use.
+            TransportError: peers would reject the new certificate but accept the current one.
         """
         refusals = self._refusals(new)
-        believed = set(certificates(new.pem.authority))
-        # With the former certificate stay its authorities, and one that was withdrawn must not.
-        if refusals and believed.issuperset(certificates(used.pem.authority)):
+        trusted = set(certificates(new.pem.authority))
+        # Keeping the old certificate also keeps its CAs, so never do that if one was withdrawn.
+        if refusals and trusted.issuperset(certificates(used.pem.authority)):
             known = self._refusals(used)
-            for member_id, told in refusals.items():
+            for member_id, message in refusals.items():
                 if member_id not in known:
-                    raise TransportError(told)
-        for told in refusals.values():
-            logger.error("%s", printable(told))
+                    raise TransportError(message)
+        for message in refusals.values():
+            logger.error("%s", printable(message))
 
-    def _refusals(self, held: _Held) -> dict[str, str]:
-        """What is to be told of the members that others will refuse with these files, by id."""
+    def _refusals(self, loaded: _Loaded) -> dict[str, str]:
+        """Return an error message for each local member that peers would reject, by id."""
         found = {}
         for member_id in sorted(set(self._members())):
-            if why := self.why_refused(member_id, held.accepting[()], held.dialing[False]):
+            if why := self.why_refused(member_id, loaded.accepting[()], loaded.dialing[False]):
                 found[member_id] = (
                     f"{member_id}: other members will refuse the certificate {self.certificate}: "
                     f"{why}"
                 )
         return found
 
-    def _read(self) -> _Held:
+    def _read(self) -> _Loaded:
         accepting = {
             protocols: self._make(ssl.PROTOCOL_TLS_SERVER, protocols)
             for protocols in tuple(self._protocols)
@@ -310,7 +328,7 @@ class Tls:
         except (OSError, ValueError) as error:
             raise TransportError(f"the files for TLS cannot be read: {error}") from error
         pem = Pem(certificate, key, found or authority)
-        return _Held(pem, accepting, dialing, _period_of(pem))
+        return _Loaded(pem, accepting, dialing, _period_of(pem))
 
     def _make(self, protocol: int, protocols: tuple[str, ...] = ()) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
@@ -320,10 +338,10 @@ class Tls:
     def _fill(self, context: ssl.SSLContext, protocols: tuple[str, ...] = ()) -> None:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.verify_mode = ssl.CERT_REQUIRED
-        # The authority may itself be signed by another, which then is not believed.
+        # Allow an intermediate CA as the trust anchor, without trusting its issuer.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         if context.protocol == ssl.PROTOCOL_TLS_SERVER:
-            context.num_tickets = 0  # who resumes a session would not be examined again
+            context.num_tickets = 0  # a resumed session would skip certificate verification
             if self._allows_tls12:
                 context.minimum_version = ssl.TLSVersion.TLSv1_2
                 context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
@@ -333,7 +351,7 @@ class Tls:
         certificate, key, authority = self._paths
         read: tuple[tuple[str, str], ...] = ((certificate, CERTIFICATE), (key, KEY))
         try:
-            # Without a password the library would ask for one on the terminal.
+            # The empty password stops OpenSSL from prompting on the terminal.
             context.load_cert_chain(certificate, key, password="")
             read = ((authority, CERTIFICATE),)
             try:
@@ -350,8 +368,8 @@ class Tls:
             fault = str(error)
             if isinstance(error, ssl.SSLError) and error.reason in ANOTHER_KEY:
                 fault = (
-                    "the key is not that of the first certificate in the file; this process's own "
-                    "must come first, and those of authorities behind it"
+                    "the key does not match the first certificate in the file; this process's "
+                    "certificate must come first, followed by any CA certificates"
                 )
             raise TransportError(f"{files} cannot be used for TLS: {fault}") from error
 
@@ -366,55 +384,57 @@ def _period_of(pem: Pem) -> Validity | None:
 
 
 def reason_of(error: ssl.SSLError) -> str:
-    """Why a handshake failed, for people."""
+    """Return a human-readable reason for a failed TLS handshake."""
     if error.reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST"):
-        return "the other side speaks plain text"
+        return "the peer uses plain text"
     return str(error)
 
 
 def has_expired(error: Exception | None) -> bool:
-    """Whether a handshake failed because the other side's certificate has expired."""
+    """Return whether a handshake failed because the peer's certificate has expired."""
     return isinstance(error, ssl.SSLCertVerificationError) and error.verify_code == EXPIRED
 
 
 def names_in(certificate: Mapping[str, Any] | None) -> frozenset[str]:
-    """The DNS names in a peer's certificate, as ``SSLObject.getpeercert()`` returns it."""
+    """Return the DNS names in a certificate from ``SSLObject.getpeercert()``."""
     names = (certificate or {}).get("subjectAltName", ())
     return frozenset(name for kind, name in names if kind == "DNS")
 
 
 def caller_in(common_names: Iterable[str], names: Iterable[str]) -> str:
-    """Who a client is, by its certificate: the common name, which stays when the certificate is
-    renewed or gets other permissions; without one all DNS names."""
+    """Return a client's identity: its certificate's common name, or else all its DNS names.
+
+    The common name stays the same when a certificate is renewed or its permissions change.
+    """
     return next(iter(common_names), "") or " ".join(sorted(names))
 
 
 def common_names_in(certificate: Mapping[str, Any] | None) -> list[str]:
-    """The common names in a peer's certificate, as ``SSLObject.getpeercert()`` returns it."""
+    """Return the common names in a certificate from ``SSLObject.getpeercert()``."""
     subject = (certificate or {}).get("subject", ())
     return [value for part in subject for kind, value in part if kind == "commonName"]
 
 
 def check_protection(address: str, tls: Tls | None, *, plain_text: bool) -> None:
-    """Refuse to send plain text over a network unless that was asked for.
+    """Reject a non-loopback address unless TLS is configured or plain text is explicitly allowed.
 
     Arguments:
-        address: ``host:port``, where a transport listens or where a member is reached. No name is
-            looked up; only ``localhost`` is known to be loopback.
-        tls: What the transport was given.
-        plain_text: Whether the user has asked for plain text by name.
+        address: A listen or member address. No DNS lookup is made; ``localhost`` is the only name
+            that counts as loopback.
+        tls: The transport's TLS configuration, if any.
+        plain_text: Whether the user explicitly allowed plain text.
 
     Raises:
-        TransportError: it says what to do.
+        TransportError: the address is unprotected, or both ``tls`` and ``plain_text`` are set.
     """
     if tls is not None:
         if plain_text:
-            raise TransportError("a transport has either tls or plain_text=True, not both")
+            raise TransportError("a transport must have either tls or plain_text=True, not both")
         return
     if is_local(address) or plain_text:
         return
     raise TransportError(
-        f"{address} is not a loopback address, and without TLS whoever reaches it can read and "
-        "change everything: give the transport tls=Tls(...), or plain_text=True if the network "
-        "itself keeps strangers out"
+        f"{address} is not a loopback address, and without TLS anyone who can connect can read "
+        "and change everything: give the transport tls=Tls(...), or plain_text=True if the "
+        "network is trusted"
     )

@@ -1,11 +1,11 @@
-"""Protocol buffers over gRPC: for members, and for clients in any language.
+"""The gRPC transport, for members and for clients in any language.
 
-- ``members.proto``, ``clients.proto``: the services, described for people; ``*_pb2*`` is generated;
-- ``conversion``: the protocol's messages as protocol buffers, and back;
-- ``batches``: how many of them travel together;
-- ``outgoing`` and ``incoming``: the sending and the receiving side; ``probe``: who is there at all;
-- ``member_calls`` and ``client_service``: calls that are answered;
-- ``server``, ``transport``: all of it together.
+- ``members.proto``, ``clients.proto``: the documented services; ``*_pb2*`` is generated;
+- ``conversion``: converts protocol messages to and from protocol buffers;
+- ``batches``: encodes and decodes batches of messages;
+- ``outgoing``, ``incoming``: the sending and receiving sides; ``probe``: liveness checks;
+- ``member_calls``, ``client_service``: request-response calls;
+- ``server``, ``transport``: the server and the public class.
 
 Needs the extra ``grpc``. Nothing here is imported by ``import clusterconsensus``.
 """

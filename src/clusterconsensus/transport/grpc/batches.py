@@ -1,9 +1,8 @@
-"""Parcels: what stands on a call between two members, as bytes.
+"""Encoding and decoding of the message batches (``Parcel``) that members stream over gRPC.
 
-A protocol buffer is its fields one after the other, so a parcel is put together from pieces that
-are serialized once: who speaks to whom, which seldom changes, and the message itself, which a
-master sends to several members. Nothing is serialized again because it goes to one more of them, or
-because it travels with others.
+A serialized protocol buffer is a concatenation of its fields, so a batch is assembled from cached
+fragments: the header, which rarely changes, and the message, which a master sends to several
+members. Neither is serialized again for another recipient or batch.
 """
 
 from __future__ import annotations
@@ -30,8 +29,9 @@ from clusterconsensus.transport.grpc.conversion import (
 
 MAX_KNOWN_HEADERS = 1_024
 GROWTH = 3
-"""A message takes at most so many times the space as a protocol buffer that it takes as a letter:
-an empty outcome is the worst."""
+"""The maximum size ratio of a protocol buffer to its envelope. Empty outcomes are the worst
+case.
+"""
 
 _LETTERS = pb.Content.LETTERS_FIELD_NUMBER
 _MESSAGE = pb.Letter.MESSAGE_FIELD_NUMBER
@@ -39,8 +39,7 @@ _CONTENT = pb.Parcel.CONTENT_FIELD_NUMBER
 
 
 def _beginning(field: int, size: int) -> bytes:
-    """What stands before a field that holds ``size`` bytes: its number and type, and the size,
-    seven bits at a time."""
+    """Return the tag and varint length that precede a protocol buffer field of ``size`` bytes."""
     written = bytearray((field << 3 | 2,))
     while size > 0x7F:
         written.append(size & 0x7F | 0x80)
@@ -50,15 +49,15 @@ def _beginning(field: int, size: int) -> bytes:
 
 
 class Stream(Protocol):
-    """Either end of a call."""
+    """The readable side of a streaming gRPC call, on the client or the server."""
 
     def read(self) -> Awaitable[object]:
-        """The next message, or gRPC's own sign for the end."""
+        """Return the next message, or gRPC's EOF marker."""
         ...
 
 
 class Packer:
-    """Turns what members send into letters. One for each transport."""
+    """A caching encoder from envelopes to ``Letter`` protocol buffers. One per transport."""
 
     def __init__(self) -> None:
         self._heads: dict[tuple[str, bytes], bytes] = {}
@@ -66,17 +65,17 @@ class Packer:
         """The message that was serialized last: a master sends one to several members in a row."""
 
     def pack(self, cluster: str, parts: Sequence[bytes]) -> tuple[bytes, bytes]:
-        """A letter, as pieces of a ``Content``.
+        """Encode an envelope as two buffers that together form one entry of ``Content.letters``.
 
         Raises:
-            EnvelopeError: these bytes are no message.
+            EnvelopeError: the bytes are not a valid envelope.
         """
         if len(parts) == 2 and len(parts[0]) == _header_bytes(parts[0]):
             header, body = parts
         else:
-            whole = b"".join(parts)
-            size = _header_bytes(whole)
-            header, body = whole[:size], whole[size:]
+            joined = b"".join(parts)
+            size = _header_bytes(joined)
+            header, body = joined[:size], joined[size:]
         head = self._heads.get((cluster, header))
         if head is None:
             head = self._head(cluster, header)
@@ -90,7 +89,7 @@ class Packer:
         try:
             known = envelope.decode_header(header[2:])
         except envelope.UNDECODABLE as error:
-            raise EnvelopeError(f"a message without a header: {error}") from None
+            raise EnvelopeError(f"invalid message header: {error}") from None
         head = pb.Letter(cluster=cluster, header=header_to_proto(known)).SerializeToString()
         if len(self._heads) >= MAX_KNOWN_HEADERS:
             self._heads.clear()
@@ -99,7 +98,7 @@ class Packer:
 
 
 def _header_bytes(data: bytes) -> int:
-    """How long a header is, with its length before it."""
+    """Return the size of an envelope's header, including its length prefix."""
     return 2 + int.from_bytes(data[:2], "big")
 
 
@@ -107,7 +106,7 @@ def _serialize(body: bytes) -> bytes:
     try:
         message = envelope.decode_message(body)
     except envelope.UNDECODABLE as error:
-        raise EnvelopeError(f"{len(body)} bytes are no message: {error}") from None
+        raise EnvelopeError(f"{len(body)} bytes are not a valid message: {error}") from None
     try:
         return message_to_proto(message).SerializeToString()
     except ValueError as error:
@@ -116,7 +115,7 @@ def _serialize(body: bytes) -> bytes:
 
 
 def parcel(content: bytes) -> bytes:
-    """A serialized ``Parcel`` with this content."""
+    """Wrap a serialized ``Content`` in a checksummed ``Parcel``."""
     return b"".join(
         (
             _beginning(_CONTENT, len(content)),
@@ -127,35 +126,37 @@ def parcel(content: bytes) -> bytes:
 
 
 async def received(stream: Stream) -> bytes | None:
-    """What comes next on a call; None at its end."""
+    """Return the next message of a stream, or None at its end."""
     data = await stream.read()
     return data if isinstance(data, bytes) else None
 
 
 def unpack(data: bytes) -> pb.Content:
-    """What a serialized parcel holds.
+    """Verify a serialized ``Parcel`` and return its content.
 
     Raises:
-        FrameError: it is none, or was damaged on the way.
+        FrameError: the data is malformed or fails its checksum.
     """
     try:
         found = pb.Parcel.FromString(data)
         if crc32(found.content) != found.crc32:
-            raise FrameError(Fault.CHECKSUM, f"a parcel of {len(data)} bytes fails its checksum")
+            raise FrameError(Fault.CHECKSUM, f"a batch of {len(data)} bytes fails its checksum")
         return pb.Content.FromString(found.content)
     except DecodeError:
-        raise FrameError(Fault.MALFORMED, f"{len(data)} bytes are no parcel") from None
+        raise FrameError(
+            Fault.MALFORMED, f"{len(data)} bytes are not a valid Parcel message"
+        ) from None
 
 
 class Source(msgspec.Struct, frozen=True):
-    """Who speaks, according to a header; and that header, as it stands before each message."""
+    """The sender that a header names, and that header encoded for an envelope."""
 
     member: Member
     header: bytes
 
 
 class Reader:
-    """Turns letters into what was sent. One for each call, so that it remembers who speaks there.
+    """A decoder from ``Letter`` protocol buffers to envelopes. One per call; caches headers.
 
     Arguments:
         limit: The largest message, in bytes.
@@ -166,10 +167,10 @@ class Reader:
         self._sources: dict[bytes, Source] = {}
 
     def source(self, found: pb.Letter) -> Source:
-        """Who a letter is from.
+        """Return the sender of a ``Letter``.
 
         Raises:
-            FrameError: no header is that long.
+            FrameError: the header is too long.
         """
         key = found.header.SerializeToString()
         source = self._sources.get(key)
@@ -178,7 +179,9 @@ class Reader:
             try:
                 packed = envelope.packed(header)
             except OverflowError:
-                raise FrameError(Fault.MALFORMED, f"a header of {len(key)} bytes") from None
+                raise FrameError(
+                    Fault.MALFORMED, f"a header of {len(key)} bytes is too long"
+                ) from None
             source = Source(Member(header.source_id, header.source_address), packed)
             if len(self._sources) >= MAX_KNOWN_HEADERS:
                 self._sources.clear()
@@ -186,10 +189,10 @@ class Reader:
         return source
 
     def message(self, source: Source, found: pb.Letter) -> bytes:
-        """The message in a letter, the very bytes that were sent.
+        """Rebuild the exact bytes of the envelope from which a ``Letter`` was made.
 
         Raises:
-            FrameError: there is none, or it is too large.
+            FrameError: the message is missing, invalid or too large.
         """
         try:
             data = source.header + envelope.encode(message_from_proto(found.message))

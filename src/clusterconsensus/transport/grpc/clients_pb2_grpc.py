@@ -122,21 +122,21 @@ class ClientsServicer(object):
     """
 
     def Submit(self, request, context):
-        """Have changes applied, together and exactly once.
+        """Apply changes as one batch, exactly once.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def OpenSession(self, request, context):
-        """Begin a session, in which Submit can be repeated safely.
+        """Open a session, within which Submit can be retried safely.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CloseSession(self, request, context):
-        """End a session that is needed no more. Without it the session ends when it was idle for long.
+        """Close a session. Otherwise it expires after a long idle period.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -145,21 +145,21 @@ class ClientsServicer(object):
     def Read(self, request, context):
         """Permission "read".
 
-        Ask the application's state.
+        Query the application's state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Status(self, request, context):
-        """How the member that is asked stands.
+        """Return the status of the contacted member.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Ping(self, request, context):
-        """Prove that a master leads a majority now.
+        """Verify that a master currently has a quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -168,28 +168,28 @@ class ClientsServicer(object):
     def AddMember(self, request, context):
         """Permission "admin". A membership call returns when the change is in force.
 
-        Take a member in. Its process runs already, on an empty directory.
+        Add a member. It must already be running, on an empty directory.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveMember(self, request, context):
-        """Remove a member, for good.
+        """Remove a member permanently.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReplaceMember(self, request, context):
-        """Let another disk take a member's place.
+        """Readmit a member that lost its data and now runs on an empty directory.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MoveMember(self, request, context):
-        """Reach a member at another address.
+        """Change a member's address.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -210,28 +210,28 @@ class ClientsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SetPriority(self, request, context):
-        """Say who should rather lead.
+        """Set a member's priority for becoming master.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransferMaster(self, request, context):
-        """Let another member lead.
+        """Transfer the master role to another member.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def StartElection(self, request, context):
-        """Let the member that is asked stand for master.
+        """Make the contacted member start an election.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TakeSnapshot(self, request, context):
-        """Take a snapshot, on the member that is asked.
+        """Take a snapshot on the contacted member.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

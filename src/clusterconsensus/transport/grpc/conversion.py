@@ -1,8 +1,8 @@
-"""Messages of the protocol as protocol buffers, and back: derived, not written out.
+"""Conversion between protocol messages and protocol buffers, derived from their types.
 
-``members.proto`` names each message and each field as ``consensus.messages`` does, so one walk over
-the types makes the functions that convert them. What has no counterpart fails at import, not in
-a running cluster. Payloads (entries, groups, pieces of snapshots) pass as the ``bytes`` they are.
+``members.proto`` uses the same message and field names as ``consensus.messages``, so the converters
+are built by walking the types. A mismatch fails at import, not in a running cluster. Payloads
+(entries, groups, snapshot chunks) pass through as ``bytes``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Convert: TypeAlias = Callable[[Any], Any]
 
 
 class ConversionError(ValueError):
-    """A protocol buffer that is no message of the protocol."""
+    """A protocol buffer does not hold a valid protocol message."""
 
 
 def _same(value: Any) -> Any:
@@ -30,7 +30,7 @@ def _same(value: Any) -> Any:
 
 
 class _Shape:
-    """How one struct and its protocol buffer turn into each other."""
+    """A two-way converter between a struct type and its protocol buffer."""
 
     def __init__(self, struct: type[msgspec.Struct], proto: Descriptor) -> None:
         info = msgspec.inspect.type_info(struct)
@@ -41,28 +41,28 @@ class _Shape:
         self._struct = struct
         self._fields: list[tuple[str, Convert, Convert]] = []
         self._defaults: list[tuple[int, str, Any]] = []
-        """Fields that mean something else than zero where they are absent."""
-        for place, field in enumerate(info.fields):
+        """The fields with a nonzero default, which applies if they are absent."""
+        for index, field in enumerate(info.fields):
             inner = proto.fields_by_name[field.name].message_type
             self._fields.append((field.name, *_conversions(field.type, inner)))
             if inner is None and field.default not in (msgspec.NODEFAULT, 0, ""):
-                self._defaults.append((place, field.name, field.default))
+                self._defaults.append((index, field.name, field.default))
 
     def outward(self, value: Any) -> dict[str, Any]:
-        """What a protocol buffer is made from: quicker than one for each part."""
+        """Convert a struct to nested dicts, which is faster than building each submessage."""
         return {name: convert(getattr(value, name)) for name, convert, _ in self._fields}
 
     def inward(self, proto: Any) -> Any:
-        """The struct again."""
+        """Convert a protocol buffer to the struct."""
         values = [convert(getattr(proto, name)) for name, _, convert in self._fields]
-        for place, name, default in self._defaults:
+        for index, name, default in self._defaults:
             if not proto.HasField(name):
-                values[place] = default
+                values[index] = default
         return self._struct(*values)
 
 
 def _conversions(kind: msgspec.inspect.Type, proto: Descriptor | None) -> tuple[Convert, Convert]:
-    """The two functions for a field of this type, outward and inward."""
+    """Return the functions that convert a field of this type to and from a protocol buffer."""
     if isinstance(kind, msgspec.inspect.StructType):
         assert proto is not None
         shape = _Shape(kind.cls, proto)
@@ -82,7 +82,7 @@ def _conversions(kind: msgspec.inspect.Type, proto: Descriptor | None) -> tuple[
 
 
 def _field_of(kind: type) -> str:
-    """``ProbeReply`` is the field ``probe_reply``."""
+    """Return a message type's field name, such as ``probe_reply`` for ``ProbeReply``."""
     return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", kind.__name__).lower()
 
 
@@ -99,18 +99,18 @@ _BY_FIELD = dict(_BY_KIND.values())
 
 
 def header_to_proto(header: Header) -> pb.Header:
-    """A header as its protocol buffer."""
+    """Convert a header to a protocol buffer."""
     return pb.Header(**_HEADER.outward(header))
 
 
 def header_from_proto(proto: pb.Header) -> Header:
-    """The header that a protocol buffer holds."""
+    """Convert a protocol buffer to a header."""
     header: Header = _HEADER.inward(proto)
     return header
 
 
 def message_to_proto(message: Message) -> pb.Message:
-    """A message as its protocol buffer.
+    """Convert a protocol message to a protocol buffer.
 
     Raises:
         ValueError: a number is out of range.
@@ -120,14 +120,14 @@ def message_to_proto(message: Message) -> pb.Message:
 
 
 def message_from_proto(proto: pb.Message) -> Message:
-    """The message that a protocol buffer holds.
+    """Convert a protocol buffer to a protocol message.
 
     Raises:
-        ConversionError: it holds none that this version knows.
+        ConversionError: the message is missing, or unknown to this version.
     """
     field = proto.WhichOneof("kind")
     if field is None:
-        raise ConversionError("a letter holds no message that this version knows")
+        raise ConversionError("the Letter holds no message that this version knows")
     try:
         message: Message = _BY_FIELD[field].inward(getattr(proto, field))
     except ValueError as error:

@@ -1,8 +1,7 @@
-"""Mutual TLS by gRPC's means: the newest files for each handshake, and the names in a certificate.
+"""Mutual TLS for gRPC: reloading credentials and authenticating callers.
 
-gRPC checks that a server's certificate has the name that is asked for, but takes ``A`` for ``a``
-and lets ``*`` stand for anything. So whom a peer's certificate speaks for is also looked at when
-a process is looked for there (``probe``), by the exact rule of ``Tls.speaks_for``.
+gRPC's check of the server name ignores case and accepts wildcards. The names that ``probe`` reads
+from a peer's certificate are therefore also checked with the exact match of ``Tls.speaks_for``.
 """
 
 from __future__ import annotations
@@ -14,52 +13,52 @@ import grpc
 from clusterconsensus.transport.tls import Pem, Tls, caller_in
 
 Context: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
-"""What gRPC tells a method about its call."""
+"""The per-call context that gRPC passes to a server method."""
 
 
 def names_of(context: Context) -> frozenset[str]:
-    """The DNS names in the certificate at the other end of a call."""
+    """Return the DNS names in the caller's certificate."""
     return frozenset(name.decode() for name in context.auth_context().get("peer_dns", ()))
 
 
 def caller_of(context: Context) -> str:
-    """Who made a call, as its certificate says (``tls.caller_in``); empty without TLS."""
+    """Return the identity in the caller's certificate (``tls.caller_in``), or "" without TLS."""
     common = context.auth_context().get("x509_common_name", ())
     return caller_in((name.decode(errors="replace") for name in common), names_of(context))
 
 
 class Identity(NamedTuple):
-    """Whether the other side of a call may speak for a member."""
+    """The result of authenticating a caller as a member."""
 
     is_right: bool
     proven_id: str | None
-    """The member's id if a certificate proves it; None where nothing does."""
+    """The member id that was checked against the certificate, or None without TLS."""
 
 
 async def demand_member(tls: Tls | None, context: Context) -> None:
-    """End a call unless its certificate speaks for some member. Nothing of the call is read yet."""
+    """Abort a call, before reading its request, unless the caller has a member certificate."""
     if tls is not None and tls.name_shown(names_of(context), "") is None:
-        reason = "the certificate speaks for no member"
+        reason = "the certificate is not a member certificate"
         await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason)
 
 
 def identify(tls: Tls | None, context: Context, member_id: str) -> Identity:
-    """Compare who somebody claims to be with the certificate at the other end of the call."""
+    """Check the member id that a caller claims against its certificate."""
     if tls is None:
         return Identity(True, None)
     return Identity(tls.speaks_for(names_of(context), member_id), member_id)
 
 
 def server_credentials(tls: Tls) -> grpc.ServerCredentials:
-    """For a port: every new connection uses the newest files.
+    """Return server credentials that use the latest files for each new connection.
 
     Raises:
-        TransportError: a file cannot be read or is not what it should be.
+        TransportError: a file is unreadable or invalid.
     """
     used = tls.pem()
 
     def renewed() -> grpc.ServerCertificateConfiguration | None:
-        """What has changed since the last handshake, if anything. Called in a thread of gRPC's."""
+        """Return the new configuration if the files changed, else None. Runs in a gRPC thread."""
         nonlocal used
         newest = tls.pem()
         if newest is used:
@@ -81,6 +80,6 @@ def _configuration(pem: Pem) -> grpc.ServerCertificateConfiguration:
 
 
 def channel_credentials(tls: Tls) -> grpc.ChannelCredentials:
-    """For one connection, from the newest files."""
+    """Return client credentials for one connection, from the latest files."""
     pem = tls.pem()
     return grpc.ssl_channel_credentials(pem.authority, pem.key, pem.certificate)

@@ -1,15 +1,14 @@
-"""The receiving side: the calls by which other members speak, and who speaks on which of them.
+"""The receiving side of the gRPC transport: the streaming calls opened by other members.
 
-A call begins with a hello and is one of a bounded number; of one whose certificate speaks for no
-member nothing is read. What is damaged or no parcel ends it, and the other side calls again. A
-single letter that cannot be taken, because it is too large or of a later version, is dropped alone.
-Everything is counted, and logged once in a while per host.
+A call starts with a hello, and the number of calls is limited. Nothing is read from a caller
+without a member certificate. A corrupt or malformed batch ends the call, and the peer reconnects. A
+message that is too large or from a newer version is dropped individually. All errors are counted,
+and logged with a rate limit per host.
 
-That a process is gone is news (E13) to every cluster that it spoke for, about the member that
-spoke. It is known to be when it says so, and when another run of it calls. A call that merely ends
-tells little: the process may have died, the network may have been silent for long or damaged
-something, or the connection was too old. So the member is looked for (``probe``): if it refuses,
-it is gone.
+When a peer's process exits, every cluster it sent to is notified (E13). The exit is certain if the
+peer announces it or calls with a new run number. The end of a call alone is ambiguous: it may be a
+crash, a network timeout, corruption or the connection age limit. The member is therefore probed
+(``probe``), and reported as down if it refuses the connection.
 """
 
 from __future__ import annotations
@@ -29,21 +28,21 @@ from clusterconsensus.transport.grpc.credentials import Context, Identity, deman
 from clusterconsensus.transport.grpc.probe import is_gone
 
 HANDSHAKE_SECONDS = 3.0
-"""A call without a good hello is ended after this long."""
+"""The time within which a call must send a valid hello."""
 RETURN_SECONDS = 5.0
-"""For so long after a call that broke another run of the same member is known to be another."""
+"""How long a failed call's run number is remembered, to detect that its member restarted."""
 MAX_CALLS = 1024
-"""Open calls of members."""
+"""The maximum number of open calls from members."""
 MAX_CLUSTERS = 1024
-"""Clusters that are spoken for on one call."""
+"""The maximum number of clusters per call."""
 MAX_UNSAID = 2 * MAX_CLUSTERS
-"""Notices that a peer does not read; beyond it its call is ended."""
+"""The maximum number of unsent notices. If a peer lets more accumulate, its call is ended."""
 
 NOT_HERE = "the cluster is not attached here"
 
 
 class PeerChannel:
-    """A member that speaks for a cluster on a call."""
+    """A remote member that sends one cluster's messages on an incoming call."""
 
     __slots__ = ("attachment", "cluster", "is_impostor", "member", "sender")
 
@@ -53,20 +52,20 @@ class PeerChannel:
         self.attachment: Attachment | None = None
         """None while the cluster is not attached here, and always for an impostor."""
         self.is_impostor = not identity.is_right
-        """The caller's certificate does not speak for the member."""
+        """Whether the caller's certificate was not issued to this member."""
         self.sender = identity.proven_id
 
 
 class IncomingCalls:
-    """All calls by which other members speak."""
+    """The set of open streaming calls from other members."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
         self.calls: dict[IncomingCall, None] = {}
         self.holders: dict[tuple[str, str], IncomingCall] = {}
-        """By cluster and member id: the call on which that member spoke last."""
+        """The current call of each remote member, by cluster and member id."""
         self.is_stopped = False
-        self._looking: set[asyncio.Task[None]] = set()
+        self._probes: set[asyncio.Task[None]] = set()
 
     async def exchange(self, _: object, context: Context) -> None:
         """Serve one call: ``Members.Exchange``."""
@@ -86,97 +85,97 @@ class IncomingCalls:
             call.end()
 
     def attached(self, attachment: Attachment) -> None:
-        """Take what was refused because this cluster was not here."""
+        """Start accepting a newly attached cluster's messages on all calls."""
         for call in list(self.calls):
             call.attached(attachment)
 
     def detached(self, attachment: Attachment) -> None:
-        """Refuse what is for this cluster from now on."""
+        """Start refusing a detached cluster's messages on all calls."""
         for call in list(self.calls):
             call.detached(attachment)
 
     async def stop(self, seconds: float) -> None:
-        """End all calls in good order, as far as that can be done in so many seconds. Nothing is
-        reported any more."""
+        """End all calls gracefully, waiting at most ``seconds``. No disconnects are reported."""
         self.is_stopped = True
         for call in self.calls:
             call.drop()
-        for task in self._looking:
+        for task in self._probes:
             task.cancel()
-        tasks = [*self._looking, *(call.task for call in self.calls)]
+        tasks = [*self._probes, *(call.task for call in self.calls)]
         if tasks:
             await asyncio.wait(tasks, timeout=seconds)
 
-    def look_for(self, call: IncomingCall, speakers: list[PeerChannel]) -> None:
-        """A call broke. Report those of its speakers that are gone, and for a while know the others
-        again when they call."""
-        task = self.endpoint.loop.create_task(self._look_for(call, speakers))
-        self._looking.add(task)
-        task.add_done_callback(self._looking.discard)
+    def probe_members(self, call: IncomingCall, channels: list[PeerChannel]) -> None:
+        """Probe the members of a failed call in the background, and report those that are down.
 
-    async def _look_for(self, call: IncomingCall, speakers: list[PeerChannel]) -> None:
+        The others are remembered for ``RETURN_SECONDS``, to detect a restart when they reconnect.
+        """
+        task = self.endpoint.loop.create_task(self._probe_members(call, channels))
+        self._probes.add(task)
+        task.add_done_callback(self._probes.discard)
+
+    async def _probe_members(self, call: IncomingCall, channels: list[PeerChannel]) -> None:
         loop = self.endpoint.loop
         gone = {
             address
-            for address in {speaker.member.address for speaker in speakers}
+            for address in {channel.member.address for channel in channels}
             if await is_gone(loop, address)
         }
-        for speaker in speakers:
-            if speaker.member.address in gone:
-                self.left(call, speaker, is_news=True)
+        for channel in channels:
+            if channel.member.address in gone:
+                self.left(call, channel, is_down=True)
         await asyncio.sleep(RETURN_SECONDS)
-        for speaker in speakers:
-            self.left(call, speaker, is_news=False)
+        for channel in channels:
+            self.left(call, channel, is_down=False)
 
-    def left(self, call: IncomingCall, speaker: PeerChannel, *, is_news: bool) -> None:
-        """A member does not speak on this call any more; unless it does on another, that may be
-        news."""
-        key = (speaker.cluster, speaker.member.id)
+    def left(self, call: IncomingCall, channel: PeerChannel, *, is_down: bool) -> None:
+        """Unregister a member if this is its current call, and report it if ``is_down`` is set."""
+        key = (channel.cluster, channel.member.id)
         if self.holders.get(key) is call:
             del self.holders[key]
-            if is_news and speaker.attachment is not None:
-                speaker.attachment.disconnected(speaker.member)
+            if is_down and channel.attachment is not None:
+                channel.attachment.disconnected(channel.member)
 
 
 class IncomingCall:
-    """One call: parcels come in, notices go back."""
+    """An incoming streaming call, which receives message batches and sends notices back."""
 
     def __init__(self, calls: IncomingCalls, context: Context) -> None:
         self.host = context.peer().rpartition(":")[0]
         self.run: int | None = None
-        """The peer's run number; None until its hello was good."""
+        """The peer's run number; None until a valid hello arrives."""
         self._calls = calls
         self._endpoint = calls.endpoint
         self._counters = calls.endpoint.counters
         self._context = context
         self._reader = Reader(calls.endpoint.settings.max_message_bytes)
-        self._speakers: dict[str, PeerChannel] = {}
+        self._channels: dict[str, PeerChannel] = {}
         task = asyncio.current_task()
         assert task is not None
         self.task = task
-        self._unsaid: deque[pb.Notice] = deque()
-        self._telling: asyncio.Task[None] | None = None
+        self._notices: deque[pb.Notice] = deque()
+        self._writer: asyncio.Task[None] | None = None
         self._is_dropped = False
 
     async def serve(self) -> None:
-        """Take parcels until the call ends."""
+        """Receive batches until the call ends."""
         code, reason = grpc.StatusCode.OK, ""
         try:
             await self._take_all()
         except asyncio.CancelledError:
             if not self._is_dropped:
                 raise
-            self.task.uncancel()  # and so the call ends in good order
+            self.task.uncancel()  # so that the call ends with status OK
         except TimeoutError:
             code = grpc.StatusCode.DEADLINE_EXCEEDED
-            reason = f"has not said hello within {HANDSHAKE_SECONDS} s"
+            reason = f"handshake timed out: no hello within {HANDSHAKE_SECONDS} s"
             self._counters.handshake_timeouts += 1
             self._endpoint.log.warn(self.host, "handshake", reason)
         except FrameError as error:
             code, reason = grpc.StatusCode.INVALID_ARGUMENT, error.detail
-            self._on_fault(error, "the call is ended")
-        if self._telling is not None:  # gRPC bears no status beside a notice
-            await asyncio.wait([self._telling], timeout=HANDSHAKE_SECONDS)
+            self._on_fault(error, "call aborted")
+        if self._writer is not None:  # gRPC cannot send a status while a write is in flight
+            await asyncio.wait([self._writer], timeout=HANDSHAKE_SECONDS)
         if reason:
             await self._context.abort(code, reason)
 
@@ -189,7 +188,7 @@ class IncomingCall:
         while (data := await received(self._context)) is not None:
             content = unpack(data)
             if content.HasField("hello"):
-                raise FrameError(Fault.MALFORMED, "a second hello")
+                raise FrameError(Fault.MALFORMED, "received a second hello")
             self._take(content)
 
     def _on_fault(self, error: FrameError, consequence: str) -> None:
@@ -198,116 +197,116 @@ class IncomingCall:
 
     def _greeted(self, content: pb.Content) -> None:
         if not content.HasField("hello"):
-            raise FrameError(Fault.MALFORMED, "the first parcel has no hello")
+            raise FrameError(Fault.MALFORMED, "the first batch has no hello")
         self.run = content.hello.run
         self._counters.greeted += 1
         endpoint = self._endpoint
         welcome = pb.Welcome(address=endpoint.address, run=endpoint.run)
-        self._tell(pb.Notice(welcome=welcome))
+        self._notify(pb.Notice(welcome=welcome))
         self._take(content)
 
     # Receiving
 
     def _take(self, content: pb.Content) -> None:
-        """Deliver letters, those of one cluster together."""
+        """Deliver a batch's messages, grouped by cluster, and handle its control fields."""
         batches: dict[str, list[bytes]] = {}
         for found in content.letters:
             try:
                 source = self._reader.source(found)
-                speaker = self._speakers.get(found.cluster)
-                if speaker is None or speaker.member != source.member:
-                    speaker = self._speaks(found.cluster, source)
-                if speaker.attachment is None:
+                channel = self._channels.get(found.cluster)
+                if channel is None or channel.member != source.member:
+                    channel = self._open_channel(found.cluster, source)
+                if channel.attachment is None:
                     self._counters.dropped_not_attached += 1
                     continue
                 message = self._reader.message(source, found)
             except FrameError as error:
-                self._on_fault(error, "a message is dropped")
+                self._on_fault(error, "message dropped")
                 continue
             batches.setdefault(found.cluster, []).append(message)
         for cluster, messages in batches.items():
-            attachment = self._speakers[cluster].attachment
+            attachment = self._channels[cluster].attachment
             if attachment is not None:
-                attachment.receive(messages, self._speakers[cluster].sender)
+                attachment.receive(messages, self._channels[cluster].sender)
         if content.ask:
-            self._tell(pb.Notice(heard=pb.Heard()))
+            self._notify(pb.Notice(heard=pb.Heard()))
         for cluster in content.left:
-            if (gone := self._speakers.pop(cluster, None)) is not None:
-                self._calls.left(self, gone, is_news=True)
+            if (gone := self._channels.pop(cluster, None)) is not None:
+                self._calls.left(self, gone, is_down=True)
 
-    def _speaks(self, cluster: str, source: Source) -> PeerChannel:
-        """A member speaks for the first time on this call."""
-        earlier = self._speakers.pop(cluster, None)
+    def _open_channel(self, cluster: str, source: Source) -> PeerChannel:
+        """Authenticate and register a member that sends its first message on this call."""
+        earlier = self._channels.pop(cluster, None)
         if earlier is not None:
-            self._calls.left(self, earlier, is_news=True)
-        if len(self._speakers) >= MAX_CLUSTERS:
+            self._calls.left(self, earlier, is_down=True)
+        if len(self._channels) >= MAX_CLUSTERS:
             raise FrameError(Fault.MALFORMED, f"more than {MAX_CLUSTERS} clusters on one call")
         identity = identify(self._endpoint.tls, self._context, source.member.id)
-        speaker = self._speakers[cluster] = PeerChannel(cluster, source.member, identity)
-        if speaker.is_impostor:
+        channel = self._channels[cluster] = PeerChannel(cluster, source.member, identity)
+        if channel.is_impostor:
             self._counters.wrong_certificates += 1
-            reason = f"the certificate does not speak for {source.member.id!r}"
-            self._endpoint.log.warn(self.host, "impostor", f"is refused: {reason}")
-            self._refuse(speaker, reason)
-            return speaker
-        speaker.attachment = self._endpoint.attachments.get(cluster)
-        if speaker.attachment is None:
+            reason = f"the certificate was not issued to member {source.member.id!r}"
+            self._endpoint.log.warn(self.host, "impostor", f"refused: {reason}")
+            self._refuse(channel, reason)
+            return channel
+        channel.attachment = self._endpoint.attachments.get(cluster)
+        if channel.attachment is None:
             self._endpoint.log.note(
                 self.host,
-                "cluster",  # not its name: a stranger may invent any number of them
-                f"sends for cluster {cluster!r}, which is not attached here: refused",
+                "cluster",  # not the name: a peer could invent names to evade the rate limit
+                f"refused messages for cluster {cluster!r}, which is not attached here",
             )
-            self._refuse(speaker, NOT_HERE)
+            self._refuse(channel, NOT_HERE)
         else:
-            self._hold(speaker)
-        return speaker
+            self._register(channel)
+        return channel
 
-    def _hold(self, speaker: PeerChannel) -> None:
-        """From now on the member speaks on this call."""
-        key = (speaker.cluster, speaker.member.id)
+    def _register(self, channel: PeerChannel) -> None:
+        """Make this the member's current call, and report a restart if its run number changed."""
+        key = (channel.cluster, channel.member.id)
         earlier = self._calls.holders.get(key)
         is_another = earlier is not None and earlier.run != self.run
         if not is_another or earlier not in self._calls.calls:
             self._calls.holders[key] = self
-            if is_another and speaker.attachment is not None:
-                speaker.attachment.disconnected(speaker.member)  # it was restarted
-        # Otherwise this process was started with the name of a member that runs.
-        self._endpoint.heard_from(speaker.member.address)
+            if is_another and channel.attachment is not None:
+                channel.attachment.disconnected(channel.member)  # it was restarted
+        # Otherwise the caller was started with the id of a member that is still running.
+        self._endpoint.heard_from(channel.member.address)
 
-    # Clusters that come and go
+    # Attaching and detaching clusters
 
     def attached(self, attachment: Attachment) -> None:
-        speaker = self._speakers.get(attachment.cluster)
-        if speaker is not None and speaker.attachment is None and not speaker.is_impostor:
-            speaker.attachment = attachment
-            self._tell(pb.Notice(accepting=pb.Accepting(cluster=speaker.cluster)))
-            self._hold(speaker)
+        channel = self._channels.get(attachment.cluster)
+        if channel is not None and channel.attachment is None and not channel.is_impostor:
+            channel.attachment = attachment
+            self._notify(pb.Notice(accepting=pb.Accepting(cluster=channel.cluster)))
+            self._register(channel)
 
     def detached(self, attachment: Attachment) -> None:
-        speaker = self._speakers.get(attachment.cluster)
-        if speaker is not None and speaker.attachment is attachment:
-            speaker.attachment = None
-            self._calls.holders.pop((speaker.cluster, speaker.member.id), None)
-            self._refuse(speaker, NOT_HERE)
+        channel = self._channels.get(attachment.cluster)
+        if channel is not None and channel.attachment is attachment:
+            channel.attachment = None
+            self._calls.holders.pop((channel.cluster, channel.member.id), None)
+            self._refuse(channel, NOT_HERE)
 
-    # Answering and ending
+    # Sending notices and closing
 
-    def _refuse(self, speaker: PeerChannel, reason: str) -> None:
+    def _refuse(self, channel: PeerChannel, reason: str) -> None:
         self._counters.refusals_sent += 1
-        self._tell(pb.Notice(refusing=pb.Refusing(cluster=speaker.cluster, reason=reason)))
+        self._notify(pb.Notice(refusing=pb.Refusing(cluster=channel.cluster, reason=reason)))
 
-    def _tell(self, notice: pb.Notice) -> None:
-        """Send a notice, after those before it."""
-        self._unsaid.append(notice)
-        if len(self._unsaid) > MAX_UNSAID:
+    def _notify(self, notice: pb.Notice) -> None:
+        """Queue a notice to the caller. Notices are sent in order."""
+        self._notices.append(notice)
+        if len(self._notices) > MAX_UNSAID:
             self.drop()
-        elif self._telling is None or self._telling.done():
-            self._telling = self._endpoint.loop.create_task(self._tell_all())
+        elif self._writer is None or self._writer.done():
+            self._writer = self._endpoint.loop.create_task(self._write_notices())
 
-    async def _tell_all(self) -> None:
-        with suppress(Exception):  # gRPC has no type for a call that has ended meanwhile
-            while self._unsaid:
-                await self._context.write(self._unsaid.popleft().SerializeToString())
+    async def _write_notices(self) -> None:
+        with suppress(Exception):  # gRPC has no specific exception for a finished call
+            while self._notices:
+                await self._context.write(self._notices.popleft().SerializeToString())
 
     def drop(self) -> None:
         """End the call from this side."""
@@ -315,11 +314,11 @@ class IncomingCall:
         self.task.cancel()
 
     def end(self) -> None:
-        """The call has ended."""
-        if self._telling is not None:
-            self._telling.cancel()
-        speakers = [each for each in self._speakers.values() if each.attachment is not None]
-        self._speakers.clear()
-        if self._calls.is_stopped or self._is_dropped or not speakers:
+        """Clean up after the call, and probe its members unless this side ended it."""
+        if self._writer is not None:
+            self._writer.cancel()
+        channels = [each for each in self._channels.values() if each.attachment is not None]
+        self._channels.clear()
+        if self._calls.is_stopped or self._is_dropped or not channels:
             return
-        self._calls.look_for(self, speakers)
+        self._calls.probe_members(self, channels)

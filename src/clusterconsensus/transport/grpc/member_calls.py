@@ -1,9 +1,9 @@
-"""Calls of members that carry one message of the protocol and return the answer to it.
+"""Unary gRPC methods that take one protocol message and return the reply to it.
 
-Messages are one-way: a participant answers by sending a message of its own. So a call gives its
-message to the participant and waits until that sends an answer to the member that asked; this one
-message then does not take its usual way. Which answer belongs to which question is told by the
-numbers in both.
+Protocol messages are one-way: a participant replies by sending a new message. A call therefore
+delivers its message and waits until the participant sends a reply to the calling member. That reply
+becomes the call's response instead of being sent normally. Replies are matched by fields such as
+the ballot or nonce.
 """
 
 from __future__ import annotations
@@ -29,33 +29,36 @@ from clusterconsensus.transport.grpc.conversion import header_to_proto, message_
 from clusterconsensus.transport.grpc.credentials import Context, demand_member, identify
 
 ANSWER_SECONDS = 10.0
-"""How long a call without a deadline of its own waits."""
+"""The maximum time that a call waits for its reply."""
 MAX_CALLS = 1_024
-"""Calls that wait for an answer."""
+"""The maximum number of calls waiting for a reply."""
 
 Fits: TypeAlias = Callable[[Any, Any], bool]
 
 
 class Kind(NamedTuple):
-    """What one method takes, and what answers it."""
+    """The request type and the reply types of one unary method."""
 
-    question: type[Any]
-    answers: tuple[type[Any], ...]
+    request: type[Any]
+    replies: tuple[type[Any], ...]
     fits: Fits
-    """Whether an answer is to this question."""
+    """Returns whether a reply belongs to a request."""
     is_allowed: Callable[[Any], bool] = lambda _: True
 
 
 def _same(name: str) -> Fits:
-    return lambda question, answer: getattr(question, name) == getattr(answer, name)
+    return lambda request, reply: getattr(request, name) == getattr(reply, name)
 
 
-def _covers(accept: messages.Accept, answer: messages.Accepted | messages.Reject) -> bool:
-    """A follower answers twice: that it follows, and once more when it holds the entries."""
-    if answer.ballot != accept.ballot or answer.round < accept.round:
+def _covers(accept: messages.Accept, reply: messages.Accepted | messages.Reject) -> bool:
+    """Return whether ``reply`` is the final reply to ``accept``.
+
+    A follower replies twice: on receipt, and again once it has stored the entries.
+    """
+    if reply.ballot != accept.ballot or reply.round < accept.round:
         return False
     last_seq = accept.previous.seq + len(accept.entries)
-    return isinstance(answer, messages.Reject) or answer.match >= last_seq
+    return isinstance(reply, messages.Reject) or reply.match >= last_seq
 
 
 KINDS = {
@@ -70,7 +73,7 @@ KINDS = {
         messages.ChangeMember,
         (messages.MembershipReply,),
         _same("nonce"),
-        lambda question: question.action is Action.REMOVE,
+        lambda request: request.action is Action.REMOVE,
     ),
     "StartParticipation": Kind(
         messages.StartParticipation, (messages.SnapshotAck,), _same("snapshot")
@@ -80,30 +83,30 @@ KINDS = {
 
 
 class PendingCall(NamedTuple):
-    """A call that waits."""
+    """A unary call that is waiting for its reply."""
 
     kind: Kind
     message: Message
-    answer: asyncio.Future[bytes]
+    reply: asyncio.Future[bytes]
 
     def is_answered_by(self, message: Message) -> bool:
-        """Whether this is what the call waits for."""
-        if self.answer.done() or not isinstance(message, self.kind.answers):
+        """Return whether ``message`` is the reply to this call."""
+        if self.reply.done() or not isinstance(message, self.kind.replies):
             return False
         return self.kind.fits(self.message, message)
 
 
 class MemberCalls:
-    """All such calls of one transport."""
+    """The handlers and pending calls of a transport's unary member methods."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
         self._waiting: dict[tuple[str, str], list[PendingCall]] = {}
-        """By cluster, and by the id of the member that asked."""
+        """The pending calls, by cluster and calling member id."""
         self._count = 0
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """What a gRPC server needs to know, by method."""
+        """Return the gRPC handlers by method name."""
         return {name: unary.handler(self._serving(kind)) for name, kind in KINDS.items()}
 
     def _serving(self, kind: Kind) -> Callable[[Context], Any]:
@@ -111,55 +114,55 @@ class MemberCalls:
             await demand_member(self._endpoint.tls, context)
             data = await unary.request_of(context)
             try:
-                asked = pb.Letter.FromString(data)
+                letter = pb.Letter.FromString(data)
                 reader = Reader(self._endpoint.settings.max_message_bytes)
-                source = reader.source(asked)
-                content = reader.message(source, asked)
+                source = reader.source(letter)
+                content = reader.message(source, letter)
             except (DecodeError, FrameError) as error:
-                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"no letter: {error}")
+                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"invalid Letter: {error}")
             message = envelope.opened(content)[1]
-            if not isinstance(message, kind.question) or not kind.is_allowed(message):
-                reason = f"this call does not carry a {type(message).__name__} like this"
+            if not isinstance(message, kind.request) or not kind.is_allowed(message):
+                reason = f"this {type(message).__name__} message is not valid for the called method"
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
-            attachment = self._endpoint.attachments.get(asked.cluster)
+            attachment = self._endpoint.attachments.get(letter.cluster)
             if attachment is None:
-                reason = f"the cluster {asked.cluster!r} is not here"
+                reason = f"the cluster {letter.cluster!r} is not here"
                 await context.abort(grpc.StatusCode.NOT_FOUND, reason)
             identity = identify(self._endpoint.tls, context, source.member.id)
             if not identity.is_right:
-                reason = f"the certificate does not speak for {source.member.id!r}"
+                reason = f"the certificate was not issued to member {source.member.id!r}"
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason)
             if self._count >= MAX_CALLS:
                 reason = f"{MAX_CALLS} calls of this kind are waiting already"
                 await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, reason)
-            answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-            question = PendingCall(kind, message, answer)
+            reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+            request = PendingCall(kind, message, reply)
             try:
                 async with asyncio.timeout(ANSWER_SECONDS):
-                    with self._waits(asked.cluster, source.member.id, question):
+                    with self._waits(letter.cluster, source.member.id, request):
                         attachment.receive([content], identity.proven_id)
-                        return _repacked(asked.cluster, await answer)
+                        return _repacked(letter.cluster, await reply)
             except TimeoutError:
-                reason = f"no answer within {ANSWER_SECONDS} s"
+                reason = f"timed out: no reply within {ANSWER_SECONDS} s"
                 await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, reason)
 
         return serve
 
     @contextmanager
-    def _waits(self, cluster: str, member_id: str, question: PendingCall) -> Iterator[None]:
+    def _waits(self, cluster: str, member_id: str, request: PendingCall) -> Iterator[None]:
         waiting = self._waiting.setdefault((cluster, member_id), [])
-        waiting.append(question)
+        waiting.append(request)
         self._count += 1
         try:
             yield
         finally:
             self._count -= 1
-            waiting.remove(question)
+            waiting.remove(request)
             if not waiting:
                 self._waiting.pop((cluster, member_id), None)
 
     def takes(self, cluster: str, to: str, parts: Sequence[bytes]) -> bool:
-        """Whether a message that is about to be sent is the answer that a call waits for."""
+        """If an outgoing message is the reply to a pending call, complete it and return True."""
         waiting = self._waiting.get((cluster, to))
         if not waiting:
             return False
@@ -167,10 +170,10 @@ class MemberCalls:
         try:
             message = envelope.opened(content)[1]
         except EnvelopeError:
-            return False  # the peer logs it
-        for question in waiting:
-            if question.is_answered_by(message):
-                question.answer.set_result(content)
+            return False  # the normal send path logs the error
+        for request in waiting:
+            if request.is_answered_by(message):
+                request.reply.set_result(content)
                 return True
         return False
 

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class MembersStub(object):
-    """Every member offers this service, and uses that of every other.
+    """The service that every member provides to its peers.
     """
 
     def __init__(self, channel):
@@ -73,70 +73,68 @@ class MembersStub(object):
 
 
 class MembersServicer(object):
-    """Every member offers this service, and uses that of every other.
+    """The service that every member provides to its peers.
     """
 
     def Exchange(self, request_iterator, context):
-        """Carries all that one process has to say to another, for every cluster that both belong to.
+        """Stream all messages from one process to another, for every cluster that they share.
 
-        The process that has something to say calls, and keeps the call open. What the other one has to
-        say leaves by a call in the other direction. Parcels hold what had gathered while the one
-        before was on its way, so at load there are many messages in each.
+        The sender opens the call and keeps it open; the opposite direction uses a separate call. Each
+        Parcel batches the messages that were queued while the previous one was being sent.
 
-        The first parcel has a Hello and is answered by a Welcome; nothing else is sent before that. A
-        process that leaves says so for each cluster (`left`), and then ends the call. One that ends
-        without that has only lost its connection, and calls again.
+        The first Parcel contains a Hello, and the sender then waits for the Welcome. A process that
+        shuts down lists its clusters in `left` before ending the call. If the call ends without that,
+        the sender may only have lost its connection, and calls again.
 
-        Ends with INVALID_ARGUMENT for what cannot be believed, and with RESOURCE_EXHAUSTED where there
-        are too many calls already.
+        Fails with INVALID_ARGUMENT for corrupt or malformed data, and with RESOURCE_EXHAUSTED if too
+        many calls are open.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Prepare(self, request, context):
-        """The calls below carry one message each and return the answer to it: for tools, and for a first
-        version of a member in another language. They do what the same message in a parcel does, for
-        good: a member that has promised stays with it. An answer that does not come in time is
-        DEADLINE_EXCEEDED, and says nothing about what was done. While a call waits, the answer goes to
-        it alone.
+        """Each method below takes one message and returns its reply. They are meant for tools and for
+        prototypes in other languages. Their effects are as permanent as with Exchange: a promise is
+        binding. DEADLINE_EXCEEDED means that no reply came in time, and the outcome is unknown. A
+        reply to a pending call is not also sent through Exchange.
 
-        A Prepare; answered by a Promise.
+        Send a Prepare and receive a Promise.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Accept(self, request, context):
-        """An Accept; answered by an Accepted or a Reject.
+        """Send an Accept and receive an Accepted or a Reject.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddMember(self, request, context):
-        """An AddMember; answered by a MembershipReply.
+        """Send an AddMember and receive a MembershipReply.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveMember(self, request, context):
-        """A ChangeMember with the action REMOVE; answered by a MembershipReply.
+        """Send a ChangeMember with the action REMOVE and receive a MembershipReply.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def StartParticipation(self, request, context):
-        """A StartParticipation; answered by a SnapshotAck.
+        """Send a StartParticipation and receive a SnapshotAck.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Submit(self, request, context):
-        """A Submit; answered by a SubmitReply.
+        """Send a Submit and receive a SubmitReply.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -189,7 +187,7 @@ def add_MembersServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Members(object):
-    """Every member offers this service, and uses that of every other.
+    """The service that every member provides to its peers.
     """
 
     @staticmethod

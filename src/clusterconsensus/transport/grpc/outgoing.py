@@ -1,13 +1,12 @@
-"""A connection to a peer over gRPC: a call that stays open.
+"""The sending side of the gRPC transport: one long-lived streaming call per peer.
 
-**Batches.** While a parcel is on its way, what is sent meanwhile gathers in the queue and leaves as
-the next one. So at load there are few parcels with many messages, and without any a message leaves
-at once.
+**Batching.** Messages queued while a batch is being written form the next batch. Under load there
+are few large batches; when idle, a message is sent immediately.
 
-**News (E13).** Each attached cluster with a channel to the peer hears ``disconnected`` when the
-peer ends the call or refuses it, when nobody is found at its address (``probe``), and when another
-process welcomes than before. After a call that broke the peer is called again at once, to find out
-which it is. Silence is not reported.
+**Failure detection (E13).** Each cluster with a channel to the peer receives ``disconnected`` when
+the peer ends or refuses the call, when nothing listens at its address (``probe``), or when its run
+number changes. After a failed call, the peer is redialed immediately to find out which applies.
+Timeouts are not reported.
 """
 
 from __future__ import annotations
@@ -28,15 +27,15 @@ from clusterconsensus.transport.grpc.probe import Found
 from clusterconsensus.transport.peer import Channel, Connection, Peer
 
 GREETING_SECONDS = 2.0
-"""A peer that has not answered the hello after this long is given up."""
+"""The time within which a peer must respond to the hello."""
 ASK_SECONDS = 1.0
-"""A peer is asked so often whether it hears, while there is something to send."""
+"""The interval between pings to a peer while messages are being sent."""
 ANSWER_SECONDS = 5.0
-"""A peer that has not answered that after this long is called again."""
+"""The time within which a peer must respond to a ping; otherwise the call is reopened."""
 
 EXCHANGE = "/clusterconsensus.members.v1.Members/Exchange"
 OPTIONS = (
-    ("grpc.use_local_subchannel_pool", 1),  # a connection of its own, that ends with the channel
+    ("grpc.use_local_subchannel_pool", 1),  # a private connection, closed with the channel
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
     ("grpc.service_config_disable_resolution", 1),
@@ -44,9 +43,9 @@ OPTIONS = (
 )
 ASK = pb.Content(ask=True).SerializeToString()
 ENDED = (grpc.RpcError, asyncio.InvalidStateError)
-"""What reading and writing raise once a call has ended; its status tells why."""
+"""The errors that reads and writes raise after a call has ended. Its status has the reason."""
 LOST = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.INTERNAL)
-"""What gRPC itself says of a call that broke."""
+"""The status codes with which gRPC reports a broken connection."""
 StreamStreamCall: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
 
 
@@ -54,19 +53,19 @@ class FailedError(Exception):
     """A call has ended; the arguments are those of ``Peer.failed``."""
 
     def __init__(
-        self, detail: str, *, news: bool, is_usual: bool = False, is_in_doubt: bool = False
+        self, detail: str, *, is_down: bool, is_usual: bool = False, is_in_doubt: bool = False
     ) -> None:
         super().__init__(detail)
-        self.news = news
+        self.is_down = is_down
         self.is_usual = is_usual
         self.is_in_doubt = is_in_doubt
 
 
 class OutgoingCall(Connection):
-    """A call to a peer: batches of messages go out, notices come back.
+    """An outgoing streaming call, which sends message batches and receives notices.
 
     Arguments:
-        found: Who answers at the peer's address.
+        found: The result of probing the peer's address.
     """
 
     def __init__(self, peer: Peer, found: Found) -> None:
@@ -75,12 +74,12 @@ class OutgoingCall(Connection):
         self._endpoint = peer.endpoint
         self._loop = peer.endpoint.loop
         self._counters = peer.endpoint.counters
-        self._news = asyncio.Event()
-        """Something happened that the task may wait for."""
-        self._next_ask = 0.0
-        self._patience = asyncio.timeout(None)
-        """How long the call may go on without an answer that is due."""
-        self._task = self._loop.create_task(self._live(found), name=f"send to {peer.address}")
+        self._wakeup = asyncio.Event()
+        """Wakes the sending task."""
+        self._next_ping = 0.0
+        self._deadline = asyncio.timeout(None)
+        """The deadline for the outstanding hello or ping."""
+        self._task = self._loop.create_task(self._run(found), name=f"send to {peer.address}")
         self._task.add_done_callback(lambda _: peer.closed(self))
 
     @property
@@ -88,34 +87,34 @@ class OutgoingCall(Connection):
         return self._peer.connection is self
 
     def open(self, channel: Channel) -> None:
-        """Each message names its cluster."""
+        """Do nothing: each message names its cluster, so channels need no announcement."""
 
     def close(self, channel: Channel) -> None:
         if self._is_ready:
             left = pb.Content(left=[channel.attachment.cluster]).SerializeToString()
             self._peer.queue.add_control(channel.number, left)
-            self._news.set()
+            self._wakeup.set()
 
     def wake(self) -> None:
-        self._news.set()
+        self._wakeup.set()
 
     def finish(self) -> None:
-        self._news.set()
+        self._wakeup.set()
 
     def abort(self) -> None:
         self._task.cancel()
 
-    # Calling
+    # Sending
 
-    async def _live(self, found: Found) -> None:
-        """The whole call."""
+    async def _run(self, found: Found) -> None:
+        """Run the call until it ends, and report any failure to the ``Peer``."""
         try:
             async with self._channel(found) as channel:
                 call: StreamStreamCall = channel.stream_stream(EXCHANGE)()
                 listening = self._loop.create_task(self._listen(call))
-                listening.add_done_callback(lambda _: self._news.set())
+                listening.add_done_callback(lambda _: self._wakeup.set())
                 try:
-                    await self._speak(call, listening)
+                    await self._send_loop(call, listening)
                 finally:
                     call.cancel()
                     listening.cancel()
@@ -124,36 +123,36 @@ class OutgoingCall(Connection):
             self._peer.failed(
                 self,
                 str(error),
-                news=error.news,
+                is_down=error.is_down,
                 is_usual=error.is_usual,
                 is_in_doubt=error.is_in_doubt,
             )
-        except Exception as error:  # a peer must not stay silent for ever because of a defect
-            logger.exception("the call to %s fails on a defect", self._peer.address)
-            self._peer.failed(self, f"fails: {error!r}", news=False)
+        except Exception as error:  # a bug must not prevent reconnecting
+            logger.exception("the call to %s failed with an internal error", self._peer.address)
+            self._peer.failed(self, f"internal error: {error!r}", is_down=False)
 
     def _channel(self, found: Found) -> grpc.aio.Channel:
-        """gRPC's own connection to the process that was found; nothing is connected yet."""
+        """Create a gRPC channel to the probed address. It connects on first use."""
         tls = self._endpoint.tls
         if tls is None:
             return grpc.aio.insecure_channel(found.target, OPTIONS)
-        # Every channel of the peer is to this member. gRPC checks the certificate of its own
-        # connection for the name, too.
+        # With TLS, all channels of a peer lead to the same member. gRPC verifies this name again on
+        # its own connection.
         member = next(iter(self._peer.channels.values())).member
         name = tls.name_shown(found.names, member.id) or tls.name_of(member.id)
         options = (*OPTIONS, ("grpc.ssl_target_name_override", name))
         return grpc.aio.secure_channel(found.target, channel_credentials(tls), options)
 
-    async def _speak(self, call: StreamStreamCall, listening: asyncio.Task[None]) -> None:
-        """Say hello, and once that is answered all that waits, until either side ends the call.
+    async def _send_loop(self, call: StreamStreamCall, listening: asyncio.Task[None]) -> None:
+        """Perform the handshake, then send queued messages until either side ends the call.
 
         Raises:
-            FailedError: the other side did.
+            FailedError: the peer ended the call or timed out.
         """
         peer = self._peer
         hello = pb.Hello(address=self._endpoint.address, run=self._endpoint.run)
         try:
-            async with asyncio.timeout(GREETING_SECONDS) as self._patience:
+            async with asyncio.timeout(GREETING_SECONDS) as self._deadline:
                 with suppress(*ENDED):
                     await call.write(parcel(pb.Content(hello=hello).SerializeToString()))
                     while not listening.done():
@@ -165,12 +164,12 @@ class OutgoingCall(Connection):
                             await call.done_writing()
                             break
                         else:
-                            self._news.clear()
-                            await self._news.wait()
+                            self._wakeup.clear()
+                            await self._wakeup.wait()
                 await listening
         except TimeoutError:
             self._counters.handshake_timeouts += not self._is_ready
-            raise FailedError("has not answered in time", news=False) from None
+            raise FailedError("timed out waiting for a response", is_down=False) from None
         if not peer.is_finishing:
             raise await self._end_of(call)
 
@@ -179,26 +178,26 @@ class OutgoingCall(Connection):
         return pb.Content(left=clusters).SerializeToString()
 
     def _next_content(self) -> bytes:
-        """What waits; now and then with the question whether it is heard."""
+        """Take the next batch from the queue, and add a ping if one is due."""
         content = self._peer.queue.take()
         now = self._loop.time()
-        if self._patience.when() is None and now >= self._next_ask:
-            self._next_ask = now + ASK_SECONDS
+        if self._deadline.when() is None and now >= self._next_ping:
+            self._next_ping = now + ASK_SECONDS
             self._wait_until(now + ANSWER_SECONDS)
             content += ASK
         return content
 
     def _wait_until(self, when: float | None) -> None:
         with suppress(RuntimeError):  # the call is ending
-            self._patience.reschedule(when)
+            self._deadline.reschedule(when)
 
-    # Being answered
+    # Receiving notices
 
     async def _listen(self, call: StreamStreamCall) -> None:
-        """Take notices until the call ends.
+        """Handle notices until the call ends.
 
         Raises:
-            FailedError: what comes is none.
+            FailedError: a notice is malformed.
         """
         with suppress(*ENDED):
             while (data := await received(call)) is not None:
@@ -206,7 +205,7 @@ class OutgoingCall(Connection):
                     self._on_notice(pb.Notice.FromString(data))
                 except DecodeError:
                     self._counters.fault(Fault.MALFORMED)
-                    raise FailedError("answers what is no notice", news=False) from None
+                    raise FailedError("sent a malformed notice", is_down=False) from None
 
     def _on_notice(self, notice: pb.Notice) -> None:
         match notice.WhichOneof("kind"):
@@ -224,7 +223,7 @@ class OutgoingCall(Connection):
     def _welcomed(self, run: int) -> None:
         self._wait_until(None)
         self._peer.welcomed(self)
-        self._news.set()
+        self._wakeup.set()
         earlier, self._peer.run = self._peer.run, run
         if earlier not in (None, run):
             self._peer.report_gone()
@@ -234,15 +233,16 @@ class OutgoingCall(Connection):
         return [channel for channel in channels if channel.attachment.cluster == cluster]
 
     async def _end_of(self, call: StreamStreamCall) -> FailedError:
-        """Why a call ended that this side did not end."""
+        """Return the error that describes why the peer or the network ended a call."""
         code, detail = await call.code(), await call.details()
         self._counters.connections_lost += self._is_ready
         if code is grpc.StatusCode.OK:
-            return FailedError("the call is closed by the peer", news=True, is_usual=True)
+            return FailedError("the call was closed by the peer", is_down=True, is_usual=True)
         if code not in LOST:
-            return FailedError(f"refuses the call: {code.name}, {detail[:200]!r}", news=True)
-        # Before the welcome: another program is there, unless a certificate has proven who it is.
+            return FailedError(f"refused the call: {code.name}, {detail[:200]!r}", is_down=True)
+        # A failure before the welcome suggests that another program has the port, unless the probe
+        # authenticated the peer.
         is_another = not self._is_ready and self._endpoint.tls is None
         return FailedError(
-            f"the call is lost: {detail[:200]!r}", news=is_another, is_in_doubt=self._is_ready
+            f"the call failed: {detail[:200]!r}", is_down=is_another, is_in_doubt=self._is_ready
         )

@@ -1,11 +1,11 @@
-"""Whether somebody is there, and who: an ordinary connection, closed again at once.
+"""Liveness and identity checks using a short-lived TCP connection.
 
-gRPC tells only in words for people why a connection could not be made or has ended, and goes on to
-try by itself. But a process that is gone is news, and a silent network is none (E13). So before
-gRPC is asked for a connection, and after it has lost one, the system is asked: a refusal comes at
-once.
+gRPC describes connection failures only in free text, and retries on its own. But a dead process
+must be reported, while a network timeout must not (E13). A plain connection, which is refused
+immediately if the process is down, is therefore tried before gRPC connects and after it loses a
+connection.
 
-gRPC does not show a client the names in the server's certificate either. With TLS, a probe reads
+gRPC also hides the names in the server's certificate from the client, so with TLS the probe reads
 them.
 """
 
@@ -20,33 +20,33 @@ from clusterconsensus.transport.address import connect, format_address, parse_ad
 from clusterconsensus.transport.tls import names_in
 
 PROBE_SECONDS = 2.0
-"""A connection that is not there after this long has failed."""
+"""The timeout of a probe."""
 DOUBT_SECONDS = (0.0, 0.02, 0.1, 0.5)
-"""How long to wait before each look for a process that may be gone."""
+"""The delays before successive probes of a process that may have exited."""
 
 
 class Found(NamedTuple):
-    """Who has answered."""
+    """The result of a successful probe."""
 
     target: str
-    """Where, as gRPC writes it: ``ipv4:HOST:PORT``."""
+    """The resolved address in gRPC's syntax, such as ``ipv4:HOST:PORT``."""
     names: frozenset[str]
-    """Those in the certificate; none without TLS."""
+    """The DNS names in the peer's certificate; empty without TLS."""
 
 
 async def probe(
     loop: asyncio.AbstractEventLoop, address: str, context: ssl.SSLContext | None = None
 ) -> Found:
-    """Find out who is at an address.
+    """Connect to an address, and return the resolved target and the names in its certificate.
 
     Arguments:
-        context: For TLS.
+        context: The TLS client context, or None for plain text.
 
     Raises:
-        ConnectionError: nobody is.
-        ssl.SSLError: whoever is there does not speak TLS, or one side does not believe the other.
-        OSError: it cannot be told, or there is no such address.
-        TransportError: this is no address.
+        ConnectionError: nothing is listening.
+        ssl.SSLError: the peer does not use TLS, or a certificate was rejected.
+        OSError: the probe timed out, or the host is unknown or unreachable.
+        TransportError: the address is invalid.
     """
     async with asyncio.timeout(PROBE_SECONDS):
         sock = await connect(loop, *parse_address(address))
@@ -65,8 +65,10 @@ async def probe(
 
 
 async def is_gone(loop: asyncio.AbstractEventLoop, address: str) -> bool:
-    """Whether a process that has just been heard of does not listen at its address any more. One
-    that dies closes its connections one by one, so an answer is doubted for a while."""
+    """Return whether an address refuses connections, which means that its process is down.
+
+    A dying process closes its sockets one by one, so a successful probe is repeated a few times.
+    """
     for seconds in DOUBT_SECONDS:
         await asyncio.sleep(seconds)
         try:

@@ -1,4 +1,4 @@
-"""The listening port: one gRPC server with the services for members and for clients."""
+"""The gRPC server, which hosts the member and client services on one port."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ from clusterconsensus.transport.send_queue import WRITE_BYTES
 from clusterconsensus.transport.tls import CONNECTION_SECONDS
 
 HANDSHAKE_SECONDS = 5
-"""A connection that does not begin to speak HTTP/2 is closed after this long."""
+"""The time within which a new connection must complete the HTTP/2 handshake."""
 IDLE_SECONDS = 300
 """A connection without a call is closed after this long; those of members always have one."""
 GRACE_SECONDS = 30.0
-"""How long calls may still last on a connection that is too old for new ones."""
+"""How long calls may continue on a connection that has reached its maximum age."""
 END_SECONDS = 0.5
-"""How long the calls of members are given to end in good order."""
+"""How long shutdown waits for calls to end gracefully."""
 
 
 class GrpcServer:
-    """Listens for members and clients.
+    """The gRPC listener for members and clients.
 
     Arguments:
-        desks: Who answers clients, by cluster; looked into at each call.
+        desks: The client handlers by cluster. The mapping is consulted for each call.
     """
 
     def __init__(self, endpoint: Endpoint, desks: Mapping[str, ClientHandler]) -> None:
@@ -49,14 +49,14 @@ class GrpcServer:
 
     @property
     def connections(self) -> Mapping[IncomingCall, None]:
-        """The calls by which members speak."""
+        """The open streaming calls from members."""
         return self._members.calls
 
     async def start(self) -> str:
-        """Listen, and return the address with the port that is really used.
+        """Start listening and return the address with the bound port.
 
         Raises:
-            TransportError: naming the address and the system's reason.
+            TransportError: listening failed.
         """
         address = self._endpoint.address
         host, _ = parse_address(address)
@@ -75,7 +75,7 @@ class GrpcServer:
             ("grpc.max_connection_idle_ms", IDLE_SECONDS * 1000),
         ]
         if tls is not None:
-            # An old connection takes no new calls, and those of members are then made again.
+            # Limit the connection age, so that peers reconnect and are authenticated again.
             options += [
                 ("grpc.max_connection_age_ms", int(CONNECTION_SECONDS * 1000)),
                 ("grpc.max_connection_age_grace_ms", int(GRACE_SECONDS * 1000)),
@@ -105,15 +105,15 @@ class GrpcServer:
         return format_address(host, bound)
 
     async def stop(self) -> None:
-        """End every call; returns when all are gone."""
+        """End all calls and wait until the server has stopped."""
         await self._members.stop(END_SECONDS)
         if self._server is not None:
             await self._server.stop(END_SECONDS)
 
     def attached(self, attachment: Attachment) -> None:
-        """Take what was refused because this cluster was not here."""
+        """Start accepting a newly attached cluster's messages."""
         self._members.attached(attachment)
 
     def detached(self, attachment: Attachment) -> None:
-        """Refuse what is for this cluster from now on."""
+        """Start refusing a detached cluster's messages."""
         self._members.detached(attachment)

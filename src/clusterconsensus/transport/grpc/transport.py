@@ -1,4 +1,4 @@
-"""``GrpcTransport``: members speak protocol buffers over gRPC, and clients in any language do."""
+"""``GrpcTransport``, which serves members and clients over gRPC."""
 
 from __future__ import annotations
 
@@ -19,28 +19,27 @@ from clusterconsensus.transport.tls import Tls
 
 
 class GrpcTransport(ConnectionManager):
-    """Carries messages over gRPC, and the calls of clients; implements ``ServingTransport``.
+    """A transport for member messages and client calls over gRPC (a ``ServingTransport``).
 
-    The services are described in ``members.proto`` and ``clients.proto``, beside this module. All
-    members of a cluster use this transport, or none does.
+    The services are defined in ``members.proto`` and ``clients.proto`` in this package. All members
+    of a cluster must use the same transport.
 
-    gRPC has a thread of its own and does not survive ``os.fork``: start other processes before the
-    first ``attach``, or by ``spawn``. No setting of gRPC's that the rest of the program shares is
-    touched.
+    gRPC runs its own thread and does not survive ``os.fork``: start child processes before the
+    first ``attach``, or with ``spawn``. No process-wide gRPC setting is changed.
 
     Arguments:
-        address: ``"host:port"`` to listen on; an IPv6 host stands in brackets. Port 0 takes a free
-            one, see ``address``. Peers reach this process at the ``Member.address`` given to
-            ``attach``, which may differ (``"0.0.0.0:7001"`` here).
-        tls: Encrypts every connection and proves who is at its other end. All members of a cluster
-            have it or none has. Clients are allowed what their certificates say.
-        plain_text: Without ``tls`` only loopback addresses are taken, here and in ``attach``. True
-            takes any, for a network that keeps strangers out by itself.
+        address: The ``"host:port"`` to listen on, with an IPv6 host in brackets. Port 0 picks a
+            free port; see ``address``. Peers connect to the ``Member.address`` passed to
+            ``attach``, so this may be a wildcard such as ``"0.0.0.0:7001"``.
+        tls: Encrypts and authenticates all connections. Either all members of a cluster use it, or
+            none. A client's certificate determines its permissions.
+        plain_text: Allow non-loopback addresses without ``tls``, here and in ``attach``. Use this
+            only on a trusted network.
         settings: ``max_message_bytes``, ``peer_queue_bytes`` and ``max_connections`` are used.
 
     Raises:
-        TransportError: the address cannot be parsed, or plain text was not asked for.
-        SettingsError: settings that contradict themselves.
+        TransportError: the address is invalid, or needs ``tls`` or ``plain_text``.
+        SettingsError: the settings are inconsistent.
     """
 
     def __init__(
@@ -57,17 +56,19 @@ class GrpcTransport(ConnectionManager):
         self._listener: GrpcServer | None = None
 
     def serve(self, cluster: str, desk: ClientHandler) -> None:
-        """Answer clients that name this cluster by its desk, until it is detached."""
+        """Route a cluster's client calls to the handler ``desk`` until the cluster is detached."""
         self._desks[cluster] = desk
 
     async def detach(self, cluster: str) -> None:
-        """As ``ConnectionManager.detach``; clients are not answered any more."""
+        """Stop serving a cluster's clients, then detach it as ``ConnectionManager.detach`` does."""
         self._desks.pop(cluster, None)
         await super().detach(cluster)
 
     def send(self, cluster: str, to: Member, parts: Sequence[bytes]) -> None:
-        """Send the concatenation of ``parts`` as one message to a member: as the answer to a call
-        that waits for it here, or on the call that is open to the member."""
+        """Send the concatenation of ``parts`` as one message to a member.
+
+        A reply to a pending unary call becomes its response; other messages use the stream.
+        """
         if self._listener is not None and self._listener.member_calls.takes(cluster, to.id, parts):
             return
         size = sum(map(len, parts))
@@ -75,19 +76,19 @@ class GrpcTransport(ConnectionManager):
         if channel is None:
             return
         try:
-            pieces = self._packer.pack(cluster, parts)
+            chunks = self._packer.pack(cluster, parts)
         except EnvelopeError as error:
             self._counters.dropped_unreadable += 1
-            logger.error("nothing is sent to %s: %s", to, error)
+            logger.error("dropped a message to %s: %s", to, error)
         else:
-            channel.peer.send(channel, size, pieces)
+            channel.peer.send(channel, size, chunks)
 
     def _new_server(self, endpoint: Endpoint) -> GrpcServer:
         self._listener = GrpcServer(endpoint, self._desks)
         return self._listener
 
     def _key(self, to: Member) -> str:
-        # gRPC checks the certificate of a connection for one name.
+        # gRPC verifies one name per connection, so with TLS each member needs its own.
         return to.address if self._tls is None else f"{to.id}@{to.address}"
 
     async def _connect(self, peer: Peer) -> None:

@@ -1,8 +1,7 @@
-"""Calls with one request and one answer, whose request is read only when the caller may ask.
+"""Unary gRPC methods whose request is read only after the caller is authorized.
 
-gRPC's own handlers for them are called with the request, which then has been read: megabytes of a
-client that may not ask, and for ever of one that never ends to send. On the wire a stream of
-requests looks the same, and that is read when we say so.
+gRPC reads a unary request before calling the handler, so an unauthorized client could send
+megabytes or stall forever. A request stream is identical on the wire, but is read on demand.
 """
 
 from __future__ import annotations
@@ -17,12 +16,11 @@ from clusterconsensus.transport.grpc.batches import received
 from clusterconsensus.transport.grpc.credentials import Context
 
 ARRIVAL_SECONDS = 60.0
-"""A request must have arrived after this long."""
+"""The time within which a request must arrive."""
 
 
 def handler(serve: Callable[[Context], Awaitable[bytes]]) -> grpc.RpcMethodHandler[Any, Any]:
-    """What a gRPC server needs to know of a method. ``serve`` takes the call, whose request is
-    ``request_of`` it, and returns the answer."""
+    """Return a gRPC handler for ``serve``, which must read its request with ``request_of``."""
 
     async def called(_: object, context: Context) -> bytes:
         return await serve(context)
@@ -31,7 +29,7 @@ def handler(serve: Callable[[Context], Awaitable[bytes]]) -> grpc.RpcMethodHandl
 
 
 async def request_of(context: Context) -> bytes:
-    """Read the request of a call, which is ended if that takes too long."""
+    """Read a call's request. Abort the call if the request is missing or times out."""
     try:
         async with asyncio.timeout(ARRIVAL_SECONDS):
             data = await received(context)

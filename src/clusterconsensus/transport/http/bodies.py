@@ -1,4 +1,4 @@
-"""What stands in requests and responses between members, as JSON.
+"""The JSON bodies of HTTP requests and responses between members.
 
 One message is an object, several are a list of them::
 
@@ -6,8 +6,8 @@ One message is an object, several are a list of them::
      "to_id": "b", "to_disk": "e1",
      "message": {"type": "prepare", "ballot": {"instance": 3, "owner": "a@f0"}, ...}}
 
-A body has a checksum, which covers the cluster's name, too: TCP's own does not suffice. Whoever
-writes one by hand says ``none`` instead.
+Each body has a checksum, because TCP's is too weak. It also covers the cluster name. A manually
+written request can specify ``none`` instead.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from clusterconsensus.transport.endpoint import Attachment, Counters
 from clusterconsensus.transport.envelope import EnvelopeError, Header
 from clusterconsensus.transport.frames import Fault, FrameError
 from clusterconsensus.transport.http.json_messages import (
+    JSON_FORMS,
     KINDS,
-    TWINS,
     WORDS,
+    json_form_of,
     named,
     original,
-    twin_of,
 )
 from clusterconsensus.transport.send_queue import WRITE_BYTES
 from clusterconsensus.transport.tls import Tls
@@ -41,22 +41,22 @@ CHECKSUM_HEADER = "Clusterconsensus-Checksum"
 NO_CHECKSUM = "none"
 
 SEVERAL = "messages"
-"""The last part of the path where a request has several messages, or none; with one it is the
-message's ``type``."""
+"""The last path segment for a list of messages. A single message uses its ``type`` instead."""
 
 MAX_KNOWN_HEADERS = 1_024
 MAX_OBJECTS = 250_000
-"""Objects in a list of messages of which one cannot be read: where there are more of them, the
-others are not looked for. A sender joins about ``WRITE_BYTES``."""
+"""The maximum number of JSON objects in a body that is decoded message by message after an error.
+Senders batch only about ``WRITE_BYTES``.
+"""
 GROWTH = 3
-"""JSON takes at most about so many times the space of MessagePack."""
+"""The approximate maximum size ratio of JSON to MessagePack."""
 
 Piece = tuple[bytes, bytes, bytes]
-"""A message's type, what stands before it in JSON, and itself."""
+"""An encoded message: its type name, the JSON prefix with its header, and its own JSON."""
 
 
 class JsonEnvelope(msgspec.Struct, Generic[T], kw_only=True):
-    """A message and who speaks to whom: ``transport.envelope.Header``, with defaults."""
+    """A message together with the fields of ``transport.envelope.Header``, some optional."""
 
     version: int = envelope.VERSION
     cluster_id: str = ""
@@ -69,35 +69,36 @@ class JsonEnvelope(msgspec.Struct, Generic[T], kw_only=True):
 
 
 class _Any(msgspec.Struct):
-    """What every letter is, of whatever version: an object."""
+    """A struct that matches any JSON object, and thus an envelope of any version."""
 
 
 class Delivery(NamedTuple):
-    """A message that has arrived: who says that he sent it, what it is called, and its bytes."""
+    """A received message: its claimed sender, its type name and its envelope bytes."""
 
     source: Member
     word: str
     data: bytes
 
 
-_read_all = msgspec.json.Decoder(list[JsonEnvelope[TWINS]]).decode
-_read_any = msgspec.json.Decoder(JsonEnvelope[TWINS]).decode
+_read_all = msgspec.json.Decoder(list[JsonEnvelope[JSON_FORMS]]).decode
+_read_any = msgspec.json.Decoder(JsonEnvelope[JSON_FORMS]).decode
 _read_one = {
-    WORDS[kind]: msgspec.json.Decoder(JsonEnvelope[twin_of(kind)]).decode  # type: ignore[misc]
+    WORDS[kind]: msgspec.json.Decoder(JsonEnvelope[json_form_of(kind)]).decode  # type: ignore[misc]
     for kind in KINDS
 }
-"""By type, so that the message itself need not say it."""
+"""Decoders by type name, so that a single message can omit its ``type`` field."""
 _split = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _look_through = msgspec.json.Decoder(list[_Any]).decode
 _UNREADABLE = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
 
 
 def _apart(body: bytes) -> list[msgspec.Raw]:
-    """The envelopes in a body, one of which cannot be read. What is no list of them is found out at
-    the first item: there may be millions.
+    """Split a JSON list into raw envelopes, so that they can be decoded individually.
+
+    The list may have millions of items, so this stops at the first that is not an object.
 
     Raises:
-        ValueError: it is none, or too long a one.
+        ValueError: the body is not a list of objects, or has too many.
     """
     if body.count(b"{") > MAX_OBJECTS:
         raise ValueError(f"a message cannot be read, among more than {MAX_OBJECTS} objects")
@@ -106,81 +107,81 @@ def _apart(body: bytes) -> list[msgspec.Raw]:
 
 
 def checksum(cluster: str, body: bytes) -> str:
-    """What the header says of a body that belongs to this cluster."""
+    """Return the value of the checksum header for a body sent to ``cluster``."""
     return f"{crc32(body, crc32(cluster.encode())):08x}"
 
 
 def max_body_bytes(max_message_bytes: int) -> int:
-    """The longest body, when messages have at most so many bytes."""
+    """Return the body size limit that corresponds to a message size limit."""
     return GROWTH * max_message_bytes + 2 * WRITE_BYTES
 
 
 class Packer:
-    """Writes messages. One for each transport, because a master sends the same to several."""
+    """A JSON encoder for envelopes. One per transport, so that a broadcast is encoded once."""
 
     def __init__(self) -> None:
         self._headers: dict[bytes, bytes] = {}
         self._last: tuple[bytes | None, bytes, bytes] = (None, b"", b"")
 
     def pack(self, parts: Sequence[bytes]) -> Piece:
-        """A message in JSON.
+        """Encode an envelope as JSON.
 
         Raises:
-            EnvelopeError: these bytes are no message.
+            EnvelopeError: the bytes are not a valid envelope.
         """
         head, body = _halves(parts)
-        before = self._headers.get(head)
-        if before is None:
-            before = self._header(head)
+        prefix = self._headers.get(head)
+        if prefix is None:
+            prefix = self._header(head)
         if body is not self._last[0]:
             try:
                 message = envelope.decode_message(body)
-                # Copied: msgspec's own may take twice the memory, and this may wait for long.
+                # Copy: msgspec may overallocate by a factor of two, and this may stay queued.
                 text = bytes(memoryview(msgspec.json.encode(named(message))))
             except _UNREADABLE as error:
-                raise EnvelopeError(f"{len(body)} bytes are no message: {error}") from None
+                raise EnvelopeError(f"{len(body)} bytes are not a valid message: {error}") from None
             self._last = (body, WORDS[type(message)].encode(), text)
-        return self._last[1], before, self._last[2]
+        return self._last[1], prefix, self._last[2]
 
     def _header(self, head: bytes) -> bytes:
         try:
             header = envelope.decode_header(head[2:])
         except envelope.UNDECODABLE as error:
-            raise EnvelopeError(f"a message without a header: {error}") from None
+            raise EnvelopeError(f"invalid message header: {error}") from None
         fields = msgspec.structs.asdict(header)
-        before = msgspec.json.encode(fields)[:-1] + b',"message":'
+        prefix = msgspec.json.encode(fields)[:-1] + b',"message":'
         if len(self._headers) >= MAX_KNOWN_HEADERS:
             self._headers.clear()
-        self._headers[head] = before
-        return before
+        self._headers[head] = prefix
+        return prefix
 
 
 def _halves(parts: Sequence[bytes]) -> tuple[bytes, bytes]:
-    """The header with its length, and the message."""
+    """Split an envelope into its length-prefixed header and its message."""
     if len(parts) == 2 and len(parts[0]) == 2 + int.from_bytes(parts[0][:2], "big"):
         return parts[0], parts[1]
-    whole = b"".join(parts)
-    size = 2 + int.from_bytes(whole[:2], "big")
-    return whole[:size], whole[size:]
+    joined = b"".join(parts)
+    size = 2 + int.from_bytes(joined[:2], "big")
+    return joined[:size], joined[size:]
 
 
 def written(pieces: Sequence[Piece]) -> tuple[str, bytes]:
-    """The last part of the path, and the body, for these messages."""
+    """Return the last path segment and the body of a request with these messages."""
     if len(pieces) == 1:
-        word, before, text = pieces[0]
-        return word.decode(), b"".join((before, text, b"}"))
+        word, prefix, text = pieces[0]
+        return word.decode(), b"".join((prefix, text, b"}"))
     return SEVERAL, listed(pieces)
 
 
 def listed(pieces: Sequence[Piece]) -> bytes:
-    """These messages, however many, as a list."""
-    return b"[%s]" % b",".join(b"%s%s}" % (before, text) for _, before, text in pieces)
+    """Join encoded messages into a JSON list."""
+    return b"[%s]" % b",".join(b"%s%s}" % (prefix, text) for _, prefix, text in pieces)
 
 
 def impostor(
     deliveries: Iterable[Delivery], tls: Tls | None, names: frozenset[str]
 ) -> Member | None:
-    """A sender for whom a certificate with these names does not speak, if there is one."""
+    """Return a claimed sender that the certificate ``names`` do not authenticate, if any."""
     if tls is not None:
         for source in {delivery.source for delivery in deliveries}:
             if not tls.speaks_for(names, source.id):
@@ -189,22 +190,22 @@ def impostor(
 
 
 def deliver(attachment: Attachment, deliveries: Iterable[Delivery], *, proven: bool) -> None:
-    """Give messages to a cluster's receiver, those of one sender together.
+    """Deliver messages to a cluster's receiver, batching consecutive ones by sender.
 
     Arguments:
-        proven: Whether a certificate has proven who they are from.
+        proven: Whether the senders were authenticated by certificate.
     """
-    for source, said in groupby(deliveries, lambda delivery: delivery.source):
+    for source, group in groupby(deliveries, lambda delivery: delivery.source):
         sender = source.id if proven else None
-        attachment.receive([delivery.data for delivery in said], sender)
+        attachment.receive([delivery.data for delivery in group], sender)
 
 
 class Reader:
-    """Reads messages. One for each transport.
+    """A decoder from JSON bodies to envelopes. One per transport.
 
     Arguments:
         limit: The largest message, in bytes.
-        counters: Where what cannot be taken is counted.
+        counters: Counts the rejected messages.
     """
 
     def __init__(self, limit: int, counters: Counters) -> None:
@@ -213,14 +214,15 @@ class Reader:
         self._heads: dict[Header, bytes] = {}
 
     def read(self, word: str, body: bytes) -> list[Delivery]:
-        """The messages in a body. One among several that cannot be taken, because it is too large
-        or of a later version, is dropped alone.
+        """Decode the messages in a body.
+
+        A message in a list that is too large or from a newer version is dropped individually.
 
         Arguments:
-            word: The last part of the path.
+            word: The last segment of the request path.
 
         Raises:
-            FrameError: it is no such body.
+            FrameError: the body is malformed.
         """
         envelopes: list[JsonEnvelope[Any]]
         try:
@@ -232,7 +234,7 @@ class Reader:
                 except _UNREADABLE:
                     envelopes = list(self._readable(_apart(body)))
         except _UNREADABLE as error:
-            raise FrameError(Fault.MALFORMED, f"the body is no {word!r}: {error}") from None
+            raise FrameError(Fault.MALFORMED, f"invalid body for {word!r}: {error}") from None
         found = []
         for one in envelopes:
             try:

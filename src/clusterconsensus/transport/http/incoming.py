@@ -1,15 +1,14 @@
-"""The receiving side: requests of other members, answered with what they lead to.
+"""The receiving side of the HTTP transport: requests from other members.
 
-A message often leads to another one that goes back: an ``accept`` to an ``accepted``. A request
-with such a message waits for that, for a short time, and takes it along in its response. So a
-person with ``curl`` sees what a member answers, and the answer needs no request of its own. What
-takes longer than ``ANSWER_SECONDS``, or needs others to take part, comes by one. When another
-request arrives behind one that waits, that one ends, and the answer goes with the later.
+Many messages trigger a reply, such as ``accepted`` for ``accept``. Such a request waits briefly and
+returns the reply in its response, which saves a request and makes replies visible with ``curl``. A
+reply that takes longer than ``ANSWER_SECONDS``, or depends on other members, is sent as a separate
+request. When the next request arrives, the waiting one completes, and the reply goes with the later
+one.
 
-Who asks comes before what: a request is refused with 403 if its sender's certificate speaks for no
-member or a page has sent it, and with 404 if the cluster is not attached here, before its body is
-read. Then it is refused with 403 if the certificate speaks for another member than the one that
-speaks in it.
+Before its body is read, a request gets 403 if it lacks a member certificate or comes from a web
+page, and 404 if the cluster is not attached. Afterwards it gets 403 if its certificate does not
+match the sender named in the body.
 """
 
 from __future__ import annotations
@@ -50,39 +49,39 @@ if TYPE_CHECKING:
 logger = logging.getLogger("clusterconsensus.http")
 
 ANSWER_SECONDS = 0.02
-"""A request waits this long for its answers: for a sync of a quick disk, not of a slow one."""
+"""How long a request waits for replies: enough for a sync on a fast disk."""
 LOGGED_BYTES = 2000
-"""Of a body, in the log."""
+"""The maximum number of body bytes to log."""
 
 ANSWERED = frozenset(("probe", "prepare", "promisepull", "accept", "identify", "start"))
-"""What a member answers by itself."""
+"""The message types to which a member replies without contacting other members."""
 ANSWERS = frozenset(
     (b"probereply", b"promise", b"promisepart", b"accepted", b"reject", b"identity", b"snapshotack")
 )
 
 PATHS = frozenset((SEVERAL, *WORDS.values()))
-"""The last parts of the paths that are for members."""
+"""The last path segments of the member endpoints."""
 
 
 class _WaitingRequest:
-    """A request that waits for its answers."""
+    """A request held open to return replies in its response."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.answers: list[Piece] = []
         self.answered = loop.create_future()
 
     def end(self) -> None:
-        """Wait no longer."""
+        """Stop waiting, so that the response is sent."""
         if not self.answered.done():
             self.answered.set_result(None)
 
 
 class HttpServer:
-    """Answers members.
+    """The handler of HTTP requests from other members.
 
     Arguments:
-        reader: Reads what they send.
-        listener: Where they connect to; None if another server runs the application.
+        reader: Decodes request bodies.
+        listener: The listener to run, or None if an external ASGI server hosts the application.
     """
 
     def __init__(
@@ -97,47 +96,48 @@ class HttpServer:
         self._listener = listener
         self._limit = max_body_bytes(endpoint.settings.max_message_bytes)
         self._waiting: dict[tuple[str, Member], _WaitingRequest] = {}
-        """By cluster and who asks."""
+        """The requests waiting for replies, by cluster and sender."""
 
     @property
     def connections(self) -> Sized:
-        """Those that stand."""
+        """The open incoming connections."""
         return () if self._listener is None else self._listener.connections
 
     async def start(self) -> str:
-        """Listen, and return the address with the port that is really used."""
+        """Start listening and return the address with the bound port."""
         if self._listener is None:
             return self._endpoint.address
         await self._listener.start()
         return self._listener.address
 
     async def stop(self) -> None:
-        """Stop to listen."""
+        """Complete the waiting requests and stop listening."""
         for waiting in self._waiting.values():
             waiting.end()
         if self._listener is not None:
             await self._listener.stop()
 
     def attached(self, attachment: Attachment) -> None:
-        """Nothing is known of who was refused: they ask again."""
+        """Do nothing: refused peers are not tracked, and retry on their own."""
 
     def detached(self, attachment: Attachment) -> None:
-        """Requests for the cluster are refused from now on."""
+        """Do nothing: each request checks whether its cluster is attached."""
 
     def answer(self, channel: Channel, piece: Piece) -> bool:
-        """Let a message travel in the response to a request of its receiver; False if none waits
-        for it."""
+        """Add a reply to the response to its recipient's waiting request. Return False if
+        unable.
+        """
         waiting = self._waiting.get((channel.attachment.cluster, channel.member))
         if waiting is None or piece[0] not in ANSWERS:
             return False
         waiting.answers.append(piece)
-        waiting.end()  # after this turn of the loop, so that the rest of it comes along
+        waiting.end()  # responds in the next loop iteration, so more replies can be added
         return True
 
     async def handle(
         self, scope: Scope, receive: Receive, send: Send, cluster: str, word: str
     ) -> None:
-        """Answer one request."""
+        """Handle one request from a member."""
         body = b""
         try:
             attachment = self._admit(scope, cluster)
@@ -151,10 +151,10 @@ class HttpServer:
             status, answer = error.status, str(error).encode()
         if status >= HTTPStatus.BAD_REQUEST:
             host = (scope.get("client") or "?")[0]
-            told = answer.decode(errors="replace")
+            text = answer.decode(errors="replace")
             log = self._endpoint.log
-            tell = log.note if status is HTTPStatus.NOT_FOUND else log.warn
-            tell(host, f"request {status.value}", f"refused: {told}")
+            report = log.note if status is HTTPStatus.NOT_FOUND else log.warn
+            report(host, f"request {status.value}", f"refused: {text}")
         if logger.isEnabledFor(logging.DEBUG):
             logger.debug(
                 "%s %s %s -> %d %s",
@@ -167,10 +167,10 @@ class HttpServer:
         await respond(send, cluster, status, answer)
 
     def _admit(self, scope: Scope, cluster: str) -> Attachment:
-        """The cluster that a request is for, if its sender may speak to it at all.
+        """Authorize a request and return the attachment of its cluster.
 
         Raises:
-            _RefusedError: it may not, or the cluster is not here.
+            _RefusedError: the sender is not authorized, or the cluster is not attached.
         """
         try:
             demand_no_page(scope["method"], scope["headers"])
@@ -179,7 +179,7 @@ class HttpServer:
         tls = self._endpoint.tls
         if tls is not None and tls.name_shown(names_of(scope), "") is None:
             self._counters.wrong_certificates += 1
-            raise _RefusedError(HTTPStatus.FORBIDDEN, "the certificate speaks for no member")
+            raise _RefusedError(HTTPStatus.FORBIDDEN, "the certificate is not a member certificate")
         attachment = self._endpoint.attachments.get(cluster)
         if attachment is None:
             raise _RefusedError(
@@ -188,32 +188,32 @@ class HttpServer:
         return attachment
 
     async def _body(self, scope: Scope, receive: Receive, cluster: str) -> bytes:
-        """The whole body of a request.
+        """Read a request's body and verify its checksum.
 
         Raises:
-            FrameError: it is too large, or damaged.
+            FrameError: the body is too large, incomplete or corrupt.
         """
-        pieces: list[bytes] = []
+        chunks: list[bytes] = []
         size, more = 0, True
         while more:
             message = await receive()
             if message["type"] == "http.disconnect":
-                raise FrameError(Fault.TRUNCATED, "the sender has gone")
-            piece: bytes = message.get("body", b"")
-            pieces.append(piece)
-            size += len(piece)
+                raise FrameError(Fault.TRUNCATED, "the sender disconnected during the request")
+            chunk: bytes = message.get("body", b"")
+            chunks.append(chunk)
+            size += len(chunk)
             if size > self._limit:
-                raise FrameError(Fault.OVERSIZED, f"a body of more than {self._limit} bytes")
+                raise FrameError(Fault.OVERSIZED, f"the body has more than {self._limit} bytes")
             more = message.get("more_body", False)
-        body = b"".join(pieces)
+        body = b"".join(chunks)
         name = CHECKSUM_HEADER.lower().encode()
-        told = next((value.decode() for key, value in scope["headers"] if key == name), None)
-        if told is None:
+        text = next((value.decode() for key, value in scope["headers"] if key == name), None)
+        if text is None:
             raise FrameError(
                 Fault.CHECKSUM,
                 f"a request needs the header {CHECKSUM_HEADER}: {NO_CHECKSUM}, or a checksum",
             )
-        if told not in (NO_CHECKSUM, checksum(cluster, body)):
+        if text not in (NO_CHECKSUM, checksum(cluster, body)):
             raise FrameError(Fault.CHECKSUM, "a request fails its checksum")
         return body
 
@@ -223,11 +223,12 @@ class HttpServer:
         deliveries = self._reader.read(word, body)
         cluster = attachment.cluster
         tls = self._endpoint.tls
-        stranger = impostor(deliveries, tls, names_of(scope))
-        if stranger is not None:
+        unauthenticated = impostor(deliveries, tls, names_of(scope))
+        if unauthenticated is not None:
             self._counters.wrong_certificates += 1
             raise _RefusedError(
-                HTTPStatus.FORBIDDEN, f"the certificate does not speak for {stranger.id!r}"
+                HTTPStatus.FORBIDDEN,
+                f"the certificate was not issued to member {unauthenticated.id!r}",
             )
         waiting = self._ask(cluster, deliveries)
         for address in {delivery.source.address for delivery in deliveries}:
@@ -250,7 +251,7 @@ class HttpServer:
         return HTTPStatus.NO_CONTENT, b""
 
     def _ask(self, cluster: str, deliveries: Iterable[Delivery]) -> _WaitingRequest | None:
-        """Begin to wait for answers, if there will be any."""
+        """Register a waiting request if any message expects a reply; otherwise return None."""
         for delivery in deliveries:
             if delivery.word in ANSWERED:
                 key = cluster, delivery.source
@@ -262,19 +263,19 @@ class HttpServer:
 
 
 def _shown(body: bytes) -> str:
-    """The beginning of a body, for the log."""
+    """Return the escaped beginning of a body, for logging."""
     return printable(body[:LOGGED_BYTES].decode(errors="replace"), LOGGED_BYTES)
 
 
 async def respond(send: Send, cluster: str, status: HTTPStatus, answer: bytes) -> None:
-    """Answer a request of a member."""
+    """Send a checksummed response to a member's request."""
     kind = b"application/json" if status == HTTPStatus.OK else b"text/plain; charset=utf-8"
     headers = [
         (b"content-type", kind),
         (CHECKSUM_HEADER.lower().encode(), checksum(cluster, answer).encode()),
     ]
     if status == HTTPStatus.BAD_REQUEST:
-        headers.append((b"connection", b"close"))  # who knows what else was damaged
+        headers.append((b"connection", b"close"))  # the rest of the stream may be corrupt too
     if status != HTTPStatus.NO_CONTENT:
         headers.append((b"content-length", b"%d" % len(answer)))
     await send({"type": "http.response.start", "status": status.value, "headers": headers})
@@ -282,7 +283,7 @@ async def respond(send: Send, cluster: str, status: HTTPStatus, answer: bytes) -
 
 
 class _RefusedError(Exception):
-    """A request that is not taken."""
+    """A request was rejected with an HTTP status."""
 
     def __init__(self, status: HTTPStatus, detail: str) -> None:
         super().__init__(detail)

@@ -1,11 +1,12 @@
-"""The messages between members with named fields, so that JSON shows what they say.
+"""Human-readable JSON forms of the protocol messages.
 
-The structs of ``consensus.messages`` travel as arrays. Each has a *twin* here, derived from it,
-with the same fields, that travels as an object; numbers that stand for words are words in it.
+The structs in ``consensus.messages`` are encoded as arrays. For each, this module derives a *JSON
+form*: a struct with the same fields that is encoded as an object, with enum names instead of
+numbers.
 
-What an entry holds is bytes to the protocol, and its checksum is over them. A small payload is
-shown as what it says, provided that the same bytes can be made from that again; any other is in
-base64. So a person can read a quiet cluster, and a busy one costs little.
+An entry's payload is opaque bytes covered by a checksum. A small payload is shown decoded if
+exactly the same bytes can be rebuilt; any other is sent as base64. Light traffic is thus readable,
+and heavy traffic stays cheap.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from clusterconsensus.consensus.types import Configuration, Entry, EntryKind
 T = TypeVar("T")
 
 SHOWN_BYTES = 1024
-"""A payload up to this size is shown as what it says."""
+"""The maximum size of a payload that is shown decoded."""
 
 KINDS: tuple[type[Any], ...] = get_args(Message)
 
@@ -34,7 +35,9 @@ WORDS: dict[type[Any], str] = {kind: kind.__name__.lower() for kind in KINDS} | 
     messages.Submit: "submitrequest",
     messages.AddMember: "addmemberrequest",
 }
-"""What each message is called. ``submit`` and ``addmember`` are what clients ask."""
+"""The JSON type name of each message. ``submit`` and ``addmember`` are taken by client
+endpoints.
+"""
 
 
 class ShownRequest(msgspec.Struct):
@@ -49,37 +52,37 @@ _ENTRY_HOLDS: dict[int, tuple[str, Any]] = {
     EntryKind.CONFIG: ("configuration", Configuration),
     EntryKind.SESSION: ("session", SessionOrder),
 }
-"""What the payload of an entry is, and the field of the twin that shows it."""
+"""By entry kind: the JSON field that shows the decoded payload, and the payload's type."""
 
-_twins: dict[type[Any], type[Any]] = {}
+_forms: dict[type[Any], type[Any]] = {}
 _originals: dict[type[Any], type[Any]] = {}
 _worded: dict[type[Any], dict[str, type[IntEnum]]] = {Entry: {"kind": EntryKind}}
-"""By struct, the fields whose numbers are words in the twin."""
+"""By struct: the enum fields that the JSON form shows by name."""
 
 
-def twin_of(kind: Any) -> Any:
-    """The type that holds the same as another, with named fields."""
+def json_form_of(kind: Any) -> Any:
+    """Return the JSON form of a type, in which structs are encoded as objects."""
     origin, inner = get_origin(kind), get_args(kind)
     if origin is tuple:
-        return tuple[tuple(map(twin_of, inner))]  # type: ignore[misc]
+        return tuple[tuple(map(json_form_of, inner))]  # type: ignore[misc]
     if origin is list:
-        return list[twin_of(inner[0])]  # type: ignore[misc]
+        return list[json_form_of(inner[0])]  # type: ignore[misc]
     if origin in (Union, UnionType):
-        return Union[tuple(map(twin_of, inner))]  # noqa: UP007
+        return Union[tuple(map(json_form_of, inner))]  # noqa: UP007
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
-        if kind not in _twins:
-            _twins[kind] = _make_twin(kind)
-            _originals[_twins[kind]] = kind
-        return _twins[kind]
+        if kind not in _forms:
+            _forms[kind] = _make_form(kind)
+            _originals[_forms[kind]] = kind
+        return _forms[kind]
     return kind
 
 
-def _make_twin(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:
+def _make_form(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:
     fields: list[Any] = []
     for field in msgspec.structs.fields(kind):
         if isinstance(field.type, type) and issubclass(field.type, IntEnum):
             _worded.setdefault(kind, {})[field.name] = field.type
-        wanted = twin_of(field.type)
+        wanted = json_form_of(field.type)
         if field.name in _worded.get(kind, ()):
             wanted = int | Literal[tuple(_worded[kind][field.name].__members__)]
         default = msgspec.field() if field.required else _same_default(field.default)
@@ -88,7 +91,8 @@ def _make_twin(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:
         fields = [field for field in fields if field[0] != "payload"]
         fields.append(("payload", bytes | UnsetType, UNSET))
         fields.extend(
-            (name, twin_of(held) | UnsetType, UNSET) for name, held in _ENTRY_HOLDS.values()
+            (name, json_form_of(payload_type) | UnsetType, UNSET)
+            for name, payload_type in _ENTRY_HOLDS.values()
         )
     if kind is Group:
         fields = [field for field in fields if field[0] != "body"]
@@ -100,7 +104,7 @@ def _make_twin(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:
 
 def _same_default(value: Any) -> Any:
     if isinstance(value, msgspec.Struct):
-        return msgspec.field(default_factory=lambda: _convert(value, twin_of(type(value))))
+        return msgspec.field(default_factory=lambda: _convert(value, json_form_of(type(value))))
     return value
 
 
@@ -108,21 +112,21 @@ def _convert(value: Any, kind: type[T]) -> T:
     return msgspec.convert(value, kind, from_attributes=True)
 
 
-def _to_twin(value: Any) -> Any:
-    """The twin of a struct, or of each in a list."""
+def _to_form(value: Any) -> Any:
+    """Convert a struct, or a list of structs, to its JSON form."""
     if isinstance(value, list):
-        return list(map(_to_twin, value))
-    return _convert(value, twin_of(type(value)))
+        return list(map(_to_form, value))
+    return _convert(value, json_form_of(type(value)))
 
 
-def _from_twin(twin: Any) -> Any:
-    """The inverse."""
-    if isinstance(twin, list):
-        return list(map(_from_twin, twin))
-    return _convert(twin, _originals[type(twin)])
+def _from_form(form: Any) -> Any:
+    """Convert a JSON form, or a list of them, back to the original struct."""
+    if isinstance(form, list):
+        return list(map(_from_form, form))
+    return _convert(form, _originals[type(form)])
 
 
-_message_twins: dict[type[Any], type[Any]] = {kind: twin_of(kind) for kind in KINDS}
+_message_forms: dict[type[Any], type[Any]] = {kind: json_form_of(kind) for kind in KINDS}
 _entries_in = {
     kind: field.name
     for kind in KINDS
@@ -138,62 +142,62 @@ _decode_payload = {
 }
 _UNDECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
-TWINS: Any = Union[tuple(_message_twins.values())]  # noqa: UP007
-"""The twin of any message."""
+JSON_FORMS: Any = Union[tuple(_message_forms.values())]  # noqa: UP007
+"""The union of the JSON forms of all messages."""
 
 
 def named(message: Message) -> Any:
-    """The twin of a message."""
+    """Convert a protocol message to its JSON form."""
     kind = type(message)
-    twin = _convert(message, _message_twins[kind])
+    form = _convert(message, _message_forms[kind])
     for field, words in _worded.get(kind, {}).items():
-        setattr(twin, field, words(getattr(message, field)).name)
-    for entry in getattr(twin, _entries_in[kind]) if kind in _entries_in else ():
+        setattr(form, field, words(getattr(message, field)).name)
+    for entry in getattr(form, _entries_in[kind]) if kind in _entries_in else ():
         _show_entry(entry)
     if kind is messages.Submit:
-        _show_group(twin.group)
-    return twin
+        _show_group(form.group)
+    return form
 
 
-def original(twin: Any) -> Message:
-    """The message whose twin this is.
+def original(form: Any) -> Message:
+    """Convert a JSON form back to the protocol message.
 
     Raises:
-        ValueError: there is none.
+        ValueError: the value is not a valid message.
     """
-    kind = _originals[type(twin)]
+    kind = _originals[type(form)]
     for field, words in _worded.get(kind, {}).items():
-        _unword(twin, field, words)
-    for entry in getattr(twin, _entries_in[kind]) if kind in _entries_in else ():
+        _unword(form, field, words)
+    for entry in getattr(form, _entries_in[kind]) if kind in _entries_in else ():
         _hide_entry(entry)
     if kind is messages.Submit:
-        _hide_group(twin.group)
-    found: Message = _convert(twin, kind)
+        _hide_group(form.group)
+    found: Message = _convert(form, kind)
     return found
 
 
-def _unword(twin: Any, field: str, words: type[IntEnum]) -> None:
-    value = getattr(twin, field)
+def _unword(form: Any, field: str, words: type[IntEnum]) -> None:
+    value = getattr(form, field)
     if isinstance(value, str):
-        setattr(twin, field, int(words[value]))
+        setattr(form, field, int(words[value]))
 
 
 def _show_entry(entry: Any) -> None:
-    """Show what the payload says, if that is lossless."""
+    """Replace an entry's payload with its decoded content, if that is lossless."""
     kind, payload = entry.kind, entry.payload
     if kind in tuple(EntryKind):
         entry.kind = EntryKind(kind).name
     if not payload:
         entry.payload = UNSET
     elif kind in _ENTRY_HOLDS and len(payload) <= SHOWN_BYTES:
-        name, held = _ENTRY_HOLDS[kind]
+        name, payload_type = _ENTRY_HOLDS[kind]
         try:
             content = _decode_payload[kind](payload)
         except _UNDECODABLE:
             return
         if _encode(content) == payload:
-            shown = _to_twin(content)
-            if held == list[Group]:
+            shown = _to_form(content)
+            if payload_type == list[Group]:
                 for group in shown:
                     _show_group(group)
             setattr(entry, name, shown)
@@ -201,23 +205,23 @@ def _show_entry(entry: Any) -> None:
 
 
 def _hide_entry(entry: Any) -> None:
-    """Make the payload again."""
+    """Rebuild an entry's payload bytes from its decoded content."""
     _unword(entry, "kind", EntryKind)
     if entry.payload is not UNSET:
         return
     entry.payload = b""
     if entry.kind in _ENTRY_HOLDS:
-        name, held = _ENTRY_HOLDS[entry.kind]
+        name, payload_type = _ENTRY_HOLDS[entry.kind]
         shown = getattr(entry, name)
         if shown is not UNSET:
-            if held == list[Group]:
+            if payload_type == list[Group]:
                 for group in shown:
                     _hide_group(group)
-            entry.payload = _encode(_from_twin(shown))
+            entry.payload = _encode(_from_form(shown))
 
 
 def _show_group(group: Any) -> None:
-    """Show the changes in a group, if its codec is the usual one and JSON can hold them."""
+    """Replace a group's body with its decoded changes, if they convert to JSON losslessly."""
     if len(group.body) > SHOWN_BYTES:
         return
     try:
@@ -237,7 +241,7 @@ def _show_group(group: Any) -> None:
 
 
 def _hide_group(group: Any) -> None:
-    """Make the bytes of the requests again."""
+    """Rebuild a group's body bytes from its decoded changes."""
     if group.body is UNSET:
         group.body = b"" if group.requests is UNSET else _body(group.requests)
 

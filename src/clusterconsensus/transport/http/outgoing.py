@@ -1,15 +1,15 @@
-"""A connection to a peer over HTTP, which is kept: requests go out, responses come back.
+"""The sending side of the HTTP transport: one keep-alive connection per peer.
 
-There are at most two requests under way, one behind the other. What is sent meanwhile gathers, and
-leaves as the next one: at load there are few requests with many messages, and without any a message
-leaves at once. A request that only waits for its answers makes room for the one behind it.
+At most two pipelined requests are in flight. Messages queued meanwhile form the next request, so
+under load there are few large requests; when idle, a message is sent immediately. A request that is
+only waiting for replies completes when the next one arrives.
 
-**Answers.** Most messages are an answer to another. If the request that brought that one still
-waits for its response, the answer travels in it (``incoming``).
+**Replies.** Most messages reply to another. If the request that carried the original is still open,
+the reply travels in its response (``incoming``).
 
-**News (E13).** A server may close a connection that is idle, and may be restarted, so the end of
-one does not tell that a process is gone. The next dial does: it is made at once, and is refused if
-nobody is there. For that a connection is kept to every member that we answer, too.
+**Failure detection (E13).** A server may close idle connections or restart, so a closed connection
+does not prove that the process is down. The peer is redialed immediately, and a refusal does. For
+this purpose a connection is also kept to members that only receive replies.
 """
 
 from __future__ import annotations
@@ -44,30 +44,30 @@ except ModuleNotFoundError as missing:
     raise needs_extra(__name__, missing) from None
 
 RESPONSE_SECONDS = 5.0
-"""A peer that has not answered a request after this long is dialed again..."""
+"""The base timeout of a request, after which the connection is reopened."""
 SLOWEST_BYTES_PER_SECOND = 256 * 1024
-"""... if the request could have arrived at this pace."""
+"""The assumed minimum bandwidth, used to extend the timeout of large requests."""
 MAX_HEAD_BYTES = 16 * 1024
 MAX_ASKED = 2
-"""Requests under way at once."""
+"""The maximum number of requests in flight."""
 
 
 class Response:
-    """What has come back so far."""
+    """An HTTP response that is being parsed."""
 
     def __init__(self) -> None:
         self.status = 0
         self.checksum = b""
         self.body = bytearray()
         self.is_last = False
-        """The server closes the connection behind it."""
+        """Whether the server closes the connection after this response."""
 
 
 class OutgoingConnection(asyncio.Protocol, Connection):
-    """A connection to a peer's server: requests go out, responses come back.
+    """An outgoing HTTP connection to a peer's server.
 
     Arguments:
-        reader: Reads the answers in responses; shared by all connections of a transport.
+        reader: Decodes the replies in responses. All connections of a transport share it.
     """
 
     transport: asyncio.Transport
@@ -80,13 +80,13 @@ class OutgoingConnection(asyncio.Protocol, Connection):
         self._limit = MAX_HEAD_BYTES + max_body_bytes(peer.endpoint.settings.max_message_bytes)
         self._parser = httptools.HttpResponseParser(self)
         self._response = Response()
-        self._whole: list[Response] = []
+        self._complete: list[Response] = []
         self._size = 0
-        self._asked: deque[Channel] = deque()
-        """Whose requests wait for their responses, the oldest first."""
+        self._in_flight: deque[Channel] = deque()
+        """The channels of the requests in flight, oldest first."""
         self._is_scheduled = False
         self._closed: dict[int, Channel] = {}
-        """Channels that are closed, and may have something waiting."""
+        """Closed channels that may still have queued messages."""
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -97,18 +97,18 @@ class OutgoingConnection(asyncio.Protocol, Connection):
         self.transport = cast(asyncio.Transport, transport)
         self.names = names_in(transport.get_extra_info("peercert"))
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # See who answers, with a request for nothing if nothing waits.
-        if self._peer.reached(self) and not self._ask_next():
+        # The first request is the handshake. Send an empty one if nothing is queued.
+        if self._peer.reached(self) and not self._send_next():
             leading = (item for item in self._peer.channels.values() if self._leads_to(item))
-            self._ask(next(leading), ())
+            self._send_request(next(leading), ())
 
     def _leads_to(self, channel: Channel) -> bool:
         return self._peer.leads_to(self, channel)
 
-    # Asking
+    # Sending requests
 
     def open(self, channel: Channel) -> None:
-        """Each request names its cluster."""
+        """Do nothing: each request names its cluster, so channels need no announcement."""
 
     def close(self, channel: Channel) -> None:
         if self._is_ready:
@@ -117,34 +117,34 @@ class OutgoingConnection(asyncio.Protocol, Connection):
     def wake(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._loop.call_soon(self._flush)  # with what else is sent in this turn
+            self._loop.call_soon(self._flush)  # batch the messages of this loop iteration
 
     def _flush(self) -> None:
-        """Make the next request, if not too many are under way."""
+        """Send queued messages, up to the limit of requests in flight."""
         self._is_scheduled = False
         if not self._is_ready:
             return
-        while len(self._asked) < MAX_ASKED and self._ask_next():
+        while len(self._in_flight) < MAX_ASKED and self._send_next():
             pass
         if not self._peer.queue:
             self._closed.clear()
-            if self._peer.is_finishing and not self._asked:
+            if self._peer.is_finishing and not self._in_flight:
                 self.transport.close()
 
-    def _ask_next(self) -> bool:
-        """Make a request of what waits on one channel; False if nothing does."""
+    def _send_next(self) -> bool:
+        """Send one channel's queued messages as a request. Return False if there are none."""
         while self._peer.queue:
             number, frames = self._peer.queue.take_turn()
             channel = self._peer.channels.get(number) or self._closed.pop(number, None)
             if channel is not None and self._leads_to(channel):
-                self._ask(channel, cast(list[Piece], frames))
+                self._send_request(channel, cast(list[Piece], frames))
                 return True
             self._endpoint.counters.dropped_refused += len(frames)
         return False
 
-    def _ask(self, channel: Channel, pieces: Sequence[Piece]) -> None:
+    def _send_request(self, channel: Channel, messages: Sequence[Piece]) -> None:
         cluster = channel.attachment.cluster
-        word, body = written(pieces)
+        word, body = written(messages)
         head = (
             f"POST {path_of(cluster, word)} HTTP/1.1\r\n"
             f"Host: {self._peer.address}\r\n"
@@ -154,20 +154,20 @@ class OutgoingConnection(asyncio.Protocol, Connection):
         )
         self.transport.write(head.encode() + body)
         self._endpoint.counters.writes += 1
-        self._asked.append(channel)
+        self._in_flight.append(channel)
         self._wait(len(body))
 
     def _wait(self, size: int = 0) -> None:
-        """Give the peer time for its next response, to a request of so many bytes."""
+        """Restart the response timeout, allowing time to transmit ``size`` bytes."""
         self._stop_timer()
         seconds = RESPONSE_SECONDS + size / SLOWEST_BYTES_PER_SECOND
         self._timer = self._loop.call_later(seconds, self._response_timeout)
 
     def _response_timeout(self) -> None:
         self._endpoint.counters.handshake_timeouts += not self._is_ready
-        self._peer.break_off(self, "has not answered a request in time", news=False)
+        self._peer.break_off(self, "timed out waiting for a response", is_down=False)
 
-    # Being answered
+    # Receiving responses
 
     def data_received(self, data: bytes) -> None:
         self._size += len(data)
@@ -176,11 +176,11 @@ class OutgoingConnection(asyncio.Protocol, Connection):
         except httptools.HttpParserError as error:
             self._peer.on_fault(self, FrameError(Fault.FOREIGN, f"not HTTP: {error}"))
             return
-        whole, self._whole = self._whole, []
-        for response in whole:
+        complete, self._complete = self._complete, []
+        for response in complete:
             self._on_response(response)
         if self._size > self._limit:
-            detail = f"a response of more than {self._limit} bytes"
+            detail = f"the response has more than {self._limit} bytes"
             self._peer.on_fault(self, FrameError(Fault.OVERSIZED, detail))
 
     def on_header(self, name: bytes, value: bytes) -> None:
@@ -195,18 +195,18 @@ class OutgoingConnection(asyncio.Protocol, Connection):
 
     def on_message_complete(self) -> None:
         self._response.is_last = not self._parser.should_keep_alive()
-        self._whole.append(self._response)
+        self._complete.append(self._response)
         self._response = Response()
         self._size = 0
 
     def _on_response(self, response: Response) -> None:
-        """The oldest request is answered."""
+        """Handle the response to the oldest request in flight."""
         if self.transport.is_closing():
             return
         try:
-            if not self._asked:
-                raise FrameError(Fault.MALFORMED, "a response to nothing")
-            self._read(response, self._asked.popleft())
+            if not self._in_flight:
+                raise FrameError(Fault.MALFORMED, "received a response without a request")
+            self._read(response, self._in_flight.popleft())
         except FrameError as error:
             self._peer.on_fault(self, error)
             return
@@ -215,7 +215,7 @@ class OutgoingConnection(asyncio.Protocol, Connection):
             self._peer.parted(self, STABLE_SECONDS)
             self.transport.abort()
             return
-        if self._asked:
+        if self._in_flight:
             self._wait()
         self._flush()
 
@@ -223,8 +223,8 @@ class OutgoingConnection(asyncio.Protocol, Connection):
         peer, endpoint = self._peer, self._endpoint
         body = bytes(response.body)
         if not response.checksum:
-            said = f"{response.status} {body[:80]!r}"
-            raise FrameError(Fault.FOREIGN, f"another program answers: {said}")
+            excerpt = f"{response.status} {body[:80]!r}"
+            raise FrameError(Fault.FOREIGN, f"the response is from another program: {excerpt}")
         if response.checksum.decode("latin-1") != checksum(channel.attachment.cluster, body):
             raise FrameError(Fault.CHECKSUM, "a response fails its checksum")
         if not self._is_ready:
@@ -243,15 +243,15 @@ class OutgoingConnection(asyncio.Protocol, Connection):
             peer.refused(channel, reason)
         else:
             endpoint.log.warn(
-                peer.address, f"answers {response.status}", f"does not take a request: {reason}"
+                peer.address, f"status {response.status}", f"rejected a request: {reason}"
             )
 
-    # Ending
+    # Closing
 
     def finish(self) -> None:
         if self._is_ready:
             self._flush()
-        # Otherwise the first request may have brought the last messages: wait for its response.
+        # Otherwise the first request may carry the last messages, so wait for its response.
 
     def abort(self) -> None:
         self._stop_timer()
@@ -262,16 +262,16 @@ class OutgoingConnection(asyncio.Protocol, Connection):
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The connection ended, which may mean nothing: see the module's docstring."""
+        """Handle a closed connection by redialing, since the peer may still be running."""
         self._stop_timer()
         peer = self._peer
         if self._is_ready and not peer.is_finishing:
             self._endpoint.counters.connections_lost += 1
-            if self._asked or peer.ready_seconds < STABLE_SECONDS:
+            if self._in_flight or peer.ready_seconds < STABLE_SECONDS:
                 detail = f"the connection has ended: {exc or 'closed by the peer'}"
-                peer.failed(self, detail, news=False, is_usual=True, is_in_doubt=True)
+                peer.failed(self, detail, is_down=False, is_usual=True, is_in_doubt=True)
             else:
-                peer.parted(self, 0.0)  # it was idle, and a server need not wait for ever
+                peer.parted(self, 0.0)  # servers may close idle connections
         peer.lost(self, exc)
 
     def _stop_timer(self) -> None:

@@ -1,23 +1,23 @@
 """The TCP transport: many clusters over one listening socket and one connection pair per address.
 
-Theory. TCP gives order and a sudden end; consensus needs whole messages, and to hear quickly of the
-end. Each side dials for what it sends, so a connection carries messages in one direction and the
-way back is left for refusals. Then who may dial whom, and which of two simultaneous connections
-survives, are no questions at all, and either side notices the other's death on two sockets at once.
+Each side dials its own connection for sending, so messages flow in one direction and only control
+responses flow back. This avoids deciding which side dials, or which of two simultaneous connections
+survives, and each side detects the other's exit on two sockets. Frames add the message boundaries
+that TCP lacks.
 
-- ``outgoing``: the connections of the sending side, which is ``transport.peer``;
-- ``incoming``: the receiving side, with its suspicion;
-- ``transport.frames``: what the bytes mean.
+- ``outgoing``: outgoing connections, managed by ``transport.peer``;
+- ``incoming``: the listener, which validates and limits incoming connections;
+- ``transport.frames``: the wire format.
 
-Nothing runs before the first ``attach`` and nothing after the last ``detach``. A transport belongs
-to the event loop that it is attached in and is not thread-safe. Bytes from the network, whatever
-they are, raise nothing past this package.
+Nothing runs before the first ``attach`` or after the last ``detach``. A transport belongs to the
+event loop in which it is attached, and is not thread-safe. No network input can raise an exception
+outside this package.
 
-With ``tls`` both sides of every connection prove who they are before anything is said. One
-connection may serve several members, so each *channel* is checked, on both sides: the listener
-refuses one for a member that the dialer's certificate does not speak for, and the dialer announces,
-and so sends, nothing to a process whose certificate does not speak for the member that is meant.
-Without it the checksums guard against accidents, not against an enemy.
+With ``tls``, both sides authenticate before any data is sent. A connection may serve several
+members, so both sides also check each *channel*: the listener refuses it if the dialer's
+certificate was not issued to the sender, and the dialer does not open it if the listener's
+certificate was not issued to the recipient. Without TLS, the checksums protect against accidental
+corruption but not against attackers.
 """
 
 from clusterconsensus.transport.tcp.transport import TcpTransport

@@ -1,21 +1,17 @@
-"""The receiving side over TCP: the listening socket, the connections that peers dialed, and what
-may be said on them.
+"""The receiving side of the TCP transport: the listener and its connections.
 
-A stranger costs little: before its hello is good a connection has a small buffer, a short time, and
-one of few places; a newcomer takes the place of the oldest of them, so that strangers who hold
-places without a word do not keep a real peer out. After the hello it is one of a bounded number of
-connections, in all and per host. With TLS the same time and the same places also cover its
-handshake, and whoever has no certificate of the cluster's authority does not get any further.
+Until it sends a valid hello, a connection gets a small buffer, a short timeout and one of a few
+slots. A new connection evicts the oldest such connection, so silent clients cannot lock out a real
+peer. All connections are limited in total and per host. The same timeout and slots cover the TLS
+handshake, which requires a certificate from the cluster's CA.
 
-Whatever arrives is either believed or the connection is dropped: the fault is counted, logged once
-in a while per host, and the process goes on. What was whole and intact before the fault is still
-delivered.
+Invalid data closes the connection. The error is counted and logged with a rate limit per host, and
+the valid messages before it are still delivered.
 
-All messages of one cluster that arrive in one read are handed over as one batch. The end of a
-connection is news (E13) to every cluster that had a channel on it, about the member that opened the
-channel, unless that member speaks on another connection, too. That may be a newer one of the same
-process; or one of another process, which has been started with the member's name by mistake: a
-running master does not lose its place for that.
+A cluster's messages from one read are delivered as one batch. When a connection ends, the member of
+each channel is reported as disconnected (E13), unless it has another connection. That may be a
+newer one from the same process, or two processes may have been started with the same id by mistake,
+which must not depose a running master.
 """
 
 from __future__ import annotations
@@ -55,35 +51,35 @@ from clusterconsensus.transport.frames import (
 from clusterconsensus.transport.tls import LONGEST_CONNECTION_SECONDS, names_in, reason_of
 
 MAX_STRANGERS = 64
-"""Connections without a good hello; the oldest makes room for a new one."""
+"""The maximum number of connections without a valid hello. At the limit, the oldest is closed."""
 MAX_CONNECTIONS = 1024
-"""Accepted connections in all: far above the members of any cluster."""
+"""The maximum number of incoming connections, far above any cluster's size."""
 MAX_CONNECTIONS_PER_HOST = 256
-"""The same from one IP address: many members may share a host, but none may take every place."""
+"""The connection limit per IP address, so that one host cannot use every slot."""
 BACKLOG = 128
-"""Connections that the system keeps for us until the loop accepts them."""
+"""The length of the kernel's accept queue."""
 ITERATIONS_OF_AN_ACCEPT = 3
 """Iterations of the event loop from an accepted socket to ``connection_made``."""
 HANDSHAKE_SECONDS = 3.0
-"""A connection without a good hello is closed after this long; and one that is told to go."""
+"""The time allowed for a valid hello, and for a refused peer to close its connection."""
 LINGER_SECONDS = 3.0
-"""How long a connection may still bring messages after its dialer has made a newer one."""
+"""How long a connection may still deliver messages after its dialer has opened a replacement."""
 MAX_CHANNELS = 1024
-"""Open channels on one connection: the clusters that two processes share."""
+"""The maximum number of channels per connection, and thus of clusters shared by two processes."""
 MAX_REPLY_BYTES = 64 * 1024
-"""Answers that a peer does not read; beyond it the connection is dropped."""
+"""The maximum size of buffered replies. A peer that leaves more unread is disconnected."""
 
 
 class TcpServer:
-    """Listens, and keeps the accepted connections within their limits."""
+    """The TCP listener, which enforces the connection limits."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
         self.connections: dict[IncomingConnection, None] = {}
         self.strangers: dict[IncomingConnection, None] = {}
-        """Those without a good hello, the oldest first."""
+        """The connections that have not sent a valid hello, oldest first."""
         self.holders: dict[tuple[str, str], dict[IncomingConnection, None]] = {}
-        """By cluster and member id: the connections on which that member speaks."""
+        """The connections of each remote member, by cluster and member id."""
         self._hosts: dict[str, int] = {}
         self._most = within_file_limit(MAX_CONNECTIONS)
         self.stopped = False
@@ -91,10 +87,10 @@ class TcpServer:
         self._emptied: asyncio.Future[None] | None = None
 
     async def start(self) -> str:
-        """Listen, and return the address with the port that is really used.
+        """Start listening and return the address with the bound port.
 
         Raises:
-            TransportError: naming the address and the system's reason.
+            TransportError: listening failed.
         """
         address, loop = self.endpoint.address, self.endpoint.loop
         sockets = await listen(loop, address, BACKLOG)
@@ -105,11 +101,11 @@ class TcpServer:
         return format_address(parse_address(address)[0], sockets[0].getsockname()[1])
 
     async def stop(self) -> None:
-        """Stop to listen and drop every connection; returns when all are gone."""
+        """Stop listening, close all connections and wait until they are closed."""
         self.stopped = True
-        # The loop makes a connection over several of its iterations, and a server that is closed in
-        # between leaves it unclosed. So first accept no more, then let those that were accepted be
-        # made (they drop themselves), and only then close.
+        # Accepting takes several loop iterations, and closing the server in between leaks the
+        # socket. So stop accepting, let pending connections complete (they close themselves), and
+        # only then close the server.
         for sock in (sock for server in self._servers for sock in server.sockets):
             self.endpoint.loop.remove_reader(sock.fileno())
         for _ in range(ITERATIONS_OF_AN_ACCEPT):
@@ -126,7 +122,7 @@ class TcpServer:
         self._servers.clear()
 
     def attached(self, attachment: Attachment) -> None:
-        """Take the channels that were refused because this cluster was not here."""
+        """Accept the previously refused channels of a newly attached cluster."""
         for connection in list(self.connections):
             connection.attached(attachment)
 
@@ -136,7 +132,7 @@ class TcpServer:
             connection.detached(attachment)
 
     def admit(self, connection: IncomingConnection) -> str | None:
-        """Count a new connection in; returns the reason if there is no place for it."""
+        """Register a new connection. Return the reason if it exceeds a limit, otherwise None."""
         self.endpoint.counters.accepted += 1
         here = self._hosts.get(connection.host, 0)
         self._hosts[connection.host] = here + 1
@@ -155,7 +151,7 @@ class TcpServer:
         return None
 
     def gone(self, connection: IncomingConnection) -> None:
-        """Count an ended connection out."""
+        """Unregister a closed connection."""
         self.connections.pop(connection, None)
         self.strangers.pop(connection, None)
         here = self._hosts[connection.host] - 1
@@ -168,7 +164,7 @@ class TcpServer:
 
 
 class IncomingChannel:
-    """One open channel of an accepted connection: where its messages go, and from whom."""
+    """A channel of an incoming connection, with its sender and destination cluster."""
 
     __slots__ = ("attachment", "cluster", "is_impostor", "member", "number", "sender")
 
@@ -188,15 +184,15 @@ class IncomingChannel:
         self.attachment = attachment
         """None while the cluster is not attached here, and always for an impostor."""
         self.sender = sender
-        """The member's id if a certificate has proven it."""
+        """The member id that was checked against the certificate, or None without TLS."""
         self.is_impostor = is_impostor
-        """The dialer's certificate does not speak for the member."""
+        """Whether the dialer's certificate was not issued to this member."""
 
 
 class IncomingConnection(asyncio.BufferedProtocol):
-    """A connection that a peer dialed: its messages come in, short answers go back.
+    """An incoming TCP connection, which receives messages and sends control responses.
 
-    ``transport`` is that of the bare socket until a handshake of TLS has ended well.
+    ``transport`` is the raw socket's transport until the TLS handshake succeeds.
     """
 
     transport: asyncio.Transport
@@ -204,15 +200,15 @@ class IncomingConnection(asyncio.BufferedProtocol):
     def __init__(self, server: TcpServer) -> None:
         self.host = "?"
         self.run: int | None = None
-        """The peer's run number; None until its hello was good."""
+        """The peer's run number; None until a valid hello arrives."""
         self._server = server
         self._endpoint = server.endpoint
         self._counters = server.endpoint.counters
         self._parser = FrameParser(MAX_CONTROL_BYTES)
-        self.get_buffer = self._parser.buffer  # type: ignore[method-assign]  # no hop in between
+        self.get_buffer = self._parser.buffer  # type: ignore[method-assign]  # saves a call
         self._channels: dict[int, IncomingChannel] = {}
         self._names: frozenset[str] = frozenset()
-        """Those in the dialer's certificate."""
+        """The DNS names in the dialer's certificate."""
         self._securing: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._dropped = False
@@ -221,7 +217,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
         self.transport = cast(asyncio.Transport, transport)
         sock = self.transport.get_extra_info("socket")
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # Nothing is sent on this side, so only the system can notice that a host is gone.
+        # This side rarely sends, so only TCP keepalive can detect a dead host.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         peername = self.transport.get_extra_info("peername")
         self.host = str(peername[0]) if peername else "?"
@@ -232,7 +228,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
         reason = self._server.admit(self)
         if reason is not None:
             self._counters.turned_away += 1
-            self._endpoint.log.warn(self.host, "crowd", f"is turned away: {reason}")
+            self._endpoint.log.warn(self.host, "crowd", f"connection rejected: {reason}")
             if context is None:
                 self._refuse(reason)
             else:
@@ -243,7 +239,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
             self._securing = self._endpoint.loop.create_task(self._secure(context))
 
     async def _secure(self, context: ssl.SSLContext) -> None:
-        """Exchange certificates. After a failure nobody else calls ``connection_lost``."""
+        """Perform the TLS handshake. On failure, call ``connection_lost``; asyncio does not."""
         if self._dropped:
             self._securing = None
             return
@@ -253,17 +249,17 @@ class IncomingConnection(asyncio.BufferedProtocol):
                 self,
                 context,
                 server_side=True,
-                ssl_handshake_timeout=2 * HANDSHAKE_SECONDS,  # the timer ends it before
+                ssl_handshake_timeout=2 * HANDSHAKE_SECONDS,  # the hello timer fires first
                 ssl_shutdown_timeout=HANDSHAKE_SECONDS,
             )
         except ssl.SSLError as error:
             secured = None
             self._counters.tls_failures += 1
             self._endpoint.log.warn(
-                self.host, "tls", f"the TLS handshake fails: {reason_of(error)}"
+                self.host, "tls", f"the TLS handshake failed: {reason_of(error)}"
             )
         except OSError:
-            secured = None  # it went away, as those do who only look whether the port is open
+            secured = None  # the client disconnected, as port checks do
         self._securing = None
         if secured is None:  # also when the connection ended meanwhile
             self.connection_lost(None)
@@ -283,9 +279,9 @@ class IncomingConnection(asyncio.BufferedProtocol):
             self._take(error.frames, error)
 
     def _take(self, frames: list[Frame], fault: FrameError | None) -> None:
-        """Deliver messages, batched by channel, and obey control messages, in order."""
+        """Process frames in order: deliver messages in batches, and handle control messages."""
         if self._securing is not None:
-            # What came together with the end of the handshake is here before the new transport.
+            # Data sent with the end of the handshake arrives before start_tls returns.
             self._endpoint.loop.call_soon(self._take, frames, fault)
             return
         batches: dict[int, list[bytes]] = {}
@@ -317,7 +313,10 @@ class IncomingConnection(asyncio.BufferedProtocol):
                 return
             channel = self._channels.get(number)
             if channel is None:
-                raise FrameError(Fault.MALFORMED, f"a message on channel {number}, never opened")
+                raise FrameError(
+                    Fault.MALFORMED,
+                    f"received a message on channel {number}, which was never opened",
+                )
             if channel.attachment is None:
                 self._counters.dropped_not_attached += len(messages)
             else:
@@ -326,7 +325,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
     def _on_control(self, message: Control) -> None:
         if isinstance(message, Hello):
             if self.run is not None:
-                raise FrameError(Fault.MALFORMED, "a second hello")
+                raise FrameError(Fault.MALFORMED, "received a second hello")
             self._greeted(message)
         elif self.run is None:
             raise FrameError(Fault.MALFORMED, "the first message is not a hello")
@@ -337,17 +336,17 @@ class IncomingConnection(asyncio.BufferedProtocol):
             if channel is not None:
                 self._left(channel)
         else:
-            raise FrameError(Fault.MALFORMED, f"an unexpected {type(message).__name__}")
+            raise FrameError(Fault.MALFORMED, f"received an unexpected {type(message).__name__}")
 
     def _greeted(self, hello: Hello) -> None:
         self.run = hello.run
         tls = self._endpoint.tls
         if tls is not None and tls.name_shown(self._names, "") is None:
-            # So nobody else may send more than a few short messages.
+            # Reject now, so that non-members never get the larger frame limit.
             self._counters.wrong_certificates += 1
-            told = "the certificate speaks for no member"
-            self._endpoint.log.warn(self.host, "impostor", f"{told}: refused")
-            self._refuse(told)
+            reason = "the certificate is not a member certificate"
+            self._endpoint.log.warn(self.host, "impostor", f"{reason}: refused")
+            self._refuse(reason)
             return
         if self._timer is not None:
             self._timer.cancel()
@@ -369,7 +368,10 @@ class IncomingConnection(asyncio.BufferedProtocol):
         member = Member(message.id, message.address)
         earlier = self._channels.get(message.channel)
         if earlier is not None and (earlier.cluster, earlier.member) != (message.cluster, member):
-            raise FrameError(Fault.MALFORMED, f"channel {message.channel} is open for another")
+            raise FrameError(
+                Fault.MALFORMED,
+                f"channel {message.channel} is already open for another cluster or member",
+            )
         tls = self._endpoint.tls
         is_impostor = tls is not None and not tls.speaks_for(self._names, member.id)
         attachment = None if is_impostor else self._endpoint.attachments.get(message.cluster)
@@ -382,35 +384,35 @@ class IncomingConnection(asyncio.BufferedProtocol):
             is_impostor=is_impostor,
         )
         self._channels[message.channel] = channel
-        # The kinds of warnings have no names in them: a stranger may invent any number of these.
+        # The warning kinds omit names, which a peer could invent to evade the rate limit.
         if is_impostor:
             self._counters.wrong_certificates += 1
-            told = f"the certificate does not speak for {member.id!r}"
-            self._endpoint.log.warn(self.host, "impostor", f"{told}: refused")
-            self._refuse_channel(channel, told)
+            reason = f"the certificate was not issued to member {member.id!r}"
+            self._endpoint.log.warn(self.host, "impostor", f"{reason}: refused")
+            self._refuse_channel(channel, reason)
         elif attachment is None:
-            told = f"cluster {message.cluster!r} is not attached here"
-            self._endpoint.log.note(self.host, "cluster", f"{told}: refused")
-            self._refuse_channel(channel, told)
+            reason = f"cluster {message.cluster!r} is not attached here"
+            self._endpoint.log.note(self.host, "cluster", f"{reason}: refused")
+            self._refuse_channel(channel, reason)
         else:
-            self._hold(channel)
+            self._register(channel)
 
-    def _hold(self, channel: IncomingChannel) -> None:
-        """From now on the member speaks on this connection."""
+    def _register(self, channel: IncomingChannel) -> None:
+        """Register this connection for the channel's member."""
         holders = self._server.holders.setdefault((channel.cluster, channel.member.id), {})
         for earlier in holders:
             if earlier is not self and earlier.run == self.run:
-                earlier.end_after(LINGER_SECONDS)  # one process needs one, and gives that one up
+                earlier.end_after(LINGER_SECONDS)  # the process has replaced that connection
         holders[self] = None
         self._endpoint.heard_from(channel.member.address)
 
     def _left(self, channel: IncomingChannel) -> None:
-        """The member does not speak here any more; is that news?"""
-        if self._let_go(channel) and channel.attachment is not None:
+        """Unregister a channel, and report a disconnect if its member has no other connection."""
+        if self._unregister(channel) and channel.attachment is not None:
             channel.attachment.disconnected(channel.member)
 
-    def _let_go(self, channel: IncomingChannel) -> bool:
-        """Whether this was the last connection on which the member spoke."""
+    def _unregister(self, channel: IncomingChannel) -> bool:
+        """Unregister this connection for the channel's member. Return whether it was the last."""
         key = (channel.cluster, channel.member.id)
         holders = self._server.holders.get(key, {})
         if self not in holders:
@@ -420,7 +422,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
             del self._server.holders[key]
         return not holders
 
-    # Clusters that come and go
+    # Attaching and detaching clusters
 
     def attached(self, attachment: Attachment) -> None:
         if self._dropped:
@@ -430,47 +432,48 @@ class IncomingConnection(asyncio.BufferedProtocol):
             if channel.cluster == attachment.cluster and not is_here:
                 channel.attachment = attachment
                 self._reply(Accepted(channel.number))
-                self._hold(channel)
+                self._register(channel)
 
     def detached(self, attachment: Attachment) -> None:
         for channel in self._channels.values():
             if channel.attachment is attachment:
                 channel.attachment = None
-                self._let_go(channel)
+                self._unregister(channel)
                 self._refuse_channel(channel, f"cluster {channel.cluster!r} is not attached here")
 
-    # Answering and ending
+    # Replying and closing
 
     def _reply(self, message: Control) -> None:
         if self._dropped or self.transport.is_closing():
             return
         self.transport.write(encode_control(message))
         if self.transport.get_write_buffer_size() > MAX_REPLY_BYTES:
-            self._fault(FrameError(Fault.MALFORMED, "the answers are not read"))
+            self._fault(FrameError(Fault.MALFORMED, "the peer does not read its replies"))
 
     def _refuse_channel(self, channel: IncomingChannel, reason: str) -> None:
         self._counters.refusals_sent += 1
         self._reply(Refused(channel.number, reason[:MAX_NAME_BYTES]))
 
     def _refuse(self, reason: str) -> None:
-        """Say why, and end. What still comes in is thrown away until the peer closes, for a
-        bounded time: to close with unread bytes would reset the connection and lose the reason."""
+        """Send a refusal with its reason, and close the connection.
+
+        Input is discarded until the peer closes or a timeout expires, because closing with unread
+        data would reset the connection and lose the reason.
+        """
         self._dropped = True
         self._counters.refusals_sent += 1
         if not self.transport.is_closing():
             self.transport.write(encode_control(Refused(0, reason[:MAX_NAME_BYTES])))
-            if self.transport.can_write_eof():  # TLS cannot; the peer closes when it reads this
+            if self.transport.can_write_eof():  # TLS cannot; the peer closes on reading the refusal
                 self.transport.write_eof()
         self.end_after(HANDSHAKE_SECONDS)
 
     def _fault(self, error: FrameError) -> None:
-        """Bytes that cannot be believed: drop the connection."""
+        """Count and log a protocol error, and close the connection."""
         if self._dropped:
             return
         self._counters.fault(error.fault)
-        self._endpoint.log.warn(
-            self.host, error.fault.value, f"the connection is dropped: {error.detail}"
-        )
+        self._endpoint.log.warn(self.host, error.fault.value, f"connection closed: {error.detail}")
         self._refuse(error.detail)
 
     def _timeout(self) -> None:
@@ -478,25 +481,27 @@ class IncomingConnection(asyncio.BufferedProtocol):
         if not self._dropped:
             self._counters.handshake_timeouts += 1
             self._endpoint.log.warn(
-                self.host, "handshake", f"has not said hello within {HANDSHAKE_SECONDS} s"
+                self.host,
+                "handshake",
+                f"handshake timed out: no hello within {HANDSHAKE_SECONDS} s",
             )
         self.drop()
 
     def _too_old(self) -> None:
         self._timer = None
         self._endpoint.log.warn(
-            self.host, "old", "has not made its connection anew in time, so it is dropped"
+            self.host, "old", "connection closed: the peer did not renew it before its maximum age"
         )
         self.drop()
 
     def end_after(self, seconds: float) -> None:
-        """End the connection, but not at once."""
+        """Close the connection after ``seconds``."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._endpoint.loop.call_later(seconds, self.drop)
 
     def drop(self) -> None:
-        """End the connection now."""
+        """Close the connection immediately."""
         self._dropped = True
         self.transport.abort()
 
@@ -510,7 +515,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._dropped = True
         if self not in self._server.connections:
-            return  # it ended at the same time as its handshake, and both have told so
+            return  # both asyncio and the failed TLS handshake reported the loss
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -519,7 +524,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
         channels, self._channels = self._channels, {}
         for channel in channels.values():
             if silent:
-                # Keepalive gave up, or the network is unreachable: silence, not news.
-                self._let_go(channel)
+                # A keepalive timeout or network error does not prove that the process is down.
+                self._unregister(channel)
             else:
                 self._left(channel)

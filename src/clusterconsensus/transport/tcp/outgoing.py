@@ -1,9 +1,9 @@
-"""A connection to a peer over TCP: frames go out, control messages come back.
+"""The sending side of the TCP transport: writes frames and reads control responses.
 
-With TLS, a channel is announced only to a process whose certificate speaks for the channel's
-member. What waits for another member is dropped, until a later connection shows a certificate that
-does. A connection is replaced when it has reached an age; the old one is used until the new one
-stands, so that nobody takes it for the end of a process.
+With TLS, a channel is announced only if the peer's certificate was issued to the channel's member.
+Otherwise its messages are dropped until a later connection presents the right certificate. TLS
+connections are replaced periodically. The old one stays in use until the new one is ready, so that
+its closing is not mistaken for a process exit.
 """
 
 from __future__ import annotations
@@ -37,10 +37,9 @@ from clusterconsensus.transport.tls import (
 )
 
 GREETING_SECONDS = 2.0
-"""A peer that has not answered the hello after this long is given up."""
+"""The time within which a peer must respond to the hello."""
 HIGH_WATER_BYTES = 1024 * 1024
-"""Above this the connection's write buffer takes no more, and messages stay in the queue; below
-``LOW_WATER_BYTES`` it does."""
+"""The write buffer size at which writing pauses. It resumes below ``LOW_WATER_BYTES``."""
 LOW_WATER_BYTES = 256 * 1024
 
 
@@ -54,7 +53,7 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
         self._endpoint = peer.endpoint
         self._loop = peer.endpoint.loop
         self._parser = FrameParser(MAX_CONTROL_BYTES)
-        self.get_buffer = self._parser.buffer  # type: ignore[method-assign]  # no hop in between
+        self.get_buffer = self._parser.buffer  # type: ignore[method-assign]  # saves a call
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -63,7 +62,7 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.write = self.transport.write  # type: ignore[method-assign]  # no hop in between
+        self.write = self.transport.write  # type: ignore[method-assign]  # saves a call
         self.names = names_in(transport.get_extra_info("peercert"))
         self.transport.get_extra_info("socket").setsockopt(
             socket.IPPROTO_TCP, socket.TCP_NODELAY, 1
@@ -73,8 +72,11 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
             self._greet()
 
     def _greet(self) -> None:
-        """Say hello. Messages wait for the welcome, so that a refusal loses none of them; this
-        costs one round trip per connection."""
+        """Send the hello and announce the channels.
+
+        Messages wait for the welcome, so that a refusal loses none. This costs one round trip per
+        connection.
+        """
         peer = self._peer
         self._timer = self._loop.call_later(GREETING_SECONDS, self._greeting_timeout)
         hello = encode_control(Hello(self._endpoint.address, self._endpoint.run))
@@ -86,8 +88,8 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
 
     def _greeting_timeout(self) -> None:
         self._endpoint.counters.handshake_timeouts += 1
-        detail = f"has not answered the hello within {GREETING_SECONDS} s"
-        self._peer.break_off(self, detail, news=False)
+        detail = f"handshake timed out: no response to the hello within {GREETING_SECONDS} s"
+        self._peer.break_off(self, detail, is_down=False)
 
     # Sending
 
@@ -95,18 +97,20 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
         self.write(self._announcement(channel))
 
     def _announcement(self, channel: Channel) -> bytes:
-        """The frame that opens a channel; empty, and the channel is refused, if the connection does
-        not lead to the channel's member."""
+        """Return the frame that opens a channel.
+
+        If the peer's certificate does not match the member, block the channel and return ``b""``.
+        """
         if not self._peer.leads_to(self, channel):
             self._endpoint.counters.wrong_certificates += 1
             self._endpoint.log.warn(
                 self._peer.address,
                 f"is not {channel.member.id}",
-                f"shows a certificate that does not speak for {channel.member.id!r}: nothing is "
-                "sent to it",
+                f"presented a certificate that was not issued to {channel.member.id!r}: nothing "
+                "is sent to it",
             )
-            channel.obstacle = f"its certificate does not speak for {channel.member.id!r}"
-            channel.refused_until = math.inf  # this connection's certificate stays what it is
+            channel.obstacle = f"its certificate was not issued to {channel.member.id!r}"
+            channel.refused_until = math.inf  # the certificate cannot change on this connection
             return b""
         own = channel.attachment.member
         return encode_control(Open(channel.number, channel.attachment.cluster, own.id, own.address))
@@ -125,7 +129,7 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
             self._loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        """Write what waits until the connection has enough."""
+        """Write queued messages until the queue is empty or the write buffer is full."""
         queue, is_closing = self._peer.queue, self.transport.is_closing
         while queue and self._is_ready and self.paused_at is None and not is_closing():
             self.write(queue.take())
@@ -140,7 +144,7 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
         self.paused_at = None
         self.flush()
 
-    # Being answered
+    # Receiving control messages
 
     def buffer_updated(self, nbytes: int) -> None:
         try:
@@ -148,12 +152,14 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
                 if self.transport.is_closing():
                     return
                 if channel:
-                    raise FrameError(Fault.MALFORMED, "a message came back on a dialed connection")
+                    raise FrameError(
+                        Fault.MALFORMED, "received a data frame on an outgoing connection"
+                    )
                 self._on_control(decode_control(content))
         except FrameError as error:
             self._peer.on_fault(self, error)
             return
-        if self._is_ready:  # all that came in one piece is handled; send what waited for it
+        if self._is_ready:  # flush only after handling all control messages of this read
             if self._peer.is_finishing:
                 self.finish()
             else:
@@ -166,11 +172,11 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
                 self._stop_timer()
                 peer.welcomed(self)
                 if self._endpoint.tls is not None:
-                    youngest = CONNECTION_SECONDS * self._endpoint.random.uniform(0.8, 0.9)
-                    self._timer = self._loop.call_later(youngest, self._grown_old)
+                    lifetime = CONNECTION_SECONDS * self._endpoint.random.uniform(0.8, 0.9)
+                    self._timer = self._loop.call_later(lifetime, self._grown_old)
             case Refused(channel=0, reason=reason):
                 self._endpoint.counters.refusals_received += 1
-                peer.break_off(self, f"refuses the connection: {reason[:200]!r}", news=True)
+                peer.break_off(self, f"refused the connection: {reason[:200]!r}", is_down=True)
             case Refused(channel=number, reason=reason):
                 if (channel := peer.channels.get(number)) is not None:
                     peer.refused(channel, reason)
@@ -180,15 +186,15 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
                     channel.is_taken()
             case _:
                 raise FrameError(
-                    Fault.MALFORMED, f"an unexpected {type(message).__name__} came back"
+                    Fault.MALFORMED, f"received an unexpected {type(message).__name__}"
                 )
 
-    # Ending
+    # Closing
 
     def _grown_old(self) -> None:
         if self._peer.ready_seconds > LONGEST_CONNECTION_SECONDS:
-            detail = "the connection is too old, and no new one can be made"
-            self._peer.break_off(self, detail, news=False)
+            detail = "the connection reached its maximum age, and renewing it failed"
+            self._peer.break_off(self, detail, is_down=False)
             return
         self._timer = self._loop.call_later(CONNECTION_SECONDS / 10, self._grown_old)
         self._peer.renew()
@@ -203,14 +209,14 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
             self.is_direct = False
             self.transport.close()
         elif not queue:
-            self.abort()  # with something in the queue the welcome comes first
+            self.abort()  # if messages are queued, wait for the welcome instead
 
     def abort(self) -> None:
         self._stop_timer()
         self.transport.abort()
 
     def eof_received(self) -> bool:
-        # The peer's process is gone or closes: what is buffered would never be read (E13).
+        # The peer has exited or is closing, so buffered data would never be read (E13).
         self.transport.abort()
         return False
 

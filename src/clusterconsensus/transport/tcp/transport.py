@@ -1,4 +1,4 @@
-"""The transport that members use unless they are given another."""
+"""``TcpTransport``, the default transport."""
 
 from __future__ import annotations
 
@@ -14,28 +14,28 @@ from clusterconsensus.transport.tcp.outgoing import OutgoingConnection
 
 
 class TcpTransport(ConnectionManager):
-    """Carries messages over TCP; implements ``Transport``.
+    """The default ``Transport``, which carries messages over TCP.
 
     Arguments:
-        address: ``"host:port"`` to listen on; an IPv6 host stands in brackets. Port 0 takes a free
-            one, see ``address``. Peers reach this process at the ``Member.address`` given to
-            ``attach``, which may differ (``"0.0.0.0:7001"`` here).
-        tls: Encrypts every connection and proves who is at its other end. All members of a cluster
-            have it or none has.
-        plain_text: Without ``tls`` only loopback addresses are taken, here and in ``attach``. True
-            takes any, for a network that keeps strangers out by itself.
+        address: The ``"host:port"`` to listen on, with an IPv6 host in brackets. Port 0 picks a
+            free port; see ``address``. Peers connect to the ``Member.address`` passed to
+            ``attach``, so this may be a wildcard such as ``"0.0.0.0:7001"``.
+        tls: Encrypts and authenticates all connections. Either all members of a cluster use it, or
+            none.
+        plain_text: Allow non-loopback addresses without ``tls``, here and in ``attach``. Use this
+            only on a trusted network.
         settings: ``max_message_bytes`` and ``peer_queue_bytes`` are used.
 
     Raises:
-        TransportError: the address cannot be parsed, or plain text was not asked for.
-        SettingsError: settings that contradict themselves.
+        TransportError: the address is invalid, or needs ``tls`` or ``plain_text``.
+        SettingsError: the settings are inconsistent.
     """
 
     def send(self, cluster: str, to: Member, parts: Sequence[bytes]) -> None:
         """Send the concatenation of ``parts`` as one message to a member.
 
-        Never blocks and never raises. Messages to one member arrive in order while its connection
-        stands. What cannot be sent is dropped whole and counted in ``statistics``.
+        This never blocks or raises. Messages to one member arrive in order within a connection. A
+        message that cannot be sent is dropped entirely and counted in ``statistics``.
         """
         size = sum(map(len, parts))
         channel = self._channel(cluster, to, size)
