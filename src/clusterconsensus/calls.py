@@ -340,21 +340,21 @@ def failure(error: ConsensusError) -> Failure:
     )
 
 
-def error(reported: Failure) -> ConsensusError:
+def error(told: Failure) -> ConsensusError:
     """Rebuild an error. An unknown code, from a later version, becomes an ``OutcomeUnknownError``
     unless the failure states that nothing was applied.
     """
-    kind = _BY_CODE.get(reported.code) or _kind_of(reported.code, ConsensusError)
+    kind = _BY_CODE.get(told.code) or _kind_of(told.code, ConsensusError)
     if kind is ApplyError:
-        return ApplyError(reported.kind, reported.detail)
-    if kind is ReadFailedError and not reported.retryable:
+        return ApplyError(told.kind, told.detail)
+    if kind is ReadFailedError and not told.retryable:
         kind = QueryError
-    if reported.without_effect is True:
+    if told.without_effect is True:
         if kind is SessionExpiredError:
-            return SessionExpiredError(reported.detail, refusal=NotAppliedError(reported.detail))
+            return SessionExpiredError(told.detail, refusal=NotAppliedError(told.detail))
         known = kind is not None and kind.outcome is Outcome.NOT_APPLIED
-        refusal = kind(reported.detail) if kind and known else NotAppliedError(reported.detail)
-        return OutcomeUnknownError(reported.detail, refusal=refusal)
+        refusal = kind(told.detail) if kind and known else NotAppliedError(told.detail)
+        return OutcomeUnknownError(told.detail, refusal=refusal)
     if kind is None:
-        kind = ConsensusError if reported.outcome is Outcome.NOT_APPLIED else OutcomeUnknownError
-    return kind(reported.detail)
+        kind = ConsensusError if told.outcome is Outcome.NOT_APPLIED else OutcomeUnknownError
+    return kind(told.detail)
