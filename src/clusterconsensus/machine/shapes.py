@@ -70,7 +70,8 @@ def shapes_of(annotations: list[Any]) -> list[Shape]:
 
 def _describe(annotation: Any) -> tuple[Shape, Collection[Any]]:
     """Return a shape without its parts, and the annotations of the parts."""
-    kind, arguments = get_origin(annotation) or annotation, get_args(annotation)
+    kind: Any = get_origin(annotation) or annotation
+    arguments = get_args(annotation)
     # The target of a NewType or of a type statement.
     alias = getattr(kind, "__supertype__", getattr(kind, "__value__", None))
     if kind is Annotated or alias is not None:
@@ -78,7 +79,7 @@ def _describe(annotation: Any) -> tuple[Shape, Collection[Any]]:
     if kind in (Union, UnionType):
         return Shape("union"), arguments
     if kind is Literal or (isinstance(kind, EnumType) and not issubclass(kind, Flag)):
-        return Shape("choice", choices=list(map(encode_default, arguments or kind))), ()
+        return Shape("choice", choices=list(map(encode_default, arguments or annotation))), ()
     if isinstance(kind, type) and not issubclass(kind, Enum):
         return _describe_class(kind, arguments)
     return Shape("any"), ()

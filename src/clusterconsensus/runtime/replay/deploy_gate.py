@@ -27,7 +27,7 @@ from clusterconsensus.consensus.sessions import (
     encode_requests,
     is_well_formed,
 )
-from clusterconsensus.consensus.types import ITSELF, Incarnation
+from clusterconsensus.consensus.types import ITSELF, Ballot, Incarnation
 from clusterconsensus.machine.base import CHECKED_LEVEL, REJECTED, Machine, resolve
 from clusterconsensus.machine.guard import MAX_REASON_CHARACTERS, is_call
 from clusterconsensus.machine.interface import Interface, interface_of
@@ -54,7 +54,7 @@ class DeployGate:
         self._known: set[Incarnation] = set()
         self._informed: set[Incarnation] = set()
         """The members that have confirmed this member's interface."""
-        self._ballot = self._local.promised
+        self._ballot: Ballot | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def announce(self) -> None:
@@ -79,10 +79,8 @@ class DeployGate:
         level = (
             self._host.parts.replica.master.feature_level if local.leads else local.cluster_level
         )
-        # Older versions would report the message as garbled.
-        if (
-            level if level > OLDEST_LEVEL else self._applier.level or CHECKED_LEVEL
-        ) >= CHECKED_LEVEL:
+        # Older versions reject the message, which over HTTP also drops the connection.
+        if (level if level > OLDEST_LEVEL else self._applier.level) >= CHECKED_LEVEL:
             self._host.messenger.send(member, MachineInterface(self._encoded, False))
 
     def before_submit(self, master: Incarnation, group: Group) -> Group:
@@ -92,10 +90,13 @@ class DeployGate:
         if master == ITSELF:
             return self.screen(group)
         if self._machine is not None:
-            if self._ballot != self._local.promised:  # the master may have restarted
+            is_new = self._ballot != self._local.promised
+            if is_new:  # the master may have restarted
                 self._ballot = self._local.promised
                 self._informed.discard(master)
-            self._inform(master)
+            # A master that announces no level may be an older version, so try it only once.
+            if is_new or self._local.cluster_level >= CHECKED_LEVEL:
+                self._inform(master)
         return group
 
     def stop(self) -> None:
