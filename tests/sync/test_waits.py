@@ -2,6 +2,7 @@
 
 import math
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
@@ -182,3 +183,23 @@ def test_closed_store_refuses_calls_after_its_loop_has_ended(tmp_path):
         with pytest.raises(ParticipantClosedError):
             call()
     store.close()
+
+
+def test_holds_of_ended_threads_can_be_released_except_by_a_failed_contender(store):
+    semaphore = store.semaphore("x", 2, ttl=600)
+    enter(semaphore)
+    for _ in range(2):
+        thread = threading.Thread(target=semaphore.acquire)
+        thread.start()
+        thread.join()
+
+    def contend():
+        assert not semaphore.acquire(timeout=0)
+        with pytest.raises(RuntimeError, match="not held by this thread"):
+            semaphore.release()
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(contend).result()
+    semaphore.release()
+    semaphore.release()
+    assert semaphore.contenders() == []

@@ -64,6 +64,8 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
         self._name = f"{kind} {encoded(name).decode(errors='backslashreplace')!r}"
         self._is_exclusive = kind != "semaphore"
         self._contenders: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
+        self._failed: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
+        """The threads whose latest attempt has not succeeded."""
 
     @contextlib.asynccontextmanager
     async def _acquired(self, timeout: float | None) -> AsyncIterator[_Grant]:
@@ -91,7 +93,10 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
             earlier.abandon()  # it was lost and never released
         _exclusive[identity] = hold
         self._contenders.add(hold.thread)
-        return super()._enter(hold)
+        self._failed.add(hold.thread)
+        grant = super()._enter(hold)
+        self._failed.discard(hold.thread)
+        return grant
 
     def acquire(self, *, timeout: float | None = None) -> bool:
         hold = Hold(lambda: self._acquired(timeout))
@@ -106,10 +111,12 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
 
     def release(self) -> None:
         self._bridge.current().check_caller()
-        hold = self._visible_hold()
-        if hold is None or (
-            hold.thread is not threading.current_thread() and hold.thread.is_alive()
-        ):
+        hold = self._own_hold()
+        if hold is None and threading.current_thread() not in self._failed:
+            hold = next(
+                (each for each in self._current_holds() if not each.thread.is_alive()), None
+            )
+        if hold is None:
             raise RuntimeError(f"{self._name} is not held by this thread")
         with contextlib.suppress(LeaseLostError, ParticipantClosedError):
             hold.leave(None)

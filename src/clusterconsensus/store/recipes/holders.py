@@ -4,21 +4,20 @@ A hold is *owned* by the task that called ``acquire`` and by the task that ran i
 ``wait_for``, ``shield`` and ``gather``. Only an owner may release it. Subtasks and threads inherit
 a view of it through their context.
 
-A hold whose owners have all ended, as after a helper function in a task of its own, passes to the
-tasks that were awaiting them. Any other task may adopt it too, but only until another ``acquire``
-on the object fails, because the adopter could then be the caller that failed.
+A hold whose owners have all ended, as after a helper function in a task of its own, passes to its
+*heirs*: the tasks that were awaiting them. Other tasks may adopt it too, unless they could be acting
+for a caller whose ``acquire`` failed.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Container
 from contextvars import ContextVar
 from typing import Any
 from weakref import WeakSet
 
 from clusterconsensus.store.lease import Lease
+from clusterconsensus.store.recipes.awaiting import awaiting
 
 MAX_INHERITED = 64
 """A context remembers this many of its latest holds."""
@@ -34,30 +33,6 @@ def current_task() -> asyncio.Task[Any] | None:
         return None
 
 
-def _awaiting(task: asyncio.Task[Any]) -> WeakSet[asyncio.Future[Any]]:
-    """Return the tasks and futures that wait for a task, as far as they can be found.
-
-    Before Python 3.14 asyncio has no interface for this, so this follows the done callbacks. If it
-    finds nothing, the stricter rule for adopting a hold applies.
-    """
-    found: WeakSet[asyncio.Future[Any]] = WeakSet()
-    pending: list[asyncio.Future[Any]] = [task]
-    while pending:
-        for callback, _ in getattr(pending.pop(), "_callbacks", None) or ():
-            targets = [getattr(callback, "__self__", None)]  # a task that awaits directly
-            function = getattr(callback, "func", callback)
-            if getattr(function, "__module__", None) == "asyncio.tasks":  # wait_for and the like
-                targets += getattr(callback, "args", ())
-                for cell in getattr(function, "__closure__", None) or ():
-                    with contextlib.suppress(ValueError):
-                        targets.append(cell.cell_contents)
-            for target in targets:
-                if isinstance(target, asyncio.Future) and target not in found:
-                    found.add(target)
-                    pending.append(target)
-    return found
-
-
 class Hold:
     """One call of ``acquire``. It has a lease, a key and a token once it has succeeded."""
 
@@ -68,7 +43,8 @@ class Hold:
     def __init__(self, holders: Holders) -> None:
         self.holders = holders
         self.owners: list[asyncio.Task[Any]] = []
-        self.heirs: Container[object] = ()
+        self.heirs: list[asyncio.Task[Any]] = []
+        self.has_failed = False
         self.is_over = False
         self.failures_before = holders.failures
 
@@ -95,10 +71,14 @@ class Holders:
         self._owned: dict[asyncio.Task[Any] | None, list[Hold]] = {}
         self._outsiders: WeakSet[asyncio.Task[Any]] = WeakSet()
         """Tasks that have finished an ``acquire`` of their own. They inherit no hold."""
+        self._failed: WeakSet[asyncio.Task[Any]] = WeakSet()
+        """Tasks whose ``acquire`` failed, and the tasks that were awaiting them."""
+        self._suspects: WeakSet[asyncio.Task[Any]] = WeakSet()
+        """Tasks that existed when an ``acquire`` failed. Any of them may have started it."""
 
     def add(self, hold: Hold) -> None:
         """Record a successful ``acquire``."""
-        hold.heirs = _awaiting(hold.owners[0])
+        hold.heirs = awaiting(hold.owners[0])
         self._holds[hold] = None
         for task in hold.owners:
             self._owned.setdefault(task, []).append(hold)
@@ -106,6 +86,12 @@ class Holders:
     def fail(self, hold: Hold) -> None:
         """Record an ``acquire`` that timed out, failed or was cancelled."""
         self.failures += 1
+        hold.has_failed = True
+        for task in hold.owners:
+            self._failed.update([task, *awaiting(task)])
+            # A hold with a block ends with that block, so it is never adopted.
+            if task not in self._suspects and not all(each.lease._bodies for each in self._holds):
+                self._suspects.update(asyncio.all_tasks(task.get_loop()))
         self._outsiders.update(hold.owners)
         hold.is_over, hold.owners = True, []
 
@@ -117,7 +103,7 @@ class Holders:
             self._owned[task].remove(hold)
             if not self._owned[task]:
                 del self._owned[task]
-        hold.is_over, hold.owners = True, []
+        hold.is_over, hold.owners, hold.heirs = True, [], []
 
     def owned(self, task: asyncio.Task[Any] | None) -> list[Hold]:
         """Return the holds that a task owns, oldest first."""
@@ -143,7 +129,27 @@ class Holders:
         if task is None and not inherited and len(holds) == 1:  # a thread without a context
             return holds[0]
         orphans = [hold for hold in holds if hold.is_orphaned]
-        adoptable = [hold for hold in orphans if task in hold.heirs] or [
-            hold for hold in orphans if hold.failures_before == self.failures
-        ]
-        return adoptable[0] if adoptable else None
+        if not orphans:
+            return None
+        has_failed = bool(inherited) and inherited[-1].has_failed
+        return self._adoptable(task, orphans, has_failed)
+
+    def _adoptable(
+        self, task: asyncio.Task[Any] | None, orphans: list[Hold], has_failed: bool
+    ) -> Hold | None:
+        """Choose a hold by the nearest caller of a task that is an heir, or may have failed."""
+        for caller in [task, *awaiting(task)] if task else []:
+            for hold in orphans:
+                if caller in hold.heirs:
+                    return hold
+            if caller in self._failed:
+                return None
+            if caller in self._suspects:
+                orphans = [hold for hold in orphans if hold.failures_before == self.failures]
+        if has_failed:
+            return None
+        for hold in orphans:
+            is_unclaimed = task is not None and all(heir.done() for heir in hold.heirs)
+            if is_unclaimed or hold.failures_before == self.failures:
+                return hold
+        return None

@@ -1,0 +1,52 @@
+"""Finds the tasks that wait for a task, and thus the callers of a helper that runs in one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from typing import Any
+
+
+def awaiting(task: asyncio.Task[Any]) -> list[asyncio.Task[Any]]:
+    """Return the tasks that wait for a task right now, also indirectly, nearest first."""
+    return [each for each in _dependents(task)[1:] if isinstance(each, asyncio.Task)]
+
+
+if sys.version_info >= (3, 14):
+
+    def _dependents(task: asyncio.Task[Any]) -> list[asyncio.Future[Any]]:
+        graphs: list[asyncio.FutureCallGraph] = []
+        with contextlib.suppress(RecursionError):  # tasks that wait for each other
+            graphs += filter(None, [asyncio.capture_call_graph(task, limit=0)])
+        for graph in graphs:
+            graphs += graph.awaited_by
+        return [graph.future for graph in graphs]
+
+else:
+    # These versions have no public interface for it, so this follows the done callbacks.
+
+    def _dependents(task: asyncio.Task[Any]) -> list[asyncio.Future[Any]]:
+        found: list[asyncio.Future[Any]] = [task]
+        seen = set(found)
+        for future in found:
+            for callback, _ in getattr(future, "_callbacks", None) or ():
+                for target in _targets(callback):
+                    if isinstance(target, asyncio.Future) and target not in seen:
+                        seen.add(target)
+                        found.append(target)
+        return found
+
+    def _targets(callback: object) -> list[object]:
+        """Return the objects that a done callback may wake."""
+        owner = getattr(callback, "__self__", None)
+        if isinstance(owner, asyncio.TaskGroup):
+            return [getattr(owner, "_parent_task", None)]
+        targets: list[object] = [owner]  # a task that awaits directly
+        function = getattr(callback, "func", callback)
+        if getattr(function, "__module__", None) == "asyncio.tasks":  # wait_for and the like
+            targets += getattr(callback, "args", ())
+            for cell in getattr(function, "__closure__", None) or ():
+                with contextlib.suppress(ValueError):
+                    targets.append(cell.cell_contents)
+        return targets
