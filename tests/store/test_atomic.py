@@ -24,13 +24,14 @@ from clusterconsensus.store.atomic.operations import (
     Settle,
     Verdict,
 )
+from clusterconsensus.store.validation import check
 from tests.searches import how_many
 
 
 def random_change(rng, state):
     keys = [kv.key for kv in state.space.keys.values()] or [b"x"]
     old, new = rng.choice([*state.leases, 1]), rng.randrange(1, 400)
-    queue, delay = rng.choice([b"q", b"q", b"q", b"q/claims"]), rng.choice([0, 0, 30])
+    queue, delay = rng.choice([b"q", b"q", b"q", b"claims"]), rng.choice([0, 0, 30])
     value = rng.choice([b"read", b"", b"7"])
     prefix = rng.choice([b"a/", b"b/", b"b/nested/"])
 
@@ -81,3 +82,24 @@ def test_members_with_and_without_indexes_agree(seed, monkeypatch):
         indexed += warm.space.indexed_range(query) is not None
     assert indexed
     assert list(warm.space.keys.values()) == list(cold.space.keys.values())
+
+
+@pytest.mark.parametrize("others", [b"a/%d", b"a/nested/%d"])
+def test_wait_queue_is_scanned_once_whatever_happens_to_its_keys(others, monkeypatch):
+    state, scanned, is_child = StoreState(), [], indexes.is_child
+    monkeypatch.setattr(indexes, "is_child", lambda *both: scanned.append(1) or is_child(*both))
+    cycle = [
+        Enqueue(b"a/", b"own", b"", 1, 9),
+        Put(b"a/own", b"read", 1),
+        Transaction((), (Put(b"a/y", b"", 1), Put(b"a/x", b"", 1))),
+        Release(b"a/own", 1),
+    ]
+    for step, change in enumerate([Put(others % number) for number in range(50)] + 5 * cycle):
+        state.apply(change, Context(step + 1, 0, 1.0, 1))
+    assert len(scanned) == 50
+
+
+def test_queue_name_that_cannot_be_indexed_is_rejected():
+    check(Claim(b"claims/q", 1, 1, 9))
+    with pytest.raises(StoreError, match="must not contain"):
+        check(Claim(b"q/claims", 1, 1, 9))

@@ -7,7 +7,6 @@ them before its first write, because its writes may be rolled back.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import takewhile
@@ -29,29 +28,31 @@ MAX_CANDIDATES = 10_000
 _token = attrgetter("create_revision")
 
 
+def _rank(kv: KeyValue) -> bytes:
+    return kv.create_revision.to_bytes(16) + kv.key
+
+
 class _Waiters:
     """The keys of a wait queue in order of creation."""
 
-    def __init__(self, ordered: Iterable[KeyValue]) -> None:
-        self.all = OrderedDict((kv.key, kv) for kv in ordered)
-        self.writers = OrderedDict((kv.key, kv) for kv in self.all.values() if kv.value != READER)
+    def __init__(self, ordered: Iterable[KeyValue], has_nested: bool) -> None:
+        ranked = [(_rank(kv), kv) for kv in ordered]
+        self.all = SortedMap(ranked)
+        self.writers = SortedMap(each for each in ranked if each[1].value != READER)
+        self._has_nested = has_nested
+        """Whether rebuilding would scan the keys of other queues, even if this one is empty."""
 
     def update(self, event: Event) -> bool:
-        """Apply an event; return False if the index is empty or must be rebuilt."""
-        kv, known = event.kv, self.all.get(event.kv.key)
-        if event.deleted:
-            self.all.pop(kv.key, None)
-            self.writers.pop(kv.key, None)
-            return bool(self.all)
-        if known is None:
-            if next(reversed(self.all.values())).create_revision == kv.create_revision:
-                return False  # keys of one revision are ordered by name, not by event
-        elif (known.value == READER) != (kv.value == READER):
-            return False
-        self.all[kv.key] = kv
-        if kv.value != READER:
-            self.writers[kv.key] = kv
-        return True
+        """Apply an event; return whether the index is still worth keeping."""
+        if event.previous is not None:
+            self.all.remove(_rank(event.previous))
+            if event.previous.value != READER:
+                self.writers.remove(_rank(event.previous))
+        if not event.deleted:
+            self.all.set(_rank(event.kv), event.kv)
+            if event.kv.value != READER:
+                self.writers.set(_rank(event.kv), event.kv)
+        return self._has_nested or len(self.all) > 0
 
 
 class _Cursor:
@@ -84,7 +85,7 @@ class Indexes:
                 self._note_candidate(key, b"/claims/" if event.deleted else b"/entries/")
 
     def _note_candidate(self, key: bytes, part: bytes) -> None:
-        offset = key.find(part, len(b"queue/"))
+        offset = key.find(part, len(b"queue/"))  # validation keeps the part out of queue names
         top, name = key[: offset + 1], key[offset + len(part) :]
         cursor = self._cursors.get(top)
         if cursor is not None and name < cursor.start:
@@ -101,13 +102,13 @@ class Indexes:
         if waiters is None or (nested and len(waiters.all) != keys.count(prefix, end)):
             found = sorted(keys.values(prefix, end), key=_token)
             children = [kv for kv in found if is_child(kv.key, prefix)]
-            if waiters is None and len(children) >= WORTH_INDEXING:
-                self._waiters[prefix] = _Waiters(children)
+            if waiters is None and len(found) >= WORTH_INDEXING:
+                self._waiters[prefix] = _Waiters(children, len(found) > len(children))
                 if len(self._waiters) > MAX_INDEXES:
                     del self._waiters[next(iter(self._waiters))]
             queue = reversed(found if nested else children)
             return (kv for kv in queue if not shared or kv.value != READER)
-        return reversed((waiters.writers if shared else waiters.all).values())
+        return (waiters.writers if shared else waiters.all).values(reverse=True)
 
     def created_until(
         self, keys: SortedMap[KeyValue], first: bytes, end: bytes, revision: int
@@ -145,10 +146,8 @@ class Indexes:
 
     def _cursor(self, keys: SortedMap[KeyValue], queue: QueueKeys) -> _Cursor:
         cursor = self._cursors.pop(queue.top, None) or _Cursor()
-        name = queue.top[len(b"queue/") :]
-        is_ambiguous = b"/claims/" in name or b"/entries/" in name  # for _note_candidate
         claims = keys.count(queue.claims, end_of_directory(queue.claims))
-        if claims >= WORTH_INDEXING and not is_ambiguous:
+        if claims >= WORTH_INDEXING:
             self._cursors[queue.top] = cursor
             if len(self._cursors) > MAX_INDEXES:
                 del self._cursors[next(iter(self._cursors))]

@@ -76,6 +76,8 @@ def _check_enqueue(change: Enqueue) -> None:
 
 def _check_queue_operation(change: QueuePut | Claim | Settle) -> None:
     _within("the length of a queue's name", len(change.queue), 0, MAX_KEY_BYTES - _QUEUE_KEY_BYTES)
+    if any(part in change.queue + b"/" for part in (b"/claims/", b"/entries/")):
+        raise InvalidOperationError("a queue's name must not contain '/claims' or '/entries'")
     if isinstance(change, Claim):
         _within("max_tries", change.max_tries, 1, MAX_COUNT)
         return
