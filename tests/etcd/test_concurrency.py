@@ -8,8 +8,10 @@ import itertools
 import aiohttp
 import pytest
 
+from clusterconsensus import OutcomeUnknownError
 from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.concurrency import Locks
+from clusterconsensus.etcd.errors import EtcdError
 from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from tests.etcd.helpers import Gateway
@@ -98,5 +100,57 @@ def test_lock_call_can_be_cancelled_anywhere(tmp_path):
                 await until(lambda: not store._spawned)
                 assert not setup.keys()
             assert point >= 4
+
+    contract.run("embedded", tmp_path, test)
+
+
+def test_call_whose_outcome_was_unknown_leaves_the_queue(tmp_path, monkeypatch):
+    async def test(setup):
+        store, locks = setup.store, Locks(Backend(setup.store))
+        submit, results = store.change, {}
+
+        async def lose_response(change, *, timeout=None):
+            monkeypatch.setattr(store, "change", submit)
+            error = OutcomeUnknownError("timed out")
+            results[error] = await submit(change)
+            raise error
+
+        async def retry(error):
+            return results[error]
+
+        async with store.lease(900) as lease:
+            monkeypatch.setattr(store, "change", lose_response)
+            monkeypatch.setattr(store, "retry", retry)
+            with pytest.raises(EtcdError):
+                await locks.lock(messages.LockRequest(name=b"x", lease=lease.id))
+            await until(lambda: not store._spawned)
+            assert not setup.keys()
+
+    contract.run("embedded", tmp_path, test)
+
+
+def test_abandoned_call_that_arrives_late_keeps_the_key_of_its_repetition(tmp_path, monkeypatch):
+    async def test(setup):
+        store, locks = setup.store, Locks(Backend(setup.store))
+        submit, may_arrive = store.change, asyncio.Event()
+
+        async def delay(change, *, timeout=None):
+            monkeypatch.setattr(store, "change", submit)
+            await may_arrive.wait()
+            return await submit(change)
+
+        async with store.lease(900) as lease:
+            request = messages.LockRequest(name=b"x", lease=lease.id)
+            await store.put("x/holder", "")
+            monkeypatch.setattr(store, "change", delay)
+            first = asyncio.create_task(locks.lock(request))
+            await until(lambda: store.change is submit)
+            await stop(first)
+            second = asyncio.create_task(locks.lock(request))
+            await until(lambda: len(setup.state.watches))
+            may_arrive.set()
+            await until(lambda: not store._spawned)
+            await store.delete("x/holder")
+            assert await store.entry((await second).key)
 
     contract.run("embedded", tmp_path, test)

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-from clusterconsensus.errors import ConsensusError
+from clusterconsensus.errors import ConsensusError, OutcomeUnknownError
 from clusterconsensus.etcd import translate
 from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.errors import EMPTY_KEY, Code, EtcdError
@@ -67,16 +67,20 @@ class _Waiter:
         self.key = self._enqueue.prefix + self._enqueue.name
         self._is_own: tuple[Compare, ...] = ()
         """The condition under which leaving deletes the key; empty if it never does."""
+        self._joining: asyncio.Task[Position] | None = None
+        self._unknown: OutcomeUnknownError | None = None
+        """The error of a request that may have created the key."""
+        self._is_abandoned = False
 
     async def acquire(self) -> int:
         """Wait until the key is the first in its queue, and return its creation revision."""
-        joining = self._store.spawn(self._backend.in_time(self._join))
         try:
-            await asyncio.wait([joining])
-            position = joining.result()
+            position = await self._backend.in_time(self._wait_for_join)
             await wait_until_admitted(self._store, self._enqueue, position)
         except (Exception, asyncio.CancelledError) as error:
-            self._store.spawn(self._leave(joining))
+            self._is_abandoned = True
+            if self._joining is not None:
+                self._store.spawn(self._leave(self._joining))
             if isinstance(error, KeyNotFoundError):
                 raise EtcdError(Code.UNKNOWN, "mutex: session is expired") from error
             raise
@@ -85,12 +89,24 @@ class _Waiter:
             del self._granted[next(iter(self._granted))]
         return position.token
 
+    async def _wait_for_join(self) -> Position:
+        """Join in a task that outlives this call, because leaving needs its outcome."""
+        self._joining = self._store.spawn(self._join())
+        await asyncio.wait([self._joining])
+        return self._joining.result()
+
     async def _join(self) -> Position:
         while True:
-            position = await self._store._atomic(self._enqueue, Position)
+            try:
+                position = await self._store._atomic(self._enqueue, Position)
+            except OutcomeUnknownError as error:
+                self._unknown = error
+                raise
             if position.created:
                 self._own(position.token)
                 return position
+            if self._is_abandoned:
+                return position  # the key belongs to another call, which may hold the lock
             if self._granted.get(position.token) == self.key and not self._changes_value():
                 return position
             # The client has repeated its call. Rewriting the key keeps the earlier call, which may
@@ -112,9 +128,24 @@ class _Waiter:
     def _own(self, revision: int) -> None:
         self._is_own = (Compare(self.key, CompareTarget.MOD, CompareResult.EQUAL, revision),)
 
+    async def _resolve(self, unknown: OutcomeUnknownError) -> None:
+        """Find out whether the request that timed out has created the key."""
+        while True:
+            try:
+                match await self._store.retry(unknown):
+                    case (Position(created=True) | TransactionResult(succeeded=True)) as result:
+                        self._own(result.revision)
+                return
+            except ConsensusError as error:
+                if not error.retryable:
+                    return
+            await asyncio.sleep(RETRY_SECONDS)
+
     async def _leave(self, joining: asyncio.Task[Position]) -> None:
-        with contextlib.suppress(EtcdError, ConsensusError):
+        with contextlib.suppress(ConsensusError):
             await joining
+        if self._unknown is not None:
+            await self._resolve(self._unknown)
         if not (self._enqueue.ttl or self._is_own):
             return
         delete = Transaction(self._is_own, (Delete(self.key),))
