@@ -1,7 +1,7 @@
 """A workload that runs unchanged on this version and on the first one that had a store.
 
 ``client ADDRESS`` runs it and prints the entries it took. ``member ADDRESS PEER DIRECTORY`` serves
-a store until its input ends.
+a store until its input ends. ``of ADDRESS MEMBERS DIRECTORY NAME`` does so in a larger cluster.
 """
 
 import asyncio
@@ -16,8 +16,8 @@ ROUNDS = 8
 
 async def work(address, name, other):
     """Compete with the other client, and exchange queue entries with it."""
-    taken = []
-    async with StoreClient([address], timeout=60) as store, store.double_barrier("go", 2, name):
+    taken, client = [], StoreClient(address.split(","), timeout=60)
+    async with client as store, store.double_barrier("go", 2, name):
         for number in range(ROUNDS):
             for lock in (store.lock("x"), store.semaphore("x", 1), store.write_lock("x")):
                 async with lock:
@@ -32,8 +32,8 @@ async def work(address, name, other):
     return taken
 
 
-async def serve(address, peer, directory):
-    store = Store("a", members={"a": peer}, directory=directory)
+async def serve(address, members, directory, name="a"):
+    store = Store(name, members=members, directory=directory)
     async with store, Admin(store, address=address):
         await store.get("ready")
         print("ready", flush=True)
@@ -42,6 +42,8 @@ async def serve(address, peer, directory):
 
 if __name__ == "__main__":
     if sys.argv[1] == "member":
-        asyncio.run(serve(*sys.argv[2:]))
+        asyncio.run(serve(sys.argv[2], {"a": sys.argv[3]}, sys.argv[4]))
+    elif sys.argv[1] == "of":
+        asyncio.run(serve(sys.argv[2], json.loads(sys.argv[3]), *sys.argv[4:]))
     else:
         print(json.dumps(asyncio.run(work(sys.argv[2], "old", "new"))))

@@ -6,8 +6,9 @@ import itertools
 
 import pytest
 
-from clusterconsensus import ParticipantClosedError
+from clusterconsensus import ConsensusError, ParticipantClosedError
 from clusterconsensus.store import InvalidOperationError, LeaseLostError, WaitTimeoutError
+from clusterconsensus.store.embedded import StoreOnParticipant
 from clusterconsensus.store.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.operations import RevokeLease
 from tests.participant.helpers import until
@@ -205,6 +206,19 @@ async def test_blocks_can_be_entered_again(setup):
         await asyncio.gather(*(hold(party, 0) for party in parties))
 
 
+@on("blocking")
+async def test_closing_waits_for_a_thread_to_leave_its_block(setup):
+    lock = setup.store.lock("x", ttl=TTL)
+    held = await lock.__aenter__()
+    closing = asyncio.create_task(setup.store.close())
+    await until(lambda: not held.held)
+    assert await setup.other.lock("x").contenders() == [b""]
+    assert not closing.done()
+    with pytest.raises(LeaseLostError):
+        await lock.__aexit__(None, None, None)
+    await closing
+
+
 @on(*contract.ASYNCHRONOUS)
 async def test_closing_ends_holders_before_their_locks_are_released(setup):
     store, inside, still_locked = setup.store, asyncio.Event(), []
@@ -227,6 +241,46 @@ async def test_closing_ends_holders_before_their_locks_are_released(setup):
     errors = await asyncio.gather(holder, *waiters, return_exceptions=True)
     assert list(map(type, errors)) == [LeaseLostError] + 4 * [ParticipantClosedError]
     assert still_locked == [True]
+
+
+@on("virtual", "fallback", "remote", "blocking")  # an embedded store is also the other one
+async def test_closing_ends_every_wait(setup):
+    store = setup.store
+    async with contextlib.AsyncExitStack() as held:
+        waiters = []
+        for prefix, make in EXCLUSIVE.items():
+            await held.enter_async_context(make(setup.other))
+            waiters.append(await queued(setup, prefix, hold(make(store))))
+        waiters.append(await queued(setup, b".consumers/", hold(store.queue("x", ttl=TTL).take())))
+        await store.__aexit__(None, None, None)
+        errors = await asyncio.gather(*waiters, return_exceptions=True)
+        assert list(map(type, errors)) == 5 * [ParticipantClosedError]
+
+
+@on("embedded", "remote")
+async def test_loops_that_retry_at_once_neither_block_closing_nor_acquire(setup):
+    store, entered, attempts = setup.store, [], itertools.count()
+
+    async def retry(make):
+        while next(attempts) < 100_000:  # a loop that never yields would hang the test
+            with contextlib.suppress(ConsensusError):
+                async with make() as block:
+                    entered.append(block)
+                    await getattr(block, "lease", block).wait_lost()
+
+    blocks = [store.election("x", ttl=TTL).lead, lambda: store.lease(TTL)]
+    tasks = [asyncio.create_task(retry(make)) for make in blocks]
+    await until(lambda: len(entered) == 2)
+    await store.aclose()
+    assert (len(entered), [task.done() for task in tasks]) == (2, [False, False])
+    await stop(*tasks)
+
+
+@on("embedded")
+async def test_closed_store_refuses_locks_while_its_participant_runs(setup):
+    await StoreOnParticipant.aclose(setup.store)
+    with pytest.raises(ParticipantClosedError):
+        await setup.store.lock("x", ttl=TTL).acquire()
 
 
 async def at_every_point(setup, scenario):

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from clusterconsensus import NoMasterError, NotAppliedError
 from clusterconsensus.store import InvalidOperationError, LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.operations import RevokeLease
 from tests.store.virtual import at_levels, hold, started
@@ -152,3 +153,45 @@ async def test_group_member_rejoins_after_a_loss(cluster):
         await asyncio.sleep(11)
         assert await group.members() == {"a": b""}
     assert not cluster.state.leases
+
+
+@pytest.mark.parametrize("kind", ["lock", "entry"])
+@at_levels(3)
+async def test_release_by_transactions_succeeds_although_its_last_step_fails(cluster, kind):
+    store, failures = cluster.process(), [NoMasterError("the master is being upgraded")]
+    deliver = store.change
+
+    async def change(request, *, timeout=None):
+        if isinstance(request, RevokeLease) and failures:
+            raise failures.pop()
+        return await deliver(request)
+
+    store.change = change
+    await store.queue("x").put("entry")
+    await hold(store.lock("x") if kind == "lock" else store.queue("x").take(), 0)
+    assert not failures
+    assert await store.lock("x").contenders() == []
+    assert await store.queue("x").size() == (kind == "lock")
+
+
+@at_levels(3)
+async def test_addition_by_transactions_times_out_behind_a_slow_one(cluster):
+    store = cluster.process()
+    store.response_seconds = 30
+    slow = await started(store.counter("x").add())
+    with pytest.raises(NotAppliedError, match="timed out"):
+        await store.counter("x").add(timeout=1)
+    assert store.now() < 2
+    assert await slow == 1
+
+
+@at_levels(4)
+async def test_early_renewals_keep_a_grace_period_free_during_an_outage(cluster):
+    store, reserve = cluster.process(), 2.75  # the defaults of the lock command
+    async with store.lease(10) as lease:
+        store._keeper.renew_earlier(reserve / lease.ttl)
+        for phase in range(25):
+            for step in range(70 + phase):
+                store.is_partitioned = step < 60
+                await asyncio.sleep(0.1)
+                assert lease.seconds_left > reserve

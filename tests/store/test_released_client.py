@@ -13,6 +13,7 @@ from clusterconsensus.store import StoreClient
 from tests.participant.helpers import Ports, run
 from tests.processes.children import SOURCE
 from tests.processes.test_versions import unpacked
+from tests.searches import how_many
 from tests.store import sharing
 from tests.store.sharing import ROUNDS
 
@@ -62,3 +63,56 @@ def test_old_and_new_clients_share_recipes_on_a_member_of_either_version(
 
     with contextlib.closing(Ports()) as ports:
         run(main(ports.take(), ports.take()))
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("order", ["abc", "cab", "bca"][: how_many(1, 3)])
+def test_holders_and_waiters_continue_through_a_rolling_upgrade(order, released, tmp_path):
+    async def main(addresses, peers):
+        async def start(source, name):
+            arguments = addresses[name], json.dumps(peers), tmp_path / name, name
+            return await stack.enter_async_context(child(source, "of", *arguments))
+
+        async def wait_for_contenders(count):
+            while len(await lock.contenders()) < count:
+                await asyncio.sleep(0.02)
+
+        async def consume():
+            async with store.queue("idle").take() as entry:
+                return entry.value
+
+        async with contextlib.AsyncExitStack() as stack:
+            members = {name: await start(released, name) for name in peers}
+            for member in members.values():
+                assert await member.stdout.readline() == b"ready\n"
+            everywhere = ",".join(addresses.values())
+            async with (
+                StoreClient(list(addresses.values()), timeout=60) as store,
+                child(released, "client", everywhere) as old,
+                asyncio.TaskGroup() as tasks,
+            ):
+                await store.queue("held").put("entry")
+                consumer = tasks.create_task(consume())
+                async with store.lock("x", ttl=30) as lock, store.queue("held").take():
+                    new = tasks.create_task(sharing.work(everywhere, "new", "old"))
+                    await wait_for_contenders(3)
+                    for number, name in enumerate(order):
+                        assert await store._feature_level() < 4
+                        members[name].stdin.close()
+                        assert await members[name].wait() == 0
+                        assert await (await start(SOURCE, name)).stdout.readline() == b"ready\n"
+                        assert await store.counter("upgrades").add() == number + 1
+                    while await store._feature_level() < 4:
+                        await store.put("noise", "")
+                    assert lock.held
+                    assert (await store.range("guarded/")).count == 0
+                await store.queue("idle").put("entry", delay=0.1)
+                assert await consumer == b"entry"
+                assert await new == [f"old{n}" for n in range(ROUNDS)]
+                assert json.loads(await old.stdout.read()) == [f"new{n}" for n in range(ROUNDS)]
+                guarded = await store.range("guarded/")
+                assert [int(kv.value) for kv in guarded.kvs] == [2 * ROUNDS] * 3
+                assert await store.queue("held").size() == 0
+
+    with contextlib.closing(Ports()) as ports:
+        run(main(*({name: ports.take() for name in "abc"} for _ in range(2))))

@@ -31,6 +31,7 @@ def in_children(work):
 def forks():
     def inherits_nothing():
         assert not lock.held
+        assert not lease.alive
         assert not lock.acquire(timeout=0)
         try:
             next(watch)
@@ -40,6 +41,7 @@ def forks():
     in_children(hits.add)  # before the first use
     watch = store.watch("key")
     with lock:
+        lease = lock.lease
         in_children(inherits_nothing)
         assert store.entry(lock.key) is not None
     store.put("key", "value")

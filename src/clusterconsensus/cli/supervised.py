@@ -37,6 +37,7 @@ async def run_supervised(
     if grace is None:
         grace = min(MAX_DEFAULT_GRACE_SECONDS, lease.ttl / 4)
     margin = min(0.25, lease.ttl / 20)  # for SIGKILL to take effect
+    lease._keeper.renew_earlier((grace + margin) / lease.ttl)
     channel, other_end = socket.socketpair()
     channel.setblocking(False)
 
@@ -62,7 +63,7 @@ async def run_supervised(
         sent = 0.0
         try:
             while not running.done():
-                if (until := deadline()) > sent + margin and lease.alive:
+                if (until := deadline()) > sent + margin / 2 and lease.alive:
                     send(f"until {(sent := until)}")
                 await asyncio.wait([running], timeout=UPDATE_SECONDS)
         finally:

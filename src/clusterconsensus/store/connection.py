@@ -154,6 +154,7 @@ class Connection(ABC):
                 lambda ranges: self.ask_all(ranges, timeout=remaining()),
                 self.chance,
                 self._fallback_mutexes,
+                remaining() or None,
             ).perform(change)
         assert isinstance(result, kind)
         return result

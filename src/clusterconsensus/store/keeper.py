@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import os
 from collections.abc import Awaitable, Callable
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
@@ -46,6 +47,8 @@ class LeaseState:
         self.ttl = ttl
         """Seconds that the lease outlives its last renewal."""
         self._keeper = keeper
+        self._pid = 0
+        """The process that requested the lease. A forked child does not hold it."""
         self._renewed_at = -math.inf
         self._loss = ""
         """Why the lease was lost, if it was."""
@@ -60,7 +63,7 @@ class LeaseState:
     @property
     def alive(self) -> bool:
         """Whether the lease is granted, cannot have expired, and is not known to be revoked."""
-        return not self._is_stopped and self._keeper.now() < self._deadline
+        return self.seconds_left > 0
 
     @property
     def was_lost(self) -> bool:
@@ -70,7 +73,9 @@ class LeaseState:
     @property
     def seconds_left(self) -> float:
         """Seconds for which the lease stays alive without another renewal."""
-        return 0.0 if self._is_stopped else max(0.0, self._deadline - self._keeper.now())
+        if self._is_stopped or self._pid != os.getpid():
+            return 0.0
+        return max(0.0, self._deadline - self._keeper.now())
 
     def check(self) -> None:
         """Raise ``LeaseLostError`` unless the lease is alive."""
@@ -149,10 +154,12 @@ class LeaseKeeper:
     ) -> None:
         self.now = now
         self.is_closing = False
+        """Whether the store is closing or closed, and therefore refuses new leases."""
         self.registered: dict[LeaseState, None] = {}
         """Every lease in use, including those that are not granted yet."""
         self.granted: dict[int, LeaseState] = {}
         self._renew = renew
+        self._renew_after = RENEW_AFTER
         self._cohorts: dict[int, _Cohort] = {}
 
     def register(self, lease: LeaseState) -> None:
@@ -160,6 +167,7 @@ class LeaseKeeper:
         if self.is_closing:
             raise ParticipantClosedError(CLOSED)
         self.registered[lease] = None
+        lease._pid = os.getpid()
 
     def keep(self, lease: LeaseState) -> None:
         """Renew a granted lease from now on."""
@@ -167,7 +175,13 @@ class LeaseKeeper:
         if cohort is None:
             cohort = self._cohorts[lease.ttl] = _Cohort(lease.ttl)
         self.granted[lease.id] = cohort.leases[lease.id] = lease
-        self._check_by(cohort, lease._renewed_at + lease.ttl * RENEW_AFTER)
+        self._check_by(cohort, lease._renewed_at + lease.ttl * self._renew_after)
+
+    def renew_earlier(self, fraction: float) -> None:
+        """Renew earlier, for a holder that must stop this fraction of the TTL before expiry."""
+        self._renew_after = max(RETRY_AFTER, RENEW_AFTER - fraction)
+        for cohort in self._cohorts.values():
+            self._check_by(cohort, self.now())
 
     def remove(self, lease: LeaseState) -> None:
         """Stop renewing a lease."""
@@ -200,7 +214,7 @@ class LeaseKeeper:
         if not cohort.leases:
             return
         oldest = min(cohort.leases.values(), key=lambda lease: lease._renewed_at)
-        due = max(oldest._renewed_at + cohort.ttl * RENEW_AFTER, cohort.retry_at)
+        due = max(oldest._renewed_at + cohort.ttl * self._renew_after, cohort.retry_at)
         if due <= now:
             # Earlier attempts stay in flight: on a slow cluster they are the first to succeed.
             due = cohort.retry_at = now + cohort.ttl * RETRY_AFTER

@@ -8,6 +8,7 @@ tasks of the store, where the caller's cancellation cannot interrupt them.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -37,6 +38,9 @@ ValueT = TypeVar("ValueT")
 
 LATE_RENEWALS = 2
 """How often a lease is renewed before its first use if the responses arrive too late."""
+
+REFUSAL_SECONDS = 0.01
+"""A closed store refuses after this pause, so that a retry loop cannot block the event loop."""
 
 BRIEF_SECONDS = 0.25
 """How long a caller that has timed out or was cancelled waits for its cleanup."""
@@ -74,7 +78,7 @@ class Lease(LeaseState):
         """
         if self._proposed:
             raise RuntimeError("a lease can be started only once; create another with store.lease")
-        grant = GrantLease(self._prepare(), self.ttl)
+        grant = GrantLease(await self._prepare(), self.ttl)
         try:
             await self._request(lambda: self._store.change(grant, timeout=timeout))
             await self._granted(timeout)
@@ -108,8 +112,10 @@ class Lease(LeaseState):
 
     # -- for recipes, whose atomic operations grant and revoke the lease
 
-    def _prepare(self) -> int:
+    async def _prepare(self) -> int:
         """Choose the lease's id and return it."""
+        if self._keeper.is_closing:
+            await asyncio.sleep(REFUSAL_SECONDS)
         self._keeper.register(self)
         self._proposed = self._store.chance.randint(1, MAX_INTEGER)
         return self._proposed
@@ -162,6 +168,8 @@ class Lease(LeaseState):
 
     async def _end(self, timeout: float | None = None) -> bool | ConsensusError:
         """End the lease, and wait for the outcome while it matters."""
+        if self._pid != os.getpid():
+            return False  # the lease belongs to the parent of this process
         seconds = max(self.seconds_left, BRIEF_SECONDS)
         task = self._finish()
         await asyncio.wait([task], timeout=seconds if timeout is None else min(seconds, timeout))

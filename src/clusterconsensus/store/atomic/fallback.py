@@ -11,11 +11,11 @@ import asyncio
 import contextlib
 import math
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 from weakref import WeakValueDictionary
 
-from clusterconsensus.errors import NotAppliedError, OutcomeUnknownError
+from clusterconsensus.errors import ConsensusError, NotAppliedError, OutcomeUnknownError
 from clusterconsensus.store.atomic import layout
 from clusterconsensus.store.atomic.layout import QueueKeys, end_of_directory
 from clusterconsensus.store.atomic.operations import (
@@ -68,11 +68,13 @@ class Fallback:
         read: Callable[[list[Range]], Awaitable[list[RangeResult]]],
         rng: random.Random,
         mutexes: Mutexes,
+        timeout: float | None = None,
     ) -> None:
         self._change = change
         self._read = read
         self._rng = rng
         self._mutexes = mutexes
+        self._timeout = timeout
 
     async def perform(self, change: AtomicChange) -> AtomicResult:
         """Perform an operation."""
@@ -87,6 +89,19 @@ class Fallback:
             Settle: self._settle,
         }
         return await steps[type(change)](change)
+
+    @contextlib.asynccontextmanager
+    async def _exclusive(self, key: bytes) -> AsyncIterator[None]:
+        mutex = self._mutexes.setdefault(key, asyncio.Lock())
+        try:
+            async with asyncio.timeout(self._timeout):
+                await mutex.acquire()
+        except TimeoutError:
+            raise NotAppliedError(f"timed out behind other requests for {key!r:.80}") from None
+        try:
+            yield
+        finally:
+            mutex.release()
 
     async def _get(self, *keys: bytes) -> list[KeyValue | None]:
         found = await self._read([Range(key) for key in keys])
@@ -110,7 +125,7 @@ class Fallback:
         return Put(queue.claims + name, b"", lease)
 
     async def _add(self, change: Add) -> AddResult:
-        async with self._mutexes.setdefault(change.key, asyncio.Lock()):
+        async with self._exclusive(change.key):
             while True:
                 [current] = await self._get(change.key)
                 digits = layout.summed(current, change.amount)
@@ -149,8 +164,16 @@ class Fallback:
 
     async def _release(self, change: Release) -> Applied:
         is_mine = _attached(change.key, change.lease)
-        result = await self._change(Transaction((is_mine,), (Delete(change.key),)))
-        await self._revoke(change.lease)
+        return await self._end(change.lease, Transaction((is_mine,), (Delete(change.key),)))
+
+    async def _end(self, lease: int, release: Transaction) -> Applied:
+        result = await self._change(release)
+        try:
+            await self._revoke(lease)
+        except ConsensusError:
+            # A repetition would find the key gone and report a loss, so let the lease expire.
+            if not result.succeeded:
+                raise
         return Applied(result.revision, result.succeeded)
 
     async def _queue_put(self, change: QueuePut) -> Applied:
@@ -165,7 +188,7 @@ class Fallback:
 
     async def _claim(self, change: Claim) -> ClaimResult:
         queue, ttl = QueueKeys(change.queue), change.ttl
-        async with self._mutexes.setdefault(queue.top, asyncio.Lock()):
+        async with self._exclusive(queue.top):
             while True:
                 revision, names = await self._available(queue)
                 if not names:
@@ -246,9 +269,7 @@ class Fallback:
         elif change.delay:
             writes = [await self._delay(queue, name, change.delay)]
         is_mine = _attached(queue.claims + name, change.lease)
-        result = await self._change(Transaction((is_mine,), tuple(writes)))
-        await self._revoke(change.lease)
-        return Applied(result.revision, result.succeeded)
+        return await self._end(change.lease, Transaction((is_mine,), tuple(writes)))
 
 
 def _unchanged(key: bytes, seen: KeyValue | None) -> Compare:

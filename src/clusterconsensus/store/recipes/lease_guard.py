@@ -85,7 +85,7 @@ async def obtain(
     """
     while True:
         lease = Lease(store, ttl)
-        id = lease._prepare()
+        id = await lease._prepare()
         try:
             with LeaseGuard(lease, "the lease"):
                 return await attempt(lease, id)
