@@ -74,8 +74,9 @@ def test_holders_and_waiters_continue_through_a_rolling_upgrade(order, released,
             return await stack.enter_async_context(child(source, "of", *arguments))
 
         async def wait_for_contenders(count):
-            while len(await lock.contenders()) < count:
-                await asyncio.sleep(0.02)
+            async with contextlib.aclosing(store.watch("lock/x/", prefix=True)) as changes:
+                while len(await lock.contenders()) < count:
+                    await anext(changes)
 
         async def consume():
             async with store.queue("idle").take() as entry:

@@ -110,6 +110,7 @@ class StoreOnParticipant(BaseStore):
             f"the store of member {self.participant.member.id!r}",
             "clusterconsensus.sync.Store, whose calls may come from any thread",
         )
+        self._keeper.is_closing = False
         self._running = [
             asyncio.create_task(self._housekeeping.run(), name="store housekeeping"),
             asyncio.create_task(self._follow_member(), name="store member events"),
@@ -126,6 +127,7 @@ class StoreOnParticipant(BaseStore):
         try:
             await self.settle()
         finally:
+            self._keeper.is_closing = True
             for task in self._running:
                 task.cancel()
             self.state.watches.close(ParticipantClosedError("the store is closed"))

@@ -5,8 +5,8 @@ A hold is *owned* by the task that called ``acquire`` and by the task that ran i
 a view of it through their context.
 
 A hold whose owners have all ended, as after a helper function in a task of its own, passes to its
-*heirs*: the tasks that were awaiting them. Other tasks may adopt it too, unless they could be acting
-for a caller whose ``acquire`` failed.
+*heirs*: the tasks that were awaiting them. Other tasks may adopt it too, unless they could be
+acting for a caller whose ``acquire`` failed.
 """
 
 from __future__ import annotations
