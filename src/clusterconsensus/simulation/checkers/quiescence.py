@@ -79,7 +79,7 @@ KEPT = frozenset(
         "Journal._ready",
         "Journal._set_aside",
         "Journal._sizes",
-        "Journal._usual_bytes",
+        "Journal._average_write_bytes",
         "Journal._segment_bytes",
         "Journal._written_bytes",
         # sizes, not backlogs
