@@ -204,7 +204,7 @@ def test_a_running_member_gives_a_backup(
             assert stat.S_IMODE(os.stat(file).st_mode) == 0o600, "nobody else may read the state"
             assert "backup.snap" in synced, "its name is durable, too"
             status, _, err = await command("snapshot", "save", file)
-            assert (status, "already exists" in err) == (2, True)
+            assert (status, "exists already" in err) == (2, True)
         directory = str(tmp_path / "restored")
         restored = ("--cluster", "shop", "--member", "a", "--address", held.member("a").address)
         assert (await command("snapshot", "restore", file, directory, *restored))[0] == 0
