@@ -6,6 +6,7 @@ from pathlib import Path
 
 from clusterconsensus import calls
 from clusterconsensus.admin import listener as admin
+from clusterconsensus.store.remote.service import MAX_UNSENT_ENTRIES
 from clusterconsensus.transport import frames
 from clusterconsensus.transport.asgi import admission, client_api, connection, listener
 from clusterconsensus.transport.grpc import batches, server, unary, unread
@@ -73,6 +74,7 @@ def test_every_limit_is_what_the_page_says() -> None:
             f"{unread.MAX_BYTES // MIB} MiB, "
             f"of one connection {unread.MAX_CONNECTION_BYTES // MIB} MiB",
         ),
+        "keys in a store's unread responses": ("", *(f"{MAX_UNSENT_ENTRIES:,}",) * 2),
         "clients": ("", asking, ""),
         "waiting clients": ("", "", f"{grpc_clients.MAX_CALLS:,}"),
         "calls of members": ("", "", f"{grpc_incoming.MAX_CALLS:,}"),
