@@ -143,6 +143,7 @@ async def cancel_at(point, coroutine):
                 error = thrown
 
     async def main():
+        await asyncio.sleep(0)  # an eager task starts before ``task`` is assigned
         await stepped()
 
     task = asyncio.create_task(main())

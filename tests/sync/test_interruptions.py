@@ -1,13 +1,16 @@
 """An exception from a signal handler, at any point, leaves no holder, claim, task or watch."""
 
+import contextlib
 import gc
 import itertools
 import sys
+import threading
 
 import pytest
 
 from clusterconsensus import sync
 from clusterconsensus.testing import BlockingTemporaryStore
+from tests.patience import PATIENCE
 from tests.sync.helpers import served, until
 
 
@@ -133,5 +136,30 @@ def test_client_works_after_an_interrupted_first_call(tmp_path):
 
         for _ in interrupt_everywhere(action):
             assert client.get("x") is None
-            client.close()
+            closer = threading.Thread(target=client.close, daemon=True)
+            closer.start()
+            until(lambda closer=closer: not closer.is_alive())
             client = sync.StoreClient([address])
+
+
+@pytest.mark.parametrize("kind", ["lock", "take", "barrier", "double_barrier"])
+def test_interrupted_wait_leaves_nothing(kind, monkeypatch):
+    monkeypatch.setattr("clusterconsensus.store.recipes.waiting.REQUEST_SECONDS", PATIENCE)
+    with BlockingTemporaryStore() as store:
+        store.put("lock/x/holder", "")
+        store.barrier("x").raise_()
+        before = store.range().kvs
+        wait = {
+            "lock": store.lock("x", ttl=600, timeout=0.002).__enter__,
+            "take": store.queue("x", ttl=600).take(timeout=0.002).__enter__,
+            "barrier": lambda: store.barrier("x").wait(timeout=0.002),
+            "double_barrier": store.double_barrier("x", 2, "a", ttl=600, timeout=0.002).__enter__,
+        }[kind]
+
+        def action():
+            with contextlib.suppress(TimeoutError):
+                wait()
+
+        for _ in interrupt_everywhere(action):
+            wait_until_idle(store)
+            assert store.range().kvs == before

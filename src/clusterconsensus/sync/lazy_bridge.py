@@ -17,6 +17,7 @@ from typing import Any, Generic
 from clusterconsensus.sync.bridge import Bridge, ResultT, ServiceT
 from clusterconsensus.sync.call_queue import Call, CallQueue
 from clusterconsensus.sync.loop_thread import LoopThread
+from clusterconsensus.sync.threads import unlocks_on_error
 
 EXIT_SECONDS = 3.0
 """How long the interpreter's exit waits for open clients to close."""
@@ -28,19 +29,22 @@ class OnDemandBridge(Bridge[ServiceT]):
     def __init__(self, service: ServiceT, name: str, loop_thread: LoopThread | None) -> None:
         super().__init__(service, name, loop_thread)
         self._pid = os.getpid()
-        self._lock = threading.RLock()  # on Python 3.14 a signal can leave a ``with`` lock held
+        self._lock = threading.RLock()
         self._starting: asyncio.Task[object] | None = None
         self._is_started = False
         self.is_closed = False
 
     def _connect(self) -> CallQueue | None:
         calls = self._calls
-        if calls is None or calls.is_closed:
-            with self._lock:
-                if not self.is_closed:
-                    _connected.add(self)
-                    calls = self._calls = self.loop_thread._acquire(self)
-        return calls
+        return self._attach() if calls is None or calls.is_closed else calls
+
+    @unlocks_on_error
+    def _attach(self) -> CallQueue | None:
+        with self._lock:
+            if not self.is_closed:
+                _connected.add(self)
+                self._calls = self.loop_thread._acquire(self)
+            return self._calls
 
     def _call_unopened(self, function: Callable[[], Awaitable[ResultT]]) -> ResultT:
         raise self._not_open()
@@ -68,6 +72,7 @@ class OnDemandBridge(Bridge[ServiceT]):
             raise self._not_open()
         calls.call(self._prepare)
 
+    @unlocks_on_error
     def close(self, end: Callable[[], Awaitable[None]] | None = None) -> None:
         self.check_caller()
         with self._lock:
@@ -115,8 +120,12 @@ class LazyBridge(Generic[ServiceT]):
             make(), name, loop_thread
         )
         self._bridge = self._make()
-        self._locks: dict[int, threading.Lock] = {}
-        """By process, because a child can inherit a lock that is held."""
+        self._locks: dict[int, threading.RLock] = {}
+
+    @property
+    def _lock(self) -> threading.RLock:
+        """This process's lock. A child can inherit its parent's while that is held."""
+        return self._locks.setdefault(os.getpid(), threading.RLock())
 
     def __del__(self) -> None:
         if hasattr(self, "_bridge"):
@@ -129,8 +138,9 @@ class LazyBridge(Generic[ServiceT]):
             self._replace(bridge, is_closed=bridge.is_closed)
         return self._bridge
 
+    @unlocks_on_error
     def _replace(self, old: OnDemandBridge[ServiceT], *, is_closed: bool) -> None:
-        with self._locks.setdefault(os.getpid(), threading.Lock()):
+        with self._lock:
             if self._bridge is old:
                 new = self._make()
                 new.is_closed = new._is_finished = is_closed

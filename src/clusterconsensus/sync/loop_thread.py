@@ -26,7 +26,13 @@ from types import TracebackType
 from typing import Any, TypeVar, TypeVarTuple
 
 from clusterconsensus.sync.call_queue import CallQueue, NotStartedError
-from clusterconsensus.sync.threads import GreenletExecutor, Latch, start_thread, uses_gevent
+from clusterconsensus.sync.threads import (
+    GreenletExecutor,
+    Latch,
+    start_thread,
+    unlocks_on_error,
+    uses_gevent,
+)
 
 ArgumentsT = TypeVarTuple("ArgumentsT")
 ResultT = TypeVar("ResultT")
@@ -123,6 +129,7 @@ class LoopThread:
         if self._blocks:  # empty in a child that was forked inside the block
             self._release(self._blocks.pop())
 
+    @unlocks_on_error
     def _acquire(self, user: object) -> CallQueue:
         """Register a user, and start the thread if necessary. Idempotent."""
         with self._lock:
@@ -137,6 +144,7 @@ class LoopThread:
             self._users.add(user)
             return self._running[0]
 
+    @unlocks_on_error
     def _release(self, user: object, *, wait: bool = True) -> None:
         """Unregister a user; the last one stops the thread. Idempotent."""
         with self._lock:

@@ -11,7 +11,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.sync.call_queue import Call
-from clusterconsensus.sync.threads import Latch, check_timeout
+from clusterconsensus.sync.threads import Latch, check_timeout, unlocks_on_error
 from clusterconsensus.sync.wrapper import AnyBridge
 
 ValueT = TypeVar("ValueT")
@@ -92,6 +92,7 @@ class Stream(Generic[ValueT]):
 
     _reader: _Reader[ValueT] | None = None
 
+    @unlocks_on_error
     def _start(self) -> _Reader[ValueT]:
         with self._lock:
             if self._reader is None:
@@ -142,6 +143,7 @@ class Stream(Generic[ValueT]):
             raise items[0]
         return items[0]
 
+    @unlocks_on_error
     def _read(self, deadline: float | None) -> list[ValueT | ConsensusError]:
         """Return the next item in a list, which is empty if the deadline passed."""
         while True:
@@ -161,6 +163,7 @@ class Stream(Generic[ValueT]):
             if not request.wait(None if deadline is None else max(0, deadline - time.monotonic())):
                 return []
 
+    @unlocks_on_error
     def close(self) -> None:
         """End the stream, also for a thread that is reading it. Idempotent."""
         if self._reader is None or not self._reader.call.is_inherited:

@@ -15,10 +15,32 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
-from functools import partial
-from typing import Any
+from functools import partial, wraps
+from typing import Any, TypeVar, cast
 
 from clusterconsensus.runtime.worker import check_threads
+
+MethodT = TypeVar("MethodT", bound=Callable[..., Any])
+
+
+def unlocks_on_error(method: MethodT) -> MethodT:
+    """Make sure that a method that raises has released its object's reentrant ``_lock``.
+
+    From Python 3.14 on, a signal handler can raise after ``with`` has acquired a lock and before
+    the block begins. Every other thread would then wait for that lock forever.
+    """
+
+    @wraps(method)
+    def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
+        was_owned = self._lock._is_owned()
+        try:
+            return method(self, *args, **kwargs)
+        except BaseException:
+            while not was_owned and self._lock._is_owned():
+                self._lock.release()
+            raise
+
+    return cast(MethodT, wrapper)
 
 
 def uses_gevent() -> bool:
