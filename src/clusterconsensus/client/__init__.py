@@ -124,7 +124,8 @@ class Client:
         if not held:
             return []
         deadline = self._channel.deadline(timeout)
-        return decode_results(await self._channel.session.submit(held, deadline))
+        with self._channel.restore_notice:
+            return decode_results(await self._channel.session.submit(held, deadline))
 
     async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> list[Any]:
         """Find out the outcome of a submit. It is applied now if it was not applied before.
@@ -246,4 +247,5 @@ class Client:
             ConsensusError: as the corresponding method of ``Participant``.
         """
         deadline = self._channel.deadline(timeout)
-        return msgspec.json.decode((await self._channel.call(call, deadline)).body)
+        with self._channel.restore_notice:
+            return msgspec.json.decode((await self._channel.call(call, deadline)).body)

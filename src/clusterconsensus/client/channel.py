@@ -7,6 +7,7 @@ import math
 import os
 from collections.abc import Callable, Sequence
 
+from clusterconsensus.client.restore_notice import RestoreNotice
 from clusterconsensus.affinity import LoopAffinity
 from clusterconsensus.calls import Call
 from clusterconsensus.client.connector import Connector
@@ -36,6 +37,7 @@ class Channel:
         accept: The preferred media type of responses.
         on_replaced: Called when ``failover`` and ``session`` are new: after a fork or a reopening.
         on_restored: Called when the client moves to a restored cluster.
+        is_background: See ``RestoreNotice``.
     """
 
     def __init__(
@@ -51,6 +53,7 @@ class Channel:
         accept: str = JSON_TYPE,
         on_replaced: Callable[[], None] = lambda: None,
         on_restored: Callable[[WrongClusterError], None] = lambda error: None,
+        is_background: Callable[[], bool] = lambda: False,
     ) -> None:
         self._addresses = [addresses] if isinstance(addresses, str) else [*dict.fromkeys(addresses)]
         if not self._addresses:
@@ -64,7 +67,9 @@ class Channel:
         self._name = name
         self._accept = accept
         self._on_replaced = on_replaced
-        self._on_restored = None if cluster_id else on_restored
+        self._on_restored = on_restored
+        self._is_pinned = bool(cluster_id)
+        self.restore_notice = RestoreNotice(is_background)
         self._affinity: LoopAffinity | None = None
         self._reset(cluster_id or "")
 
@@ -74,9 +79,14 @@ class Channel:
         self.failover = Failover(
             connector, self._addresses, self._cluster, cluster_id, self._accept
         )
-        self.failover.era, self.failover.on_restored = era, self._on_restored
+        self.failover.era = era
+        self.failover.on_restored = None if self._is_pinned else self._on_moved
         self.session = ClientSession(self.failover, self._name, self._random_bits)
         self._slots = asyncio.Semaphore(MAX_CALLS)
+
+    def _on_moved(self, error: WrongClusterError) -> None:
+        self.restore_notice.is_pending = True
+        self._on_restored(error)
 
     def open(self) -> None:
         """Bind the channel to the running event loop. Connections are made on first use."""
@@ -129,7 +139,7 @@ class Channel:
 
     async def call(self, call: Call, deadline: float) -> Answer:
         """Make a call outside the session."""
-        slots = self._slots
+        slots, moves = self._slots, self.failover.moves
         try:
             async with asyncio.timeout_at(deadline):
                 await slots.acquire()
@@ -138,6 +148,7 @@ class Channel:
                 f"timed out: this client has reached its limit of {MAX_CALLS} calls in flight"
             ) from None
         try:
+            self.failover.check_not_moved(moves)
             return await self.failover.ask(call, deadline)
         finally:
             slots.release()

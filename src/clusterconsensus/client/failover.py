@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from clusterconsensus.consensus.lineage import are_related
+from clusterconsensus.client.restore_notice import RESTORED
 from clusterconsensus import calls
 from clusterconsensus.calls import Call, Permission
 from clusterconsensus.client.connector import ConnectError, Connector, Response, ResponseLostError
@@ -59,10 +61,6 @@ MEMBER_ERRORS = (ParticipantClosedError, RemovedError, DivergedError, WrongClust
 _decode_failure = msgspec.json.Decoder(calls.Failure).decode
 _SHAPES: dict[str, Any] = {"submit": list[dict[str, msgspec.Raw]], "session": int}
 """The types of JSON responses, as far as the verb determines them."""
-_RESTORED = (
-    "the cluster was restored from a backup or recovered, so what this client has read, written or "
-    "held may be lost; its later calls use the restored cluster"
-)
 
 
 class Answer(NamedTuple):
@@ -99,8 +97,10 @@ class Failover:
         """The highest ``ClusterInfo.era`` that this client's cluster has reported."""
         self.on_restored: Callable[[WrongClusterError], None] | None = None
         """Called when the client moves to a restored cluster; None if it must not."""
-        self._foreign: ClusterInfo | None = None
-        """From the latest refusal by a member of another cluster."""
+        self.moves = 0
+        """How often the client has moved to a restored cluster."""
+        self._successor: ClusterInfo | None = None
+        """A restored cluster that has refused a request, and to which the client may move."""
         self.is_open = False
         self.info: ClusterInfo | None = None
         """From the latest successful response."""
@@ -129,6 +129,11 @@ class Failover:
         if not self.is_open:
             raise ParticipantClosedError("the client is not open: use it in 'async with'")
 
+    def check_not_moved(self, moves: int) -> None:
+        """Raise ``WrongClusterError`` if ``self.moves`` has changed since a call began."""
+        if self.moves != moves:
+            raise WrongClusterError(RESTORED) from None
+
     async def ask(
         self,
         call: Call,
@@ -152,26 +157,29 @@ class Failover:
             OutcomeUnknownError: the call was sent, and no response arrived.
         """
         self.check_open()
-        cluster_id = self.cluster_id
+        moves = self.moves
         try:
             return await self._try_members(call, deadline, patience, idempotent, after_loss)
         except WrongClusterError:
-            # A lease renewal would hide the error, which the program must see once.
-            if self.cluster_id == cluster_id and not idempotent:
+            if self.moves == moves:
                 self._follow_restore()
-            if cluster_id and self.cluster_id != cluster_id:
-                raise WrongClusterError(_RESTORED) from None
+            self.check_not_moved(moves)
             raise
 
+    def _note_foreign(self, other: ClusterInfo) -> None:
+        """Remember another cluster if it is a later restore of this one, so tokens only grow."""
+        if other.era > self.era and are_related(self.cluster_id, other.cluster_id):
+            self._successor = other
+
     def _follow_restore(self) -> None:
-        """Move to the other cluster if a later restore made it, so that tokens still only grow."""
-        other = self._foreign
-        if other is None or other.era <= self.era or self.on_restored is None:
+        other, self._successor = self._successor, None
+        if other is None or self.on_restored is None:
             return
-        logger.warning("%s: %s", self._cluster, _RESTORED)
+        self.moves += 1
+        logger.warning("%s: %s", self._cluster, RESTORED)
         self.cluster_id, self.era = other.cluster_id, other.era
         self.info = self._info_header = None
-        self.on_restored(WrongClusterError(_RESTORED))
+        self.on_restored(WrongClusterError(RESTORED))
 
     async def _try_members(
         self,
@@ -312,7 +320,7 @@ class Failover:
         header = response.headers.get(paths.INFO_HEADER.lower(), "")
         if response.status == HTTPStatus.MISDIRECTED_REQUEST:
             with suppress(ValueError):
-                self._foreign = ClusterInfo.parse(header)
+                self._note_foreign(ClusterInfo.parse(header))
         if response.status != HTTPStatus.OK:
             raise _error_of(address, response.status, body)
         if header != self._info_header:

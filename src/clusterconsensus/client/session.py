@@ -85,10 +85,12 @@ class ClientSession:
 
     async def submit(self, changes: list[Any], deadline: float) -> Answer:
         """Apply a batch at most once; see ``Client.submit``."""
+        moves = self._failover.moves
         number = await self._next_number(deadline)
         try:
             while True:
                 session = await self.ensure_open(deadline)
+                self._failover.check_not_moved(moves)
                 try:
                     return await self._send(session, number, changes, deadline)
                 except SessionExpiredError as error:

@@ -9,6 +9,7 @@ from weakref import WeakSet
 
 import msgspec
 
+from clusterconsensus.store.background import is_background
 from clusterconsensus import calls
 from clusterconsensus.client.channel import TIMEOUT_SECONDS, Channel, http_connector, inherited
 from clusterconsensus.client.connector import Connector
@@ -89,6 +90,7 @@ class StoreClient(BaseStore):
             accept=f"{FRAMES_TYPE}, {JSON_TYPE}",
             on_replaced=self._attach,
             on_restored=self._on_restored,
+            is_background=is_background.get,
         )
         self._attach()
         _clients.add(self)
@@ -112,7 +114,8 @@ class StoreClient(BaseStore):
         self._unsent_start: asyncio.Task[int] | None = None
 
     def _on_restored(self, error: WrongClusterError) -> None:
-        """Give up the watches and leases of the lost cluster."""
+        """Give up the queued calls, watches and leases of the lost cluster."""
+        self._requests.refuse_queued(error)
         self._feed.restart(error)
         for lease in tuple(self._keeper.granted.values()):
             lease._lose("the cluster was restored")
@@ -143,9 +146,10 @@ class StoreClient(BaseStore):
     async def change(self, change: Change, *, timeout: float | None = None) -> Result:
         check(change)
         deadline = self._channel.deadline(timeout)
-        if self._starts and not isinstance(change, RENEWALS):
-            await self._wait_for_watches(deadline)
-        return await self._requests.change(change, deadline)
+        with self._channel.restore_notice:
+            if self._starts and not isinstance(change, RENEWALS):
+                await self._wait_for_watches(deadline)
+            return await self._requests.change(change, deadline)
 
     async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> Result:
         deadline = self._channel.deadline(timeout)
@@ -161,19 +165,23 @@ class StoreClient(BaseStore):
         for question in questions:
             check_question(question)
         deadline = self._channel.deadline(timeout)
-        if self._starts and consistency != "local":
-            await self._wait_for_watches(deadline)
-        return await self._requests.read(questions, consistency, deadline)
+        with self._channel.restore_notice:
+            if self._starts and consistency != "local":
+                await self._wait_for_watches(deadline)
+            return await self._requests.read(questions, consistency, deadline)
 
     async def _feature_level(self, timeout: float | None = None) -> int:
         """Return the level in the latest response; 0 if that member is too old to report one."""
         deadline = self._channel.deadline(timeout)
         failover = self._channel.failover
-        if failover.info is None:
-            try:
-                await self._channel.session.ensure_open(deadline)  # a change is about to need it
-            except DeniedError:
-                await self._requests.read([_REVISION_ONLY], "linearizable", deadline)
+        moves = failover.moves
+        with self._channel.restore_notice:
+            if failover.info is None:
+                try:
+                    await self._channel.session.ensure_open(deadline)  # a change is about to need it
+                except DeniedError:
+                    await self._requests.read([_REVISION_ONLY], "linearizable", deadline)
+                failover.check_not_moved(moves)
         return 0 if failover.info is None else failover.info.feature_level
 
     # -- watches
@@ -215,7 +223,9 @@ class StoreClient(BaseStore):
         """Hold a call back until earlier watches have started, so that they cannot miss a change
         that it makes, or one that comes after what it reads."""
         seconds = deadline - asyncio.get_running_loop().time()
+        moves = self._channel.failover.moves
         _, pending = await asyncio.wait(self._starts, timeout=seconds)
+        self._channel.failover.check_not_moved(moves)
         if pending:
             raise NotAppliedError("timed out waiting for an earlier watch to reach the cluster")
 
@@ -224,9 +234,10 @@ class StoreClient(BaseStore):
         check_question(question)
         members = len(self._channel.failover.addresses)
         deadline = self._channel.deadline(self._channel.timeout + members * question.seconds)
-        answer = await self._channel.call(
-            calls.Read(question=question, consistency="local"), deadline
-        )
+        with self._channel.restore_notice:
+            answer = await self._channel.call(
+                calls.Read(question=question, consistency="local"), deadline
+            )
         return follow_result(msgspec.json.decode(answer.body))
 
     def begin_now(self, question: Range) -> asyncio.Task[int]:

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable
 from types import TracebackType
 
+from clusterconsensus.store.background import background
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store.arguments import lease_ttl, positive_count, seconds, wait_timeout
 from clusterconsensus.store.atomic.layout import QueueKeys, end_of_directory
@@ -122,10 +123,12 @@ class Queue:
             while not notice.was_lost:
                 entry = None
                 try:
-                    async with self.take() as entry:
-                        pause = 0.0
-                        if inspect.isawaitable(result := job(entry)):
-                            await result
+                    with background():
+                        async with self.take() as entry:
+                            pause = 0.0
+                            with background(False):
+                                if inspect.isawaitable(result := job(entry)):
+                                    await result
                 except Exception as error:
                     if not notice.was_lost:
                         await asyncio.sleep(pause := self._on_run_error(error, entry, pause))

@@ -18,6 +18,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
+from clusterconsensus.store.background import background
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store.atomic.layout import waiter_name
 from clusterconsensus.store.atomic.operations import Enqueue, Position, Release
@@ -115,8 +116,9 @@ class TickClaimer:
         pause = 0.0
         while True:
             try:
-                if tick := await obtain(self._store, self._ttl, partial(attempt, pause)):
-                    return tick
+                with background():
+                    if tick := await obtain(self._store, self._ttl, partial(attempt, pause)):
+                        return tick
                 pause = 0.0
             except ConsensusError as error:
                 if deadline.has_passed or not may_pass(error):
@@ -139,7 +141,7 @@ class TickClaimer:
                 claimed = msgspec.json.encode(tick._record)
                 same = Compare(self._key, CompareTarget.VALUE, CompareResult.EQUAL, value=claimed)
                 ended = replace(tick._record, finished=self._now(), outcome=outcome)
-                with contextlib.suppress(ConsensusError):  # the outcome is only informative
+                with background(), contextlib.suppress(ConsensusError):  # only informative
                     await self._write(ended, same)
                 await lease._end()
         finally:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
+from copy import copy
 from typing import Any
 
 from clusterconsensus.errors import OverloadedError
@@ -94,12 +95,19 @@ class Batcher:
         finally:
             call.timer.cancel()
             self._queue.pop(call, None)
-        if call.batch is None:
+        if call.batch is None and call.outcome is PENDING:
             raise OverloadedError(
                 f"timed out before it was sent: this client has reached its limit of "
                 f"{self._max_in_flight} requests in flight"
             )
         return call.outcome
+
+    def refuse_queued(self, error: Exception) -> None:
+        """Fail the calls that have not been sent."""
+        while self._queue:
+            call, _ = self._queue.popitem(last=False)
+            call.outcome = copy(error)
+            call.wake()
 
     async def drain(self) -> None:
         """Wait until no batch is in flight."""

@@ -103,10 +103,16 @@ class Requests:
             consistency: Batcher(partial(self._read, consistency), MAX_READS)
             for consistency in ("linearizable", "lease", "local")
         }
+        self._batchers = (self._writes, self._renewals, self._looks, *self._reads.values())
+
+    def refuse_queued(self, error: ConsensusError) -> None:
+        """Fail the calls that have not been sent."""
+        for batcher in self._batchers:
+            batcher.refuse_queued(error)
 
     async def drain(self) -> None:
         """Wait until no request is in flight."""
-        for batcher in (self._writes, self._renewals, self._looks, *self._reads.values()):
+        for batcher in self._batchers:
             await batcher.drain()
 
     # -- changes

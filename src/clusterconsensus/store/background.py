@@ -1,0 +1,24 @@
+"""Marks the requests whose errors the program never sees, such as lease renewals.
+
+A client reports a restore only once, so it must not count such a request as the report.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+is_background = ContextVar("clusterconsensus.is_background", default=False)
+
+
+@contextmanager
+def background(value: bool = True) -> Iterator[None]:
+    """Set ``is_background`` for a block and for the tasks that it creates."""
+    previous = is_background.get()
+    is_background.set(value)
+    try:
+        yield
+    except GeneratorExit:  # the garbage collector runs this in an unrelated context
+        previous = is_background.get()
+        raise
+    finally:
+        is_background.set(previous)
