@@ -1,0 +1,53 @@
+"""The permissions that each kind of store request needs."""
+
+import pytest
+
+from clusterconsensus.errors import DeniedError
+from clusterconsensus.store import operations as op
+from clusterconsensus.store.atomic import operations as atomic
+from clusterconsensus.store.permissions import required_permissions
+
+PUT, RANGE = op.Put(b"k", b""), op.Range(b"k")
+
+
+def put_if(target, **options):
+    return op.Transaction((op.Compare(b"k", target, op.CompareResult.EQUAL, **options),), (PUT,))
+
+
+NEEDS = {
+    "READ": [RANGE, op.Follow(b"k"), op.Transaction((), (RANGE,))],
+    "ADMIN": [op.SetQuota(1)],
+    "SUBMIT": [
+        PUT,
+        op.Delete(b"k"),
+        op.Compact(1),
+        op.RenewLease(1),
+        op.RevokeLease(1),
+        op.Transaction((), (), (op.Transaction((), (), (op.Delete(b"k"),)),)),
+        put_if(op.CompareTarget.MOD),
+        atomic.QueuePut(b"q", b""),
+        atomic.Release(b"k", 1),
+    ],
+    "READ SUBMIT": [
+        op.Put(b"k", b"", want_previous=True),
+        op.Delete(b"k", want_previous=True),
+        op.Transaction((), (PUT,), (op.Transaction((), (), (RANGE,)),)),
+        put_if(op.CompareTarget.VALUE),
+        put_if(op.CompareTarget.MOD, range_end=b"l"),
+        atomic.Add(b"k", "0"),
+        atomic.Claim(b"q", 1, 1),
+        atomic.Enqueue(b"l/", b"a", b"", 1),
+    ],
+}
+
+
+@pytest.mark.parametrize("names", NEEDS)
+def test_a_request_needs_exactly_its_permissions(names):
+    for request in NEEDS[names]:
+        assert {each.name for each in required_permissions(request)} == {*names.split()}, request
+
+
+@pytest.mark.parametrize("change", [op.Announce("a", ()), op.CheckpointLeases(())])
+def test_no_client_may_send_the_changes_of_members(change):
+    with pytest.raises(DeniedError):
+        required_permissions(change)
