@@ -24,6 +24,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from clusterconsensus.consensus.lineage import descendant_id
 from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.consensus.log import encode_configuration
 from clusterconsensus.consensus.tokens import encode_floor
@@ -159,7 +160,7 @@ def restore(
         source: The backup, or a snapshot file.
         directory: Must be empty or absent. Missing parents are created.
         cluster: The new cluster's name; may be the old one.
-        cluster_id: A fresh id.
+        cluster_id: A fresh id. Its end is replaced by that of the old id; see ``lineage``.
         disk_id: A fresh id.
         segment_bytes: The size of the journal's segments.
         jump: How far fencing tokens move forward; None keeps them.
@@ -323,6 +324,8 @@ def rebuild(
     if not history.configuration.seats:
         raise SnapshotError(f"{history.source}: holds nothing that could be restored")
     directory = directory.rstrip("/") or "/"
+    cluster_id = descendant_id(history.head.cluster_id, new.cluster_id)
+    new = msgspec.structs.replace(new, cluster_id=cluster_id)
     floor = 0 if new.jump is None else new.jump.floor(history)
     lock = _lock_empty(files, directory)
     try:
