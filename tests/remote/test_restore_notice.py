@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from clusterconsensus import Client, WrongClusterError
+from clusterconsensus import WrongClusterError
+from clusterconsensus.client import Client
 from clusterconsensus.consensus.lineage import descendant_id
 from clusterconsensus.participant.client_access import ClientAccess
 from clusterconsensus.store import Range
@@ -31,6 +32,7 @@ async def expect_one_error(client, store):
     with pytest.raises(WrongClusterError, match="later calls use the restored"):
         await client.put("k", "refused")
     assert await store.get("k") is None
+    assert await client._feature_level() == await store._feature_level()
     await client.put("k", "accepted")
 
 

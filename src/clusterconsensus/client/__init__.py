@@ -38,7 +38,8 @@ class Client:
 
     Arguments:
         addresses: The HTTP addresses of one or more members: ``"host:port"``,
-            ``"http://host:port"``, ``"https://host:port"`` or ``"unix:/path"``.
+            ``"http://host:port"``, ``"https://host:port"`` or ``"unix:/path"``. One string may
+            list several network addresses, separated by commas.
         cluster: The cluster's name.
         tls: This program's certificate and the CA that it trusts; None for plain HTTP.
         timeout: The default timeout of a call, in seconds.

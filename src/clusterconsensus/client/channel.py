@@ -7,14 +7,14 @@ import math
 import os
 from collections.abc import Callable, Sequence
 
-from clusterconsensus.client.restore_notice import RestoreNotice
 from clusterconsensus.affinity import LoopAffinity
 from clusterconsensus.calls import Call
 from clusterconsensus.client.connector import Connector
 from clusterconsensus.client.failover import Answer, Failover
+from clusterconsensus.client.restore_notice import RestoreNotice
 from clusterconsensus.client.session import ClientSession
 from clusterconsensus.errors import OverloadedError, SettingsError, WrongClusterError
-from clusterconsensus.transport.http.paths import JSON_TYPE
+from clusterconsensus.transport.http.paths import JSON_TYPE, UNIX_PREFIX
 from clusterconsensus.transport.tls import Tls
 
 TIMEOUT_SECONDS = 10.0
@@ -55,6 +55,8 @@ class Channel:
         on_restored: Callable[[WrongClusterError], None] = lambda error: None,
         is_background: Callable[[], bool] = lambda: False,
     ) -> None:
+        if isinstance(addresses, str) and not addresses.startswith(UNIX_PREFIX):
+            addresses = [each.strip() for each in addresses.split(",")]
         self._addresses = [addresses] if isinstance(addresses, str) else [*dict.fromkeys(addresses)]
         if not self._addresses:
             raise SettingsError("a client needs the address of at least one member")

@@ -16,11 +16,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from clusterconsensus.consensus.lineage import are_related
-from clusterconsensus.client.restore_notice import RESTORED
 from clusterconsensus import calls
 from clusterconsensus.calls import Call, Permission
 from clusterconsensus.client.connector import ConnectError, Connector, Response, ResponseLostError
+from clusterconsensus.client.restore_notice import RESTORED
+from clusterconsensus.consensus.lineage import are_related
 from clusterconsensus.errors import (
     ConsensusError,
     DivergedError,
@@ -178,7 +178,7 @@ class Failover:
         self.moves += 1
         logger.warning("%s: %s", self._cluster, RESTORED)
         self.cluster_id, self.era = other.cluster_id, other.era
-        self.info = self._info_header = None
+        self.info, self._info_header = other, None
         self.on_restored(WrongClusterError(RESTORED))
 
     async def _try_members(

@@ -24,8 +24,8 @@ from collections.abc import Iterator
 
 import msgspec
 
-from clusterconsensus.consensus.lineage import descendant_id
 from clusterconsensus.consensus.effects import Persist
+from clusterconsensus.consensus.lineage import descendant_id
 from clusterconsensus.consensus.log import encode_configuration
 from clusterconsensus.consensus.tokens import encode_floor
 from clusterconsensus.consensus.types import (

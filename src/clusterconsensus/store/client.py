@@ -9,7 +9,6 @@ from weakref import WeakSet
 
 import msgspec
 
-from clusterconsensus.store.background import is_background
 from clusterconsensus import calls
 from clusterconsensus.client.channel import TIMEOUT_SECONDS, Channel, http_connector, inherited
 from clusterconsensus.client.connector import Connector
@@ -22,6 +21,7 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.runtime.environment import boot_seconds
 from clusterconsensus.store.api import BaseStore, Consistency, WatchStream
+from clusterconsensus.store.background import is_background
 from clusterconsensus.store.codec import follow_result
 from clusterconsensus.store.operations import (
     Change,
@@ -56,7 +56,8 @@ class StoreClient(BaseStore):
 
     Arguments:
         addresses: The HTTP addresses of one or more members: ``"host:port"``,
-            ``"http://host:port"``, ``"https://host:port"`` or ``"unix:/path"``.
+            ``"http://host:port"``, ``"https://host:port"`` or ``"unix:/path"``. One string may
+            list several network addresses, separated by commas.
         cluster: The cluster's name.
         tls: This program's certificate and the CA that it trusts; None for plain HTTP.
         timeout: The default timeout of a call, in seconds.
@@ -178,7 +179,7 @@ class StoreClient(BaseStore):
         with self._channel.restore_notice:
             if failover.info is None:
                 try:
-                    await self._channel.session.ensure_open(deadline)  # a change is about to need it
+                    await self._channel.session.ensure_open(deadline)  # a change will need it
                 except DeniedError:
                     await self._requests.read([_REVISION_ONLY], "linearizable", deadline)
                 failover.check_not_moved(moves)

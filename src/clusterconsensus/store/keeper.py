@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.store.atomic.operations import RenewLeases, RenewResult
 from clusterconsensus.store.atomic.validation import MAX_RENEWALS
+from clusterconsensus.store.background import background
 from clusterconsensus.store.errors import LeaseLostError
 
 logger = logging.getLogger("clusterconsensus.store")
@@ -122,7 +123,8 @@ class LeaseState:
         self._stop()
         for call in calls:
             try:
-                call()
+                with background(False):
+                    call()
             except Exception:  # the other holders must still be notified
                 logger.exception("an on_lost callback of lease %x failed", self.id)
 
@@ -230,7 +232,8 @@ class LeaseKeeper:
         sent = self.now()
         try:
             renewal = RenewLeases(tuple(lease.id for lease in leases))
-            missing = set((await self._renew(renewal, leases[0].ttl / 2)).missing)
+            with background():
+                missing = set((await self._renew(renewal, leases[0].ttl / 2)).missing)
         except ConsensusError as error:
             logger.debug("failed to renew %d leases: %s", len(leases), error)
             return

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Coroutine
+from contextvars import copy_context
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -28,6 +29,7 @@ from clusterconsensus.store.atomic.operations import (
     RenewResult,
     Settle,
 )
+from clusterconsensus.store.background import is_background
 from clusterconsensus.store.connection import Connection
 from clusterconsensus.store.errors import LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.keeper import CLOSED, RETRY_AFTER, LeaseState
@@ -123,10 +125,15 @@ class Lease(LeaseState):
     async def _request(self, send: Callable[[], Coroutine[Any, Any, ValueT]]) -> ValueT:
         """Send a request that may grant the lease or attach keys to it."""
         self._sent_at = self._store.now()
-        task = self._store.spawn(send())
+        context = copy_context()
+        task = self._store._spawn_in(context, send())
         self._in_flight = task
         task.add_done_callback(_retrieve_exception)
-        await asyncio.wait([task])
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError:
+            context.run(is_background.set, True)  # the request continues without its caller
+            raise
         if task.cancelled():
             raise ParticipantClosedError(CLOSED)
         return task.result()

@@ -12,11 +12,11 @@ import logging
 from collections.abc import Callable
 from types import TracebackType
 
-from clusterconsensus.store.background import background
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store.arguments import lease_ttl, positive_count, seconds, wait_timeout
 from clusterconsensus.store.atomic.layout import QueueKeys, end_of_directory
 from clusterconsensus.store.atomic.operations import Applied, QueuePut, Settle, Verdict
+from clusterconsensus.store.background import background
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import LeaseLostError, WaitTimeoutError
 from clusterconsensus.store.keys import Text, encoded

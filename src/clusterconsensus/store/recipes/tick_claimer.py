@@ -18,10 +18,10 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from clusterconsensus.store.background import background
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store.atomic.layout import waiter_name
 from clusterconsensus.store.atomic.operations import Enqueue, Position, Release
+from clusterconsensus.store.background import background
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import KeyNotFoundError
 from clusterconsensus.store.lease import Lease
