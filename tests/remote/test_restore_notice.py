@@ -4,13 +4,16 @@ import asyncio
 
 import pytest
 
-from clusterconsensus import WrongClusterError
+from clusterconsensus import WrongClusterError, sync
+from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 from clusterconsensus.consensus.lineage import descendant_id
 from clusterconsensus.participant.client_access import ClientAccess
-from clusterconsensus.store import Range
+from clusterconsensus.store import Range, Store
+from tests.patience import PATIENCE
 from tests.remote.rig import Wires, simulate
 from tests.store.virtual import started, stop
+from tests.transport.helpers import free_port, run, until
 
 
 @pytest.fixture
@@ -56,6 +59,28 @@ def test_background_work_does_not_consume_the_error(replace_cluster, work):
         await stop(task)
 
     simulate(main)
+
+
+def test_a_blocking_consumer_does_not_consume_the_error(replace_cluster, tmp_path, caplog):
+    peer, address = (f"127.0.0.1:{free_port()}" for _ in range(2))
+
+    async def main():
+        store = Store("a", members={"a": peer}, directory=tmp_path)
+        async with store, Admin(store, address=address):
+            await store.get("ready")
+            client = sync.StoreClient(address, timeout=PATIENCE)
+            await asyncio.to_thread(client.get, "k")
+            replace_cluster()
+            consumer = asyncio.create_task(asyncio.to_thread(lambda: client.queue("q").run(print)))
+            try:
+                await until(lambda: "is waiting for the store" in caplog.text)
+                with pytest.raises(WrongClusterError):
+                    await asyncio.to_thread(client.get, "k")
+            finally:
+                await asyncio.to_thread(client.close)
+                await consumer
+
+    run(main())
 
 
 def test_a_cancelled_acquire_does_not_consume_the_error(replace_cluster):

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Generic, TypeVar
 
+from clusterconsensus.store.background import is_background
 from clusterconsensus.store.keys import Text
 from clusterconsensus.store.recipes import barrier, counter, election, group, map, queue
 from clusterconsensus.store.recipes.queue import Entry
@@ -116,11 +117,16 @@ class Queue(BlockingWrapper[queue.Queue]):
     def run(self, job: Callable[[Entry], object]) -> None:
         if inspect.iscoroutinefunction(job) or not callable(job):
             raise TypeError(f"job must be a function that is not async, got {job!r:.80}")
+
+        def take() -> queue.QueueClaim:
+            is_background.set(True)  # for the task of this claim only
+            return self._async.take()
+
         bridge, pause = self._bridge.current(), 0.0
         while not bridge.is_closing:
             entry = None
             try:
-                with self.take() as entry:
+                with QueueClaim(self._begin, take) as entry:
                     pause = 0.0
                     job(entry)
             except Exception as error:
