@@ -10,7 +10,7 @@ import pytest
 
 from clusterconsensus import OutcomeUnknownError
 from clusterconsensus.etcd.backend import Backend
-from clusterconsensus.etcd.concurrency import Locks
+from clusterconsensus.etcd.concurrency import Elections, Locks
 from clusterconsensus.etcd.errors import EtcdError
 from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
@@ -152,5 +152,25 @@ def test_abandoned_call_that_arrives_late_keeps_the_key_of_its_repetition(tmp_pa
             await until(lambda: not store._spawned)
             await store.delete("x/holder")
             assert await store.entry((await second).key)
+
+    contract.run("embedded", tmp_path, test)
+
+
+def test_observer_receives_every_value_of_a_leader(tmp_path):
+    async def test(setup):
+        store, request = setup.store, messages.LeaderRequest(name=b"x")
+        async with contextlib.aclosing(Elections(Backend(store)).observe(request)) as observed:
+            first = asyncio.ensure_future(anext(observed))
+            await until(lambda: len(setup.state.watches))
+            for key, value in ("b1", "a4", "b2", "b3"):
+                await store.put(f"x/{key}", value)
+            await store.delete("x/b")
+            assert (await first).kv.value == b"1"
+            for value in (b"2", b"3", b"4"):
+                assert (await anext(observed)).kv.value == value
+            await store.put("x/a", "compacted")
+            await store.compact(await store.put("x/a", "5"))
+            assert (await anext(observed)).kv.value == b"5"
+        await store.delete("x/a")
 
     contract.run("embedded", tmp_path, test)

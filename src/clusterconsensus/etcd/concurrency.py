@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 
 from clusterconsensus.errors import ConsensusError, OutcomeUnknownError
 from clusterconsensus.etcd import translate
@@ -16,13 +16,14 @@ from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.errors import EMPTY_KEY, Code, EtcdError
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.atomic.operations import Enqueue, Position
-from clusterconsensus.store.errors import KeyNotFoundError
+from clusterconsensus.store.errors import CompactedError, KeyNotFoundError
 from clusterconsensus.store.limits import MAX_INTEGER
 from clusterconsensus.store.operations import (
     Compare,
     CompareResult,
     CompareTarget,
     Delete,
+    KeyValue,
     Put,
     Range,
     RevokeLease,
@@ -32,7 +33,6 @@ from clusterconsensus.store.operations import (
     TransactionResult,
 )
 from clusterconsensus.store.recipes.wait_queue import wait_until_admitted
-from clusterconsensus.store.recipes.waiting import next_change
 
 DEFAULT_TTL = 60
 """A caller without a lease gets one with this TTL, which is never renewed, as in etcd."""
@@ -234,16 +234,34 @@ class Elections:
         self, request: messages.LeaderRequest
     ) -> AsyncIterator[messages.LeaderResponse]:
         """Yield the current leader, and each later leader or value."""
-        oldest, reported = _oldest_key(request.name), None
+        reported = None
         while True:
-            found = await self._backend.ask(oldest)
-            if found.kvs and found.kvs[0] != reported:
-                reported = found.kvs[0]
-                yield messages.LeaderResponse(
-                    header=self._backend.header(found.revision), kv=translate.key_value(reported)
-                )
-            key, end = (found.kvs[0].key, b"") if found.kvs else (oldest.key, oldest.range_end)
-            await next_change(self._backend.store, key, end, found.revision)
+            async with contextlib.aclosing(self._term(request.name)) as term:
+                async for revision, kv in term:
+                    if kv != reported:
+                        reported = kv
+                        yield messages.LeaderResponse(
+                            header=self._backend.header(revision), kv=translate.key_value(kv)
+                        )
+                    await self._backend.pacer.pace()
+
+    async def _term(self, name: bytes) -> AsyncGenerator[tuple[int, KeyValue], None]:
+        """Yield every value of the current or next leader. End early if some were compacted."""
+        oldest = _oldest_key(name)
+        found = await self._backend.ask(oldest)
+        leader = found.kvs[0].key if found.kvs else b""
+        if leader:
+            yield found.revision, found.kvs[0]
+        key, end = (leader, b"") if leader else (oldest.key, oldest.range_end)
+        watch = self._backend.store.watch_range(Range(key, end, revision=found.revision + 1))
+        with contextlib.closing(watch), contextlib.suppress(CompactedError):
+            async for revision, events in watch:
+                leader = leader or min(event.kv.key for event in events)
+                for event in events:
+                    if event.kv.key == leader:
+                        if event.deleted:
+                            return
+                        yield revision, event.kv
 
 
 def _oldest_key(name: bytes) -> Range:
