@@ -6,7 +6,8 @@ import random
 import pytest
 
 from clusterconsensus import ParticipantClosedError, ReadFailedError
-from clusterconsensus.store import CostLimitError, StaleWatchError, StoreState
+from clusterconsensus.store import CostLimitError, StaleWatchError, StoreState, queries
+from clusterconsensus.store.operations import Range, SortOrder, SortTarget
 from clusterconsensus.store.recipes import map_replica
 from tests.store.virtual import at_levels
 
@@ -95,7 +96,7 @@ async def test_a_large_map_is_loaded_in_pages_of_one_revision(cluster, monkeypat
         await values.set(key, 0)
 
     async def limited(ranges, **options):
-        if ranges[0].limit > 1 or ranges[0].min_mod_revision:
+        if ranges[0].limit > 1 or ranges[-1].min_mod_revision:
             raise CostLimitError("too large")
         found = await ask(ranges, **options)
         await values.set("c", 1)
@@ -158,3 +159,55 @@ async def test_mirror_notices_older_values_at_a_later_revision(cluster):
         await store.put("other", "")
     await asyncio.sleep(3)
     assert mirror == {"a": 1}
+
+
+@at_levels(4)
+async def test_mirror_is_not_confirmed_by_a_store_with_an_earlier_revision(cluster):
+    values = cluster.process().map("x", int)
+    await values.set("a", 1)
+    mirror = await values.mirror()
+    cluster.state = StoreState()
+    await asyncio.sleep(10)
+    assert mirror.staleness_seconds >= 10
+
+
+@at_levels(4)
+async def test_verification_and_refresh_examine_only_changed_keys(cluster, monkeypatch):
+    values = lagging(cluster, 1000).map("x", int)
+    for number in range(200):
+        await values.set(str(number), 0)
+    mirror, examined, entries = await values.mirror(), [], queries.RangeView.entries
+
+    def counted(*arguments):
+        for kv in entries(*arguments):
+            examined.append(kv)
+            yield kv
+
+    monkeypatch.setattr(queries.RangeView, "entries", counted)
+    for number, key in enumerate(("7", "7", "new"), 1):
+        await values.set(key, number)
+        assert (await mirror.refresh())[key] == number
+        await asyncio.sleep(3)
+    assert mirror.staleness_seconds < 1.1
+    assert 0 < len(examined) < 30
+
+
+@at_levels(4)
+async def test_recent_writes_from_the_history_equal_those_of_a_scan(cluster):
+    store, chance, indexed = cluster.process(), random.Random(2), 0
+    for step in range(400):
+        key, space = b"%d" % chance.randrange(40), cluster.state.space
+        await (store.put(key, str(step)) if chance.random() < 0.7 else store.delete(key))
+        if step % 50 == 49:
+            await store.compact(space.revision)
+        query = Range(
+            b"1",
+            chance.choice((b"", b"\0", b"0", b"3")),
+            chance.randrange(4),
+            sort_order=chance.choice(list(SortOrder)),
+            sort_target=chance.choice(list(SortTarget)),
+            min_mod_revision=space.revision - chance.randrange(-2, 20),
+        )
+        indexed += space.indexed_range(query) is not None
+        assert cluster.state.read_ranges([query]) == [space.range(query)]
+    assert indexed > 100

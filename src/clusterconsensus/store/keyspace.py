@@ -6,6 +6,8 @@ events, which ``commit`` turns into a revision and ``roll_back`` undoes.
 
 from __future__ import annotations
 
+from itertools import chain, islice
+
 from clusterconsensus.store.atomic.indexes import Indexes
 from clusterconsensus.store.errors import CompactedError, FutureRevisionError
 from clusterconsensus.store.history import History, Revision
@@ -17,6 +19,9 @@ from clusterconsensus.store.sorted_map import SortedMap
 
 BULK_DELETE_KEYS = 1024
 """A deletion of this many keys is undone from a copy of the map, instead of key by key."""
+
+RECENT_EVENTS = 10_000
+"""Up to this many events are read from the history to find the recently written keys of a range."""
 
 
 class Keyspace:
@@ -157,16 +162,31 @@ class Keyspace:
         return select(view, query, self.current, cost)
 
     def indexed_range(self, query: Range) -> RangeResult | None:
-        """Read the oldest keys of a wait queue without visiting the others, if it is indexed.
+        """Read a filtered range without visiting the other keys, or return None.
 
-        Changes must not use this: whether an index exists differs between members.
+        This serves the oldest keys of an indexed wait queue, and recently written keys. Changes
+        must not use it: whether an index exists differs between members.
         """
-        if query.max_create_revision <= 0 or query.revision or self.pending:
+        if query.revision or self.pending:
             return None
-        first, end = query.key, query.range_end
-        oldest = self.indexes.created_until(self.keys, first, end, query.max_create_revision)
-        if oldest is None:
+        if query.max_create_revision > 0:
+            first, end = query.key, query.range_end
+            found = self.indexes.created_until(self.keys, first, end, query.max_create_revision)
+        elif query.min_mod_revision > max(0, self.compacted):
+            found = self._written_since(*end_of(query), query.min_mod_revision)
+        else:
             return None
-        view = RangeView(SortedMap(sorted((kv.key, kv) for kv in oldest)), first, end)
-        view.count = self.keys.count(first, end)
+        if found is None:
+            return None
+        view = RangeView(SortedMap(sorted((kv.key, kv) for kv in found)), *end_of(query))
+        view.count = self.keys.count(*end_of(query))
         return select(view, query, self.revision, Cost())
+
+    def _written_since(self, first: bytes, end: bytes | None, since: int) -> list[KeyValue] | None:
+        """Return the entries written from a revision on, or None if a scan is cheaper."""
+        limit = min(RECENT_EVENTS, self.keys.count(first, end))
+        events = list(islice(chain.from_iterable(self.history.select(first, end, since)), limit))
+        if len(events) == limit:
+            return None
+        latest = {event.kv.key: event for event in events}
+        return [event.kv for event in latest.values() if not event.deleted]

@@ -1,7 +1,7 @@
 """Keeps a copy of a map current: loads it, applies a watch, and verifies the result.
 
-A silent watch proves nothing, so the replica regularly confirms with a linearizable read that no
-key is newer than its copy and that none is missing (T10).
+A silent watch proves nothing, so the replica regularly reads the keys that are newer than its copy,
+and the number of all keys, linearizably (T10). A member finds both without scanning the map.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import logging
 import math
 from collections.abc import Callable, Iterable
 from enum import Enum
-from operator import itemgetter
 from typing import Generic, TypeVar
 
 from clusterconsensus.errors import ConsensusError
@@ -32,8 +31,12 @@ logger = logging.getLogger("clusterconsensus.store")
 ValueT = TypeVar("ValueT")
 
 VERIFY_SECONDS = 1.0
-VERIFIED_KEYS_PER_SECOND = 10_000
-"""A verification examines every key, so a larger map is verified less often."""
+
+NEWER_KEYS = 100
+"""The most changed keys that a verification fetches."""
+
+RELOADED_KEYS_PER_SECOND = 10_000
+"""The larger a map, the longer its watch may lag before the map is loaded again."""
 
 PAGE_KEYS = 10_000
 
@@ -63,19 +66,16 @@ class MapReplica(Generic[ValueT]):
         self._decode = decode
         self._interval = interval
         self._revisions: dict[bytes, int] = {}
+        self._last_write = (0, prefix)
+        """The revision and the key of the newest write that the copy has seen."""
         self._awaited = (0, -math.inf)
         """A revision, and the time that is confirmed when the copy reaches it."""
         self._is_failing = False
 
     async def refresh(self, deadline: Deadline) -> None:
         """Bring the copy up to date without relying on the watch."""
-        while not (self.revision and await self._verify(deadline)):
-            try:
-                await self._load(deadline)
-                return
-            except CompactedError:  # between two pages
-                if deadline.has_passed:
-                    raise
+        if not (self.revision and await self._verify(deadline)):
+            await self._load(deadline)
 
     async def follow(self, is_wanted: Callable[[], bool]) -> None:
         """Keep a loaded copy current, through every kind of error, while it is wanted."""
@@ -102,37 +102,45 @@ class MapReplica(Generic[ValueT]):
             await watch.aclose()
 
     async def _verify_regularly(self, is_wanted: Callable[[], bool]) -> None:
-        """Return if the watch is stuck, or falls behind by more than an interval."""
+        """Return if the watch is stuck or too far behind."""
+        interval = min(self._interval, VERIFY_SECONDS)
+        awaited, waited = 0, 0.0
         while is_wanted():
-            usual = max(VERIFY_SECONDS, len(self._revisions) / VERIFIED_KEYS_PER_SECOND)
-            await asyncio.sleep(min(self._interval, usual))
-            awaited, _ = self._awaited
-            if not await self._verify(Deadline(None)) and self.revision < awaited:
+            await asyncio.sleep(interval)
+            waited += interval
+            if await self._verify(Deadline(None)) or self.revision >= awaited:
+                awaited, waited = self._awaited[0], 0.0
+            elif waited >= min(self._interval, len(self._revisions) / RELOADED_KEYS_PER_SECOND):
                 return
 
     async def _verify(self, deadline: Deadline) -> bool:
-        """Return whether the copy is confirmed to be current."""
-        sent, count = self._store.now(), len(self._revisions)
-        newer = Range(
-            self._prefix, self._end, 1, keys_only=True, min_mod_revision=self.revision + 1
-        )
-        # A restore from a backup can bring older values back, which the latest write reveals.
-        key, written = max(self._revisions.items(), key=itemgetter(1), default=(self._prefix, 0))
+        """Fetch recent writes, and return whether the copy is then confirmed to be current."""
+        sent, known = self._store.now(), self._revisions
+        newer = Range(self._prefix, self._end, NEWER_KEYS, min_mod_revision=self.revision + 1)
+        # A restore from a backup brings older values back. The store then no longer has the copy's
+        # revision, or lacks the last write in it.
+        _, key = self._last_write
+        witness, expected = Range(key, revision=self.revision, keys_only=True), known.get(key, 0)
         try:
-            found, latest = await self._store.ask_all(
-                [newer, Range(key, keys_only=True)], timeout=deadline.request_timeout
+            past, found = await self._store.ask_all(
+                [witness, newer], timeout=deadline.request_timeout
             )
-        except CostLimitError:  # too many keys for one request
+            is_same_history = expected == (past.kvs[0].mod_revision if past.kvs else 0)
+        except (CompactedError, CostLimitError):
+            is_same_history = False
+        if not is_same_history:
             await self._load(deadline)
             return True
         self._awaited = found.revision, sent
-        has_latest = written == (latest.kvs[0].mod_revision if latest.kvs else 0)
-        is_unchanged = has_latest and not found.kvs and found.count == count
-        # Meanwhile the watch may have added a key that is deleted again in ``found``.
-        if self.revision >= found.revision or (is_unchanged and count == len(self._revisions)):
-            self._apply(found.revision, ())
-            return True
-        return False
+        # Each stored key is known or newer, so equal counts mean that no known key was deleted.
+        count = len(known) + sum(kv.key not in known for kv in found.kvs)
+        if self.revision < found.revision and (found.more or found.count != count):
+            return False
+        self._apply(found.revision, self._changes(found.kvs))
+        return True
+
+    def _changes(self, entries: Iterable[KeyValue]) -> list[Event]:
+        return [Event(kv) for kv in entries if self._revisions.get(kv.key) != kv.mod_revision]
 
     async def _load(self, deadline: Deadline) -> None:
         sent, start, revision, limit = self._store.now(), self._prefix, 0, PAGE_KEYS
@@ -147,6 +155,11 @@ class MapReplica(Generic[ValueT]):
                     raise
                 limit //= 10
                 continue
+            except CompactedError:  # between two pages
+                if deadline.has_passed:
+                    raise
+                start, revision, loaded = self._prefix, 0, {}
+                continue
             revision = revision or page.revision
             loaded.update((kv.key, kv) for kv in page.kvs)
             if not page.more:
@@ -154,7 +167,7 @@ class MapReplica(Generic[ValueT]):
             start = page.kvs[-1].key + b"\0"
         known = self._revisions
         events = [Event(KeyValue(key), deleted=True) for key in known if key not in loaded]
-        events += [Event(kv) for kv in loaded.values() if known.get(kv.key) != kv.mod_revision]
+        events += self._changes(loaded.values())
         self._awaited = revision, sent
         self._apply(revision, events)
 
@@ -176,6 +189,7 @@ class MapReplica(Generic[ValueT]):
         kv = event.kv
         key = kv.key[len(self._prefix) :].decode(errors="surrogateescape")
         self.invalid.discard(key)
+        self._last_write = max(self._last_write, (kv.mod_revision, kv.key))
         if event.deleted:
             self._revisions.pop(kv.key, None)
             changes[key] = Absent.ABSENT
