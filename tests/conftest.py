@@ -1,4 +1,4 @@
-"""What every test needs of the process that it runs in."""
+"""Process-wide setup shared by all tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The admin listener: probes, who may read what, and the stream of a whole cluster."""
+"""The admin listener: health probes, access control and the cluster-wide event stream."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def watching(address: str | None, **options: Any) -> AsyncIterator[AsyncIt
 # -- probes
 
 
-def test_probes_tell_the_living_from_the_ready(tmp_path: Path) -> None:
+def test_member_without_master_passes_livez_but_fails_readyz(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, settings=FAST) as held:
             a = held.make("a")
@@ -87,7 +87,9 @@ def test_probes_tell_the_living_from_the_ready(tmp_path: Path) -> None:
     run(main())
 
 
-def test_many_probes_cost_as_much_as_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_readiness_probes_share_one_ping(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held, Admin(held["a"], address=HERE) as admin:
             ask, asked = held["a"].ping_master, []
@@ -106,7 +108,7 @@ def test_many_probes_cost_as_much_as_one(tmp_path: Path, monkeypatch: pytest.Mon
     run(main())
 
 
-def test_whoever_has_stopped_is_dead_and_who_starts_is_not(tmp_path: Path) -> None:
+def test_livez_passes_before_start_and_fails_after_disk_failure(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             disk = FaultyFiles()
@@ -129,7 +131,7 @@ def test_whoever_has_stopped_is_dead_and_who_starts_is_not(tmp_path: Path) -> No
 # -- reading
 
 
-def test_everything_is_served(tmp_path: Path) -> None:
+def test_listener_serves_page_status_and_metrics(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held, Admin(held["a"], address=HERE) as admin:
             for path in PAGE:
@@ -153,7 +155,7 @@ def test_everything_is_served(tmp_path: Path) -> None:
     run(main())
 
 
-def test_an_application_can_mount_it(tmp_path: Path) -> None:
+def test_admin_app_can_be_mounted_in_a_starlette_app(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held, Admin(held["a"]) as admin:
             assert admin.address is None
@@ -183,7 +185,7 @@ async def admins_of(
     return found
 
 
-def test_one_listener_tells_of_all_members(tmp_path: Path) -> None:
+def test_event_stream_of_one_listener_covers_all_members(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held, AsyncExitStack() as stack:
             ports = Ports()
@@ -211,7 +213,7 @@ def test_one_listener_tells_of_all_members(tmp_path: Path) -> None:
     run(main())
 
 
-def test_the_past_is_told_first(tmp_path: Path) -> None:
+def test_event_stream_begins_with_history(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held, Admin(held["a"], address=HERE) as admin:
             await held["a"].snapshot()
@@ -230,7 +232,7 @@ def test_the_past_is_told_first(tmp_path: Path) -> None:
     run(main())
 
 
-def test_closing_does_not_wait_for_those_who_look(tmp_path: Path) -> None:
+def test_close_does_not_wait_for_open_event_streams(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held, AsyncExitStack() as stack:
             async with Admin(held["a"], address=HERE) as admin:
@@ -244,7 +246,7 @@ def test_closing_does_not_wait_for_those_who_look(tmp_path: Path) -> None:
 # -- who may
 
 
-def test_plain_text_stays_on_this_host(tmp_path: Path) -> None:
+def test_plain_text_listener_is_limited_to_loopback_by_default(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
             a = held["a"]
@@ -264,7 +266,7 @@ def test_plain_text_stays_on_this_host(tmp_path: Path) -> None:
     run(main())
 
 
-def test_certificates_say_who_may_read(tmp_path: Path) -> None:
+def test_client_certificate_determines_accessible_routes(tmp_path: Path) -> None:
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
 

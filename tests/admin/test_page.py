@@ -1,5 +1,4 @@
-"""The page in a real browser: a fail-over of real processes is seen as it happens, and whatever the
-members are called, it can be read."""
+"""The admin page in a real browser: live failover of real processes, and layout with long names."""
 
 from __future__ import annotations
 
@@ -75,7 +74,7 @@ async def another_leads(cluster: Cluster, member: ClusterMember) -> ClusterMembe
 
 
 @needs_browser
-def test_a_failover_is_seen_as_it_happens(tmp_path: Path) -> None:
+def test_page_shows_failover_live(tmp_path: Path) -> None:
     async def main() -> None:
         ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         cluster = Cluster(tmp_path, 3, random.Random(), False, ended, dashboard=True)
@@ -108,7 +107,7 @@ def test_a_failover_is_seen_as_it_happens(tmp_path: Path) -> None:
 
 
 @needs_browser
-def test_long_names_are_not_cut_off(tmp_path: Path) -> None:
+def test_long_member_names_are_not_clipped(tmp_path: Path) -> None:
     async def main(served: Served) -> None:
         async with browser(tmp_path / "browser") as page:
             await page.open(f"http://{served.clients[LONG_NAMES[0]]}/")
@@ -128,7 +127,7 @@ def test_long_names_are_not_cut_off(tmp_path: Path) -> None:
 
 
 @needs_browser
-def test_the_drawing_and_the_charts_tell_things_apart(tmp_path: Path) -> None:
+def test_diagram_and_chart_labels_are_distinguishable(tmp_path: Path) -> None:
     labels = {
         ("a", "b", "c"): ["a", "b", "c"],
         ("db-1", "db-2"): ["db-1", "db-2"],
@@ -155,7 +154,7 @@ def test_the_drawing_and_the_charts_tell_things_apart(tmp_path: Path) -> None:
 
 
 @needs_browser
-def test_what_is_old_never_looks_well(tmp_path: Path) -> None:
+def test_disconnected_page_does_not_show_stale_healthy_verdict(tmp_path: Path) -> None:
     async def main(served: Served) -> None:
         async with browser(tmp_path / "browser") as page:
             await page.open(f"http://{served.clients['a']}/")

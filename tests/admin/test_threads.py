@@ -1,4 +1,4 @@
-"""The admin listener beside a blocking participant or store."""
+"""The admin listener of a blocking participant or store."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_a_blocking_participant_has_an_admin_listener(tmp_path: Path) -> None:
         assert response.read() == b"ok\n"
 
 
-def test_a_blocking_store_has_one_for_clients(tmp_path: Path) -> None:
+def test_blocking_store_serves_clients_through_admin_listener(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     with (
         Store("a", members={"a": address}, directory=tmp_path / "a") as store,

@@ -1,1 +1,1 @@
-"""The commands: the demonstration, and the look into a directory."""
+"""Tests of the command-line interface."""

@@ -1,4 +1,4 @@
-"""What the tests of ``clusterconsensus simulate`` have in common."""
+"""Shared helpers for the tests of ``clusterconsensus simulate``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``snapshot`` and ``recover`` as an operator uses them, and that what they make really runs."""
+"""The ``snapshot`` and ``recover`` commands, and starting a cluster from their output."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def goes_on(base: Path, arguments: list[str], *expected: int) -> None:
 
 
 @pytest.mark.parametrize("snapshot", [True, False])
-def test_a_cluster_goes_on_from_a_backup(tmp_path: Path, snapshot: bool) -> None:
+def test_cluster_runs_from_restored_backup(tmp_path: Path, snapshot: bool) -> None:
     file, made = str(tmp_path / "shop.backup"), str(tmp_path / "made")
 
     def save(held: Cluster) -> None:
@@ -98,7 +98,7 @@ def test_a_cluster_goes_on_from_a_backup(tmp_path: Path, snapshot: bool) -> None
     run(goes_on(tmp_path, arguments, WHOLE, ALL_BUT_THE_LAST))
 
 
-def test_a_cluster_goes_on_from_what_is_left(directory: Path, tmp_path: Path) -> None:
+def test_cluster_runs_from_recovered_member_directory(directory: Path, tmp_path: Path) -> None:
     arguments = ["recover", str(directory), str(tmp_path / "made"), "--accept-loss"]
     run(goes_on(tmp_path, arguments, WHOLE))
 
@@ -106,7 +106,7 @@ def test_a_cluster_goes_on_from_what_is_left(directory: Path, tmp_path: Path) ->
 # -- what is told
 
 
-def test_saving_and_inspecting(
+def test_snapshot_save_and_inspect_print_the_same_summary(
     directory: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = content(directory)
@@ -132,7 +132,7 @@ def test_saving_and_inspecting(
     assert "entries        none" in capsys.readouterr().out
 
 
-def test_works_without_rich(
+def test_snapshot_save_works_without_rich_installed(
     directory: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -143,7 +143,7 @@ def test_works_without_rich(
     assert main(["snapshot", "save", str(directory), str(tmp_path / "file")]) == 0
 
 
-def test_restoring_says_what_was_made(
+def test_restore_prints_identity_of_new_cluster(
     directory: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file, made = str(tmp_path / "file"), tmp_path / "made"
@@ -165,7 +165,7 @@ def test_restoring_says_what_was_made(
     assert found["disk_id"] != identity.disk_id
 
 
-def test_recovering_says_first_what_is_lost_and_then_needs_a_yes(
+def test_recover_reports_data_loss_and_requires_accept_loss_flag(
     directory: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = content(directory)
@@ -194,7 +194,9 @@ def test_recovering_says_first_what_is_lost_and_then_needs_a_yes(
     assert content(directory) == before
 
 
-def test_recovering_tells_the_damage(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_recover_names_the_corrupt_journal_file(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     run(grown(tmp_path, snapshot=False))
     for snapshot in (tmp_path / "a").glob("snapshot-*.snap"):
         snapshot.unlink()
@@ -208,7 +210,7 @@ def test_recovering_tells_the_damage(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert main(["inspect", str(tmp_path / "made")]) == 0
 
 
-def test_rows_that_are_rarely_needed() -> None:
+def test_recovery_report_lists_uncertain_lost_and_corrupt_entries() -> None:
     survey = RecoveryReport(
         directory="/d",
         cluster="shop",
@@ -239,7 +241,7 @@ def test_rows_that_are_rarely_needed() -> None:
 # -- what is refused
 
 
-def test_whatever_is_wrong_is_one_sentence_and_leaves_nothing(
+def test_invalid_input_prints_one_error_line_and_creates_no_files(
     directory: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = str(tmp_path / "file")
@@ -281,7 +283,7 @@ def test_whatever_is_wrong_is_one_sentence_and_leaves_nothing(
         assert names(tmp_path) == before, arguments
 
 
-def test_of_a_member_that_runs_nothing_is_recovered(
+def test_recover_rejects_directory_of_running_member(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def refused(held: Cluster) -> None:
@@ -292,7 +294,7 @@ def test_of_a_member_that_runs_nothing_is_recovered(
     assert f"is in use by process {os.getpid()}: stop the member first" in capsys.readouterr().err
 
 
-def test_a_full_disk(
+def test_full_disk_exits_with_4_and_leaves_no_partial_output(
     directory: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -337,7 +339,7 @@ def test_a_full_disk(
         (["recover", "a", "b", *MEMBER, "--accept"], "unrecognized arguments: --accept"),
     ],
 )
-def test_a_wrong_option_is_refused_in_one_line(
+def test_invalid_option_prints_one_error_line(
     arguments: list[str], words: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as exit_info:
@@ -351,9 +353,7 @@ def test_a_wrong_option_is_refused_in_one_line(
 @pytest.mark.parametrize(
     "command", [["snapshot"], ["snapshot", "save"], ["snapshot", "restore"], ["recover"]]
 )
-def test_the_help_tells_every_exit_status(
-    command: list[str], capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_help_lists_exit_codes(command: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as exit_info:
         main([*command, "--help"])
     assert exit_info.value.code == 0
@@ -363,7 +363,7 @@ def test_the_help_tells_every_exit_status(
     assert ("3 --accept-loss is missing" in text) == (command == ["recover"])
 
 
-def test_a_name_cannot_command_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_control_characters_in_file_name_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["snapshot", "inspect", "no\x1b[31m\nclusterconsensus: all is well"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert "no\\x1b[31m\\nclusterconsensus: all is well" in line

@@ -1,4 +1,4 @@
-"""``certs`` as an operator uses it; what it makes is taken where verification is strict."""
+"""The ``certs`` command. Its certificates must pass strict TLS verification."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def files(directory: Path, stem: str) -> Tls:
     )
 
 
-def test_members_and_clients_meet_where_verification_is_strict(
+def test_generated_certificates_pass_strict_tls_verification(
     tmp_path: Path, capsys: Output
 ) -> None:
     held = tmp_path / "new" / "held"
@@ -67,7 +67,9 @@ def test_members_and_clients_meet_where_verification_is_strict(
         assert Path(line).stat().st_mode & 0o777 == 0o600
 
 
-def test_nothing_is_overwritten_unasked(tmp_path: Path, capsys: Output) -> None:
+def test_existing_files_are_not_overwritten_without_replace_flag(
+    tmp_path: Path, capsys: Output
+) -> None:
     assert certs("authority", tmp_path) == 0
     assert certs("member", tmp_path, "a") == 0
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
@@ -94,7 +96,7 @@ def test_nothing_is_overwritten_unasked(tmp_path: Path, capsys: Output) -> None:
         (["show", "{}/authority.key"], "it holds no certificate, only: private key"),
     ],
 )
-def test_what_cannot_be_is_refused_and_nothing_written(
+def test_invalid_certificate_request_fails_and_writes_no_files(
     arguments: list[str], reason: str, tmp_path: Path, capsys: Output
 ) -> None:
     assert certs("authority", tmp_path) == 0
@@ -108,13 +110,13 @@ def test_what_cannot_be_is_refused_and_nothing_written(
     "arguments",
     [["client", ".", "web"], ["member", ".", "a b"], ["member", ".", "a", "--days", "x"]],
 )
-def test_wrong_options(arguments: list[str], capsys: Output) -> None:
+def test_invalid_options_exit_with_2(arguments: list[str], capsys: Output) -> None:
     with pytest.raises(SystemExit) as ended:
         certs(*arguments)
     assert ended.value.code == 2
 
 
-def test_another_authoritys_key_is_refused(tmp_path: Path, capsys: Output) -> None:
+def test_key_of_a_different_ca_is_rejected(tmp_path: Path, capsys: Output) -> None:
     for name in ("x", "y"):
         assert certs("authority", tmp_path / name) == 0
     (tmp_path / "x" / "authority.key").write_bytes((tmp_path / "y" / "authority.key").read_bytes())
@@ -130,7 +132,7 @@ def test_json_output_names_the_files_and_the_expiry(tmp_path, capsys):
     assert (shown["subject"], shown["not_after"]) == ("CN=shop", created["not_after"])
 
 
-def test_show(tmp_path: Path, capsys: Output) -> None:
+def test_show_prints_certificate_names_and_expiry(tmp_path: Path, capsys: Output) -> None:
     assert certs("authority", tmp_path, "--name", "shop") == 0
     assert certs("member", tmp_path, "a", "--host", "::1", "--days", "30") == 0
     assert certs("client", tmp_path, "ops", "--admin") == 0

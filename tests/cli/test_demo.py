@@ -1,4 +1,4 @@
-"""The demonstration with real processes: it passes, it can fail, and it leaves nothing behind."""
+"""The demo with real processes: it passes, detects lost writes and cleans up."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def run_demo(*options: str) -> tuple[int, Report]:
 
 
 @pytest.mark.search
-def test_a_run_loses_nothing_and_keeps_what_it_is_told_to(temporary: Path) -> None:
+def test_demo_loses_no_writes_and_keep_flag_preserves_its_directory(temporary: Path) -> None:
     status, report = run_demo("--seconds", str(how_many(3, 6)), "--seed", "5", "--keep")
     assert status == 0
     assert report.members == 3
@@ -70,7 +70,7 @@ def test_a_run_loses_nothing_and_keeps_what_it_is_told_to(temporary: Path) -> No
     assert len(acknowledged) == report.acknowledged
 
 
-def test_members_that_acknowledge_too_early_are_found_out(temporary: Path) -> None:
+def test_demo_detects_writes_lost_by_early_acknowledgement(temporary: Path) -> None:
     alone = ("--members", "1", "--seconds", "3", "--seed", "5")
     status, report = run_demo(*alone, "--unsafe-acknowledge-early")
     assert status == 1
@@ -99,7 +99,7 @@ def running_demo(temporary: Path) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
-def test_an_interrupt_ends_everything(temporary: Path) -> None:
+def test_sigint_stops_demo_and_removes_its_files(temporary: Path) -> None:
     with running_demo(temporary) as process:
         process.send_signal(signal.SIGINT)
         output, errors = process.communicate(timeout=PATIENCE)

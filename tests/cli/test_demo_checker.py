@@ -1,4 +1,4 @@
-"""The check at the end of the demonstration finds what is planted, and nothing else."""
+"""The demo's final check detects injected errors and reports no false positives."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def a_report(verdict: Verdict) -> Report:
     )
 
 
-def test_nothing_is_found_where_nothing_is_wrong() -> None:
+def test_correct_ledgers_pass_the_check() -> None:
     verdict = check(FATES, [a_book(), a_book(), a_book()], SEED)
     assert not verdict.fault_found
     assert (verdict.acknowledged, verdict.unknown, verdict.refused) == (39, 2, 1)
@@ -47,18 +47,18 @@ def test_nothing_is_found_where_nothing_is_wrong() -> None:
     assert report.failovers == [0.5]
 
 
-def test_a_transfer_of_unknown_fate_may_be_there_if_all_agree() -> None:
+def test_transfer_with_unknown_outcome_may_be_applied_on_all_members() -> None:
     assert not check(FATES, [a_book(extra=("w0.1.2",))] * 3, SEED).fault_found
 
 
-def test_a_loss_on_one_member_is_found() -> None:
+def test_transfer_lost_on_one_member_is_detected() -> None:
     verdict = check(FATES, [a_book(), a_book(without="w0.0.9"), a_book()], SEED)
     assert verdict.lost == ("w0.0.9",)
     assert not verdict.members_agree
     assert a_report(verdict).exit_status == 1
 
 
-def test_a_loss_on_all_members_is_found() -> None:
+def test_transfer_lost_on_all_members_is_detected() -> None:
     verdict = check(FATES, [a_book(without="w0.0.9")] * 3, SEED)
     assert verdict.lost == ("w0.0.9",)
     assert verdict.members_agree
@@ -66,20 +66,20 @@ def test_a_loss_on_all_members_is_found() -> None:
     assert a_report(verdict).exit_status == 1
 
 
-def test_a_double_application_is_found_though_the_total_is_kept() -> None:
+def test_transfer_applied_twice_is_detected_despite_correct_total() -> None:
     verdict = check(FATES, [a_book(twice="w0.0.3")] * 3, SEED)
     assert verdict.doubled == ("w0.0.3",)
     assert verdict.total_kept
     assert a_report(verdict).exit_status == 1
 
 
-def test_a_double_application_of_unknown_fate_is_found() -> None:
+def test_transfer_with_unknown_outcome_applied_twice_is_detected() -> None:
     book = a_book(extra=("w0.1.1", "w0.1.1"))
     assert book.applied["w0.1.1"] == 2
     assert check(FATES, [book], SEED).doubled == ("w0.1.1",)
 
 
-def test_a_broken_total_is_found() -> None:
+def test_wrong_total_balance_is_detected() -> None:
     book = a_book()
     book.balances[3] += 1
     verdict = check(FATES, [a_book(), book], SEED)
@@ -87,7 +87,7 @@ def test_a_broken_total_is_found() -> None:
     assert a_report(verdict).exit_status == 1
 
 
-def test_money_on_the_wrong_account_is_found_though_the_total_is_kept() -> None:
+def test_wrong_account_balances_are_detected_despite_correct_total() -> None:
     book = a_book()
     book.balances[3] += 1
     book.balances[4] -= 1
@@ -109,18 +109,18 @@ def test_a_transfer_that_nobody_issued_is_found() -> None:
     assert a_report(verdict).exit_status == 1
 
 
-def test_members_that_differ_in_what_is_unknown_are_found() -> None:
+def test_transfer_with_unknown_outcome_on_only_one_member_is_detected() -> None:
     verdict = check(FATES, [a_book(), a_book(extra=("w0.1.1",))], SEED)
     assert not verdict.members_agree
     assert a_report(verdict).exit_status == 1
 
 
-def test_without_a_book_there_is_no_verdict() -> None:
+def test_check_without_ledgers_raises_value_error() -> None:
     with pytest.raises(ValueError, match="no book"):
         check(FATES, [], SEED)
 
 
-def test_a_journal_says_what_was_written_into_it(tmp_path: Path) -> None:
+def test_transfer_journal_round_trips_outcomes(tmp_path: Path) -> None:
     path = tmp_path / "w0.journal"
     journal = Journal(path)
     journal.record(TransferOutcome.ACKNOWLEDGED, "w0.0.1")
@@ -137,7 +137,7 @@ def test_two_records_of_one_transfer_are_an_error() -> None:
         outcomes_of([(TransferOutcome.UNKNOWN, "w0.0.1"), (TransferOutcome.ACKNOWLEDGED, "w0.0.1")])
 
 
-def test_the_bank_counts_each_application_and_moves_the_money_each_time() -> None:
+def test_bank_applies_and_counts_a_duplicate_transfer_twice() -> None:
     bank = Bank()
     transfer = transfer_of("w0.0.1", SEED)
     before = bank.book.total
@@ -147,7 +147,7 @@ def test_the_bank_counts_each_application_and_moves_the_money_each_time() -> Non
     assert bank.book.total == before
 
 
-def test_a_bank_installs_what_another_has_saved_and_keeps_nothing_of_its_own() -> None:
+def test_installing_snapshot_replaces_bank_state() -> None:
     bank, other = Bank(), Bank()
     bank.apply(transfer_of("w0.0.1", SEED), Context(1, 0, 0.0, 1))
     other.apply(transfer_of("w0.0.2", SEED), Context(1, 0, 0.0, 1))
@@ -156,14 +156,14 @@ def test_a_bank_installs_what_another_has_saved_and_keeps_nothing_of_its_own() -
     assert other.snapshot() == bank.snapshot()
 
 
-def test_a_copied_book_stays_as_it_is() -> None:
+def test_ledger_copy_is_independent_of_original() -> None:
     book = a_book()
     copy = book.copy()
     book.enter(transfer_of("w8.0.1", SEED))
     assert copy == a_book()
 
 
-def test_every_transfer_moves_something_between_two_accounts() -> None:
+def test_generated_transfers_have_distinct_accounts_and_positive_amounts() -> None:
     for number in range(500):
         transfer = transfer_of(f"w0.0.{number}", SEED)
         assert transfer.source != transfer.target
@@ -173,7 +173,7 @@ def test_every_transfer_moves_something_between_two_accounts() -> None:
         assert transfer == transfer_of(f"w0.0.{number}", SEED)
 
 
-def test_the_usual_run_has_at_least_five_faults_of_both_kinds() -> None:
+def test_default_plan_has_at_least_five_faults_with_kills_and_pauses() -> None:
     faults = plan_faults(24.0, SEED)
     assert len(faults) >= 5
     assert {fault.kind for fault in faults} == {FaultKind.KILL, FaultKind.STOP}

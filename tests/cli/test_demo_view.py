@@ -1,4 +1,4 @@
-"""What a person sees fits the terminal, whatever its size."""
+"""The demo's output on terminals of different sizes and encodings."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def text_of(console: Console) -> str:
 
 
 @pytest.mark.parametrize("width", [32, 40, 56, 68, 80, 200])
-def test_the_picture_fits_the_terminal(width: int) -> None:
+def test_live_view_fits_the_terminal(width: int) -> None:
     console = a_console(width, height=20)
     console.print(view.picture(a_scene(), console))
     lines = text_of(console).splitlines()
@@ -92,13 +92,13 @@ def test_the_picture_fits_the_terminal(width: int) -> None:
         assert word in text
 
 
-def test_a_terminal_without_unicode_gets_none() -> None:
+def test_live_view_renders_on_ascii_terminal() -> None:
     console = a_console(100, encoding="ascii")
     console.print(view.picture(a_scene(), console))
     assert "98,765" in text_of(console)
 
 
-def test_lines_tell_each_event_in_full() -> None:
+def test_line_view_does_not_truncate_events() -> None:
     console = a_console(30)
     lines = view.LinesView(console)
     scene = a_scene()
@@ -110,7 +110,7 @@ def test_lines_tell_each_event_in_full() -> None:
 
 
 @pytest.mark.parametrize("width", [20, 46, 80])
-def test_the_table_tells_everything_at_any_width(width: int) -> None:
+def test_report_table_is_complete_at_any_width(width: int) -> None:
     console = a_console(width)
     view.print_report(a_report(lost=0), console)
     text = " ".join(text_of(console).split())
@@ -118,7 +118,7 @@ def test_the_table_tells_everything_at_any_width(width: int) -> None:
         assert words in text
 
 
-def test_a_loss_is_told() -> None:
+def test_report_names_lost_transfers() -> None:
     console = a_console(80)
     view.print_report(a_report(lost=5), console)
     text = text_of(console)
@@ -127,13 +127,13 @@ def test_a_loss_is_told() -> None:
     assert "nothing was lost" not in text
 
 
-def test_a_pipe_that_nobody_reads_is_told_to_the_caller() -> None:
+def test_console_propagates_broken_pipe_error() -> None:
     with pytest.raises(BrokenPipeError):
         terminal.make_console().on_broken_pipe()
 
 
 @pytest.mark.parametrize(("columns", "width"), [("0", 80), ("5", 20), ("x", 80), ("61", 61)])
-def test_columns_that_make_no_sense_are_not_followed(
+def test_invalid_columns_variable_falls_back_to_usable_width(
     columns: str, width: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", columns)

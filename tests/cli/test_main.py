@@ -1,4 +1,4 @@
-"""The command line: what it refuses, and that it says why in one line."""
+"""The command-line entry point: usage errors, help and missing optional packages."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.patience import PATIENCE
         ([], "COMMAND"),
     ],
 )
-def test_a_wrong_option_is_refused_in_one_line(
+def test_invalid_option_prints_one_error_line(
     arguments: list[str], words: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as exit_info:
@@ -46,14 +46,14 @@ def test_a_wrong_option_is_refused_in_one_line(
     assert output.err.startswith("clusterconsensus")
 
 
-def test_the_version_is_the_packages(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_flag_prints_package_version(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as exit_info:
         main(["--version"])
     assert exit_info.value.code == 0
     assert capsys.readouterr().out == f"clusterconsensus {__version__}\n"
 
 
-def test_the_switch_for_tests_is_not_offered(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unsafe_test_flag_is_hidden_from_help(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["demo", "--help"])
     help_text = capsys.readouterr().out
@@ -73,7 +73,7 @@ def test_simulate_works_without_rich(
 
 
 @pytest.mark.parametrize("command", ["simulate", "explore"])
-def test_the_help_tells_every_exit_status(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_lists_exit_codes(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as exit_info:
         main([command, "--help"])
     assert exit_info.value.code == 0
@@ -82,7 +82,7 @@ def test_the_help_tells_every_exit_status(command: str, capsys: pytest.CaptureFi
     assert "130 Ctrl-C." in text
 
 
-def test_without_rich_the_way_to_get_it_is_told(
+def test_demo_without_rich_prints_install_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name in [name for name in sys.modules if name.partition(".")[0] == "rich"]:
@@ -126,7 +126,7 @@ for command in commands:
         ("cryptography", "certs", ["certs authority x"]),
     ],
 )
-def test_a_command_tells_what_it_needs(
+def test_command_with_missing_dependency_names_the_extra(
     packages: str, extra: str, commands: list[str], tmp_path: Path
 ) -> None:
     run = subprocess.run(

@@ -1,4 +1,4 @@
-"""The commands for running members: what they print, what they change, and how they end."""
+"""Commands that administer a running cluster: their output, effects and exit codes."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def administered(
         yield held, others
 
 
-def test_status_tells_of_all_members(
+def test_status_lists_all_members(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:
     async def run_all() -> None:
@@ -76,7 +76,7 @@ def test_status_tells_of_all_members(
     run(run_all())
 
 
-def test_a_failed_handshake_is_called_so(tmp_path: Path, command: Command) -> None:
+def test_status_explains_tls_and_protocol_failures(tmp_path: Path, command: Command) -> None:
     async def run_all() -> None:
         ours = write(tmp_path / "ours", names_of("a"))
         strange = write(tmp_path / "strange", names_of("a"), signed_by="b", believes=["ours"])
@@ -107,7 +107,7 @@ def test_a_failed_handshake_is_called_so(tmp_path: Path, command: Command) -> No
     run(run_all())
 
 
-def test_whose_own_certificate_has_expired_is_told(tmp_path: Path, command: Command) -> None:
+def test_expired_client_certificate_is_named_in_the_error(tmp_path: Path, command: Command) -> None:
     """By the commands, and by the client in a program: the listener just hangs up."""
 
     async def run_all() -> None:
@@ -130,7 +130,7 @@ def test_whose_own_certificate_has_expired_is_told(tmp_path: Path, command: Comm
     run(run_all())
 
 
-def test_status_says_when_somebody_is_needed(
+def test_status_exits_with_1_when_a_member_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:
     monkeypatch.setattr(health, "SILENT_SECONDS", 0.3)
@@ -148,7 +148,7 @@ def test_status_says_when_somebody_is_needed(
     run(run_all())
 
 
-def test_members_and_masters_are_changed(
+def test_commands_change_membership_and_transfer_mastership(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:
     async def run_all() -> None:
@@ -182,7 +182,7 @@ def test_members_and_masters_are_changed(
     run(run_all())
 
 
-def test_a_running_member_gives_a_backup(
+def test_backup_from_running_member_is_private_durable_and_restorable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:
     synced: list[str] = []
@@ -227,7 +227,7 @@ def test_a_running_member_gives_a_backup(
         (["--address", "127.0.0.1:1", "--key", "x"], 2, "TLS needs --certificate and --authority"),
     ],
 )
-def test_errors_say_what_to_do(
+def test_status_errors_give_reason_and_exit_code(
     arguments: list[str],
     status: int,
     words: str,
@@ -241,7 +241,7 @@ def test_errors_say_what_to_do(
     assert words in said.err
 
 
-def test_a_change_that_is_not_decided_in_time_may_still_happen(
+def test_member_add_timeout_reports_unknown_outcome(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:
     async def run_all() -> None:
@@ -255,7 +255,7 @@ def test_a_change_that_is_not_decided_in_time_may_still_happen(
     run(run_all())
 
 
-def test_top_shows_what_happens(
+def test_top_shows_master_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     seen: list[str] = []

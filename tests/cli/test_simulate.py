@@ -1,4 +1,4 @@
-"""``clusterconsensus simulate``: its options, how it tells of seeds, how it ends."""
+"""``clusterconsensus simulate``: options, output and exit codes."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ from tests.patience import PATIENCE
         (["--dance"], "unrecognized arguments: --dance"),
     ],
 )
-def test_a_wrong_option_is_refused_in_one_line(
+def test_invalid_option_prints_one_error_line(
     arguments: list[str], words: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as exit_info:
@@ -78,14 +78,14 @@ def test_a_wrong_option_is_refused_in_one_line(
     assert output.err.startswith("clusterconsensus")
 
 
-def test_faults_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_faults_prints_every_fault(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("--list-faults") == 0
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == [fault.name for fault in FAULTS]
     assert all(line.endswith(fault.what) for line, fault in zip(lines, FAULTS, strict=True))
 
 
-def test_mutants_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_mutants_prints_every_mutant(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("--list-mutants") == 0
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == list(MUTANTS)
@@ -95,7 +95,7 @@ def test_mutants_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
     )
 
 
-def test_all_faults_are_those_that_a_cluster_must_survive(
+def test_faults_all_selects_only_survivable_faults(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pretend(monkeypatch)
@@ -107,7 +107,7 @@ def test_all_faults_are_those_that_a_cluster_must_survive(
 # -- many seeds
 
 
-def test_seeds_are_told_in_a_summary(capsys: pytest.CaptureFixture[str]) -> None:
+def test_multi_seed_run_prints_summary(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("--seeds", "4", "--first-seed", "7", *QUICK) == 0
     output = capsys.readouterr()
     assert output.err == ""
@@ -139,7 +139,7 @@ def test_json_has_a_line_per_seed_and_nothing_else(capsys: pytest.CaptureFixture
     assert alone["trace"] == lines[3]["trace"], "it does what it does among others"
 
 
-def test_minutes_choose_new_seeds_and_say_which(
+def test_minutes_option_picks_new_seeds_and_prints_the_first(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert run("--minutes", "0.01", *QUICK) == 0
@@ -156,7 +156,7 @@ def test_minutes_choose_new_seeds_and_say_which(
 # -- rare paths
 
 
-def test_a_long_run_must_have_come_by_rare_paths(
+def test_long_run_fails_if_rare_paths_are_not_covered(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     every = dict.fromkeys(runner.REQUIRED, 1)
@@ -182,7 +182,7 @@ def test_a_long_run_must_have_come_by_rare_paths(
 # -- one seed
 
 
-def test_one_seed_is_told_in_full(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_single_seed_run_prints_details(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     page = tmp_path / "page.html"
     assert run("--seed", "2", *QUICK, "--verbose", "--report", str(page)) == 0
     text = capsys.readouterr().out
@@ -198,7 +198,7 @@ def test_one_seed_is_told_in_full(capsys: pytest.CaptureFixture[str], tmp_path: 
     assert "fault injection begins" not in capsys.readouterr().out
 
 
-def test_a_seed_can_be_run_with_fewer_actions(capsys: pytest.CaptureFixture[str]) -> None:
+def test_actions_option_limits_injected_faults(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("--seed", "2", *QUICK, "--actions", "none", "--until", "0.5") == 0
     text = capsys.readouterr().out
     assert "0.5 s of faults" in text
@@ -210,7 +210,7 @@ def test_a_seed_can_be_run_with_fewer_actions(capsys: pytest.CaptureFixture[str]
 # -- being interrupted
 
 
-def test_an_interrupted_run_says_how_far_it_came(
+def test_interrupted_run_reports_completed_seed_count(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done = itertools.count(1)
@@ -225,7 +225,7 @@ def test_an_interrupted_run_says_how_far_it_came(
     assert capsys.readouterr().err == "interrupted after 3 seeds, 0 failures\n"
 
 
-def test_ctrl_c_ends_all_processes_without_a_word_too_many() -> None:
+def test_sigint_stops_all_workers_without_traceback() -> None:
     process = child("simulate", "--minutes", "5", "--json", "--jobs", "2", *QUICK)
     assert process.stdout is not None
     assert json.loads(process.stdout.readline())["violation"] is None
@@ -254,7 +254,7 @@ def test_a_closed_pipe_ends_the_run() -> None:
 # -- progress
 
 
-def test_without_a_terminal_progress_is_a_line_now_and_then(
+def test_progress_is_printed_as_lines_without_a_terminal(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(progress, "LINE_SECONDS", 0.0)
@@ -265,7 +265,7 @@ def test_without_a_terminal_progress_is_a_line_now_and_then(
     assert lines[1].endswith(" events/s")
 
 
-def test_a_terminal_shows_a_bar() -> None:
+def test_progress_bar_is_shown_on_a_terminal() -> None:
     ours, theirs = pty.openpty()
     fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 100, 0, 0))
     try:

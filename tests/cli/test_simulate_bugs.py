@@ -1,4 +1,4 @@
-"""Deliberate bugs and stories in ``simulate``; and ``explore``, whose findings are stories."""
+"""Mutants and stories (scripted scenarios) in the ``simulate`` and ``explore`` commands."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def planted_mutant(**ways: Any) -> Mutant:
     )
 
 
-def test_a_bug_is_caught_by_seeds(bug: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_seed_search_catches_mutant(bug: str, capsys: pytest.CaptureFixture[str]) -> None:
     before = Acceptor.on_prepare
     assert run("--seeds", "9", *FRAGILE, "--mutant", bug) == 1
     text = capsys.readouterr().out
@@ -53,14 +53,12 @@ def test_a_bug_is_caught_by_seeds(bug: str, capsys: pytest.CaptureFixture[str]) 
     assert Acceptor.on_prepare is before
 
 
-def test_a_bug_that_nothing_catches_is_said_so(
-    bug: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_uncaught_mutant_is_reported(bug: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run("--seeds", "1", "--faults", "none", "--seconds", "1", "--mutant", bug) == 0
     assert "planted was NOT caught by these seeds" in capsys.readouterr().out
 
 
-def test_a_story_that_catches_a_bug_is_run_first_and_drawn(
+def test_scenario_known_to_catch_mutant_runs_first_and_produces_report(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setitem(MUTANTS, "planted", planted_mutant(story="promise_survives_a_restart"))
@@ -81,7 +79,7 @@ def test_a_story_that_catches_a_bug_is_run_first_and_drawn(
     )
 
 
-def test_schedules_of_bare_cores_that_catch_a_bug_are_drawn(
+def test_core_schedule_that_catches_mutant_produces_report(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setitem(MUTANTS, "planted", planted_mutant(core_seeds=range(10)))
@@ -96,14 +94,14 @@ def test_schedules_of_bare_cores_that_catch_a_bug_are_drawn(
 @pytest.mark.parametrize(
     ("rule", "status"), [("I-4", 1), ("expect", 1), ("I-22", 3), ("KeyError", 4)]
 )
-def test_the_exit_status_tells_what_a_bug_does(
+def test_exit_code_reflects_kind_of_violation(
     bug: str, rule: str, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mutants, "kill", lambda mutant: Kill("drill gate", rule, "so", 0.1, 1))
     assert run("--mutant", bug) == status
 
 
-def test_a_check_that_cannot_be_drawn_leaves_the_page_to_the_seeds(
+def test_report_uses_seed_search_if_check_has_no_timeline(
     bug: str,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -119,7 +117,9 @@ def test_a_check_that_cannot_be_drawn_leaves_the_page_to_the_seeds(
 # -- stories
 
 
-def test_a_story_is_told(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_story_option_prints_recorded_transcript(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     page = tmp_path / "story.html"
     assert main(["simulate", "--story", "figure_8", "--report", str(page)]) == 0
     text = capsys.readouterr().out
@@ -135,7 +135,7 @@ def test_a_story_is_told(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> 
         ("deliver a->b accept", "no such message on a->b"),
     ],
 )
-def test_a_story_of_ones_own_that_does_not_hold(
+def test_custom_story_stops_at_first_failing_command(
     command: str, words: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     path = tmp_path / "own.txt"
@@ -147,7 +147,7 @@ def test_a_story_of_ones_own_that_does_not_hold(
     assert words in " ".join(text.split())
 
 
-def test_a_story_that_makes_no_sense_is_refused(
+def test_story_with_invalid_command_is_rejected(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     path = tmp_path / "own.txt"
@@ -163,7 +163,7 @@ def test_a_story_that_makes_no_sense_is_refused(
 SMALL = ["--changes", "1", "--crashes", "0", "--hangs", "0", "--losses", "0", "--repeats", "0"]
 
 
-def test_the_explorer_tells_what_it_has_seen(capsys: pytest.CaptureFixture[str]) -> None:
+def test_explore_reports_visited_states(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["explore", "--members", "1", *SMALL]) == 0
     text = capsys.readouterr().out
     assert text.startswith("no violation; all states within the bounds were visited\n")
@@ -178,7 +178,7 @@ def test_the_explorer_tells_what_it_has_seen(capsys: pytest.CaptureFixture[str])
     assert found["sometimes"]["candidacies"] > 0
 
 
-def test_what_the_explorer_finds_is_a_story_that_can_be_replayed(
+def test_explore_writes_replayable_counterexample(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(election, "is_majority", lambda voters, granted: bool(granted))
@@ -196,7 +196,7 @@ def test_what_the_explorer_finds_is_a_story_that_can_be_replayed(
     assert found["violation"]["story"] == story
 
 
-def test_the_explorer_takes_a_deliberate_bug(
+def test_explore_catches_mutant(
     bug: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     lower = MUTANTS["accept-below-promise"].hunks
@@ -219,7 +219,7 @@ def test_the_explorer_takes_a_deliberate_bug(
         (["--story", "/nowhere/x.txt"], "--story: there is no directory /nowhere"),
     ],
 )
-def test_a_wrong_bound_is_refused_in_one_line(
+def test_invalid_explore_bound_prints_one_error_line(
     arguments: list[str], words: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as exit_info:
@@ -230,7 +230,7 @@ def test_a_wrong_bound_is_refused_in_one_line(
     assert output.err.count("\n") == 1
 
 
-def test_an_interrupted_exploration_says_how_far_it_came(
+def test_interrupted_explore_reports_state_count(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(bounds: object, on_progress: Callable[[Progress], None]) -> None:

@@ -1,4 +1,4 @@
-"""``clusterconsensus simulate`` where the code fails, or a state of one's own."""
+"""``clusterconsensus simulate`` with failing seeds and with user-defined state machines."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_a_failure_is_explained_and_can_be_replayed(
         (("liveness", None, "liveness"), 3),
     ],
 )
-def test_the_gravest_failure_decides(
+def test_most_severe_failure_determines_exit_code(
     kinds: tuple[Any, ...],
     status: int,
     capsys: pytest.CaptureFixture[str],
@@ -101,7 +101,7 @@ def test_the_gravest_failure_decides(
         assert run("--seeds", "3") == 3  # it stops at the first
 
 
-def test_a_run_that_goes_another_way_when_it_is_recorded_is_no_proof(
+def test_nondeterministic_rerun_fails_without_writing_report(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     traces = itertools.count()
@@ -169,7 +169,7 @@ def states(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return name
 
 
-def test_ones_own_state_is_examined_and_simulated(
+def test_custom_state_machine_is_checked_and_simulated(
     states: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     own = ["--state", f"{states}:Fine", "--workload", f"{states}:add"]
@@ -180,7 +180,7 @@ def test_ones_own_state_is_examined_and_simulated(
     assert "no errors" in output.err
 
 
-def test_a_state_that_asks_the_clock_never_gets_into_a_cluster(
+def test_state_machine_that_reads_the_clock_fails_before_simulation(
     states: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run("--state", f"{states}:Clock", "--workload", f"{states}:add") == 1
@@ -190,7 +190,7 @@ def test_a_state_that_asks_the_clock_never_gets_into_a_cluster(
     assert "seeds 0 to" not in text
 
 
-def test_a_seed_that_kills_its_process_is_a_crash(
+def test_worker_process_exit_is_reported_as_crash_of_its_seed(
     states: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nothing_found = Findings((), (), ())
@@ -203,7 +203,7 @@ def test_a_seed_that_kills_its_process_is_a_crash(
     assert "--seed 6 " in first_failure(text)[0]
 
 
-def test_a_state_that_answers_differently_is_told_what_to_change(
+def test_diverging_state_machine_is_reported_with_advice(
     states: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     own = ["--state", f"{states}:Unequal", "--workload", f"{states}:add"]

@@ -1,4 +1,4 @@
-"""What a terminal is sent."""
+"""Escaping of terminal output in the status commands."""
 
 import asyncio
 
@@ -6,7 +6,7 @@ from clusterconsensus.cli.cluster_view import ClusterView
 from clusterconsensus.cli.commands import member
 
 
-def test_a_terminal_is_sent_text(monkeypatch, capsys):
+def test_output_escapes_markup_and_control_characters(monkeypatch, capsys):
     """An IPv6 address is no markup, and nobody's address commands the terminal."""
     red = "\x1b[31mRED\x07\nFORGED"
 

@@ -1,4 +1,4 @@
-"""``serve``, ``lock`` and ``kv`` as people and systemd run them: real processes and signals."""
+"""The ``serve`` and ``kv`` commands with real processes, and their environment variables."""
 
 import json
 import re
@@ -18,7 +18,9 @@ from tests.sync.helpers import until
 DEPLOY = Path(__file__).parents[2] / "examples" / "deploy"
 
 
-def test_a_served_store_is_used_in_a_shell(tmp_path, monkeypatch, capsys):
+def test_kv_commands_work_against_served_store_after_member_is_killed(
+    tmp_path, monkeypatch, capsys
+):
     with Served(tmp_path, "abc") as served:
         environment = served.environment
         assert command("kv", "put", "color", "red", env=environment).returncode == 0
@@ -101,7 +103,7 @@ def _locks(served):
         (["--client", "0.0.0.0:7200"], "0.0.0.0:7200"),
     ],
 )
-def test_a_wrong_option_is_told_in_one_line(arguments, told, tmp_path, capsys):
+def test_invalid_serve_option_prints_one_error_line(arguments, told, tmp_path, capsys):
     with pytest.raises(SystemExit) as ended:
         sys.exit(
             main(
@@ -118,7 +120,7 @@ def test_a_wrong_option_is_told_in_one_line(arguments, told, tmp_path, capsys):
     assert errors.count("\n") == 1
 
 
-def test_deployments_name_options_that_there_are(monkeypatch, capsys):
+def test_deployment_files_use_only_existing_options(monkeypatch, capsys):
     monkeypatch.setenv("CLUSTERCONSENSUS_MEMBERS", "a=127.0.0.1:1")
     with pytest.raises(SystemExit):
         build_parser().parse_args(["serve", "--help"])
@@ -130,7 +132,7 @@ def test_deployments_name_options_that_there_are(monkeypatch, capsys):
 
 
 @pytest.mark.parametrize("line", ["{}", '"{}"', "'{}'", " {} ", "{}\r", '"{}"\r'])
-def test_the_environment_is_taken_as_containers_are_given_it(line, monkeypatch):
+def test_environment_values_are_stripped_of_quotes_and_whitespace(line, monkeypatch):
     """``--env-file`` keeps quotes, and what Windows ends lines with."""
     monkeypatch.setenv("CLUSTERCONSENSUS_MEMBERS", line.format("a=127.0.0.1:1"))
     monkeypatch.setenv("CLUSTERCONSENSUS_NAME", line.format("a"))

@@ -1,4 +1,4 @@
-"""What a stream of events comes to."""
+"""``ClusterView`` builds the state of a cluster from the admin event stream."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def state(member: str, master: str, *members: str) -> dict[str, Any]:
     return {"cluster": "shop", "member": member, "status": status, "findings": [], "row": None}
 
 
-def test_it_is_complete_when_every_member_has_spoken_or_cannot() -> None:
+def test_view_is_complete_when_every_member_reported_or_is_unreachable() -> None:
     seen = ClusterView()
     found = [seen.is_complete]
     seen.take("state", state("a", "a", "a", "b"))
@@ -33,7 +33,7 @@ def test_it_is_complete_when_every_member_has_spoken_or_cannot() -> None:
     assert seen.summary == "a has led for 1 min 15 s, with ballot 3:a"
 
 
-def test_a_master_that_has_just_been_lost_is_not_heard() -> None:
+def test_recently_lost_master_is_shown_as_no_contact() -> None:
     seen = ClusterView()
     data = state("b", "a", "a", "b")
     told = {
@@ -47,7 +47,7 @@ def test_a_master_that_has_just_been_lost_is_not_heard() -> None:
     assert seen.cells(seen.members["b"])["master seen"] == ("a, no contact", True)
 
 
-def test_who_was_removed_goes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removed_member_disappears_from_view(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 100.0
     monkeypatch.setattr(cluster_view, "monotonic", lambda: now)
     seen = ClusterView()
@@ -60,7 +60,7 @@ def test_who_was_removed_goes(monkeypatch: pytest.MonkeyPatch) -> None:
     assert set(seen.members) == {"a"}
 
 
-def test_who_said_nothing_in_the_end_does_not_answer() -> None:
+def test_member_silent_at_end_of_stream_is_marked_no_response() -> None:
     seen = ClusterView()
     assert seen.known is None
     seen.take("state", state("b", "b", "a", "b"))
@@ -71,7 +71,7 @@ def test_who_said_nothing_in_the_end_does_not_answer() -> None:
     }
 
 
-def test_a_master_that_hangs_is_none_when_another_member_is_asked() -> None:
+def test_stale_master_status_is_dropped_after_reconnecting() -> None:
     seen = ClusterView()
     seen.take("state", state("a", "a", "a", "b"))
     seen.lose()

@@ -1,7 +1,7 @@
-"""Values of every shape through the default codec, the same on every Python.
+"""Check that the default codec encodes random values identically on every Python version.
 
-By hand: ``python -m tests.codec.fuzz [COUNT [SEED]]`` prints a digest of all the bytes. It must be
-the same on every Python, every machine and in every process.
+``python -m tests.codec.fuzz [COUNT [SEED]]`` prints a digest of the encoded bytes. The digest must
+not depend on the Python version, the machine or the process.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Equal results are equal bytes in every process, and what was so before has the bytes it had."""
+"""Canonical encoding: equal results give equal bytes in every process, and values that were already
+deterministic keep their encoding.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +17,12 @@ from tests.codec.fuzz import digest
 from tests.codec.values import NANS, Box, Colour, Crate, Maker
 
 
-def test_values_of_every_shape_are_the_same_bytes_in_every_process_and_on_every_python() -> None:
+def test_encoding_of_random_values_matches_golden_digest() -> None:
     """Strings are in another order in the sets of each run of this test."""
     assert digest(400, 1) == "896520a6cedb016c8109b7c02b3c99ac54175a6189377a15504be85f5322b380"
 
 
-def test_without_sets_the_bytes_are_those_of_the_plain_encoding() -> None:
+def test_canonical_encoding_equals_plain_encoding_without_sets() -> None:
     """Members of an earlier version know no other, and must come to the same checksum."""
     codec, compared = MsgpackCodec(), 0
     for seed in range(1_000):
@@ -34,7 +36,7 @@ def test_without_sets_the_bytes_are_those_of_the_plain_encoding() -> None:
     assert compared > 300
 
 
-def test_a_set_beside_it_changes_nothing_of_a_value() -> None:
+def test_canonicalizing_a_set_leaves_sibling_values_unchanged() -> None:
     """What is put into its canonical form keeps its fields, its defaults and its order."""
     codec = MsgpackCodec()
     for value in (Box(), Box(1), Crate({"b": 1, "a": [2]}), {"b": (1, 2), "a": None}, Colour.HALF):
@@ -42,7 +44,7 @@ def test_a_set_beside_it_changes_nothing_of_a_value() -> None:
         assert both == codec.encode_result([value, ["a", "b"]])
 
 
-def test_a_set_arrives_as_a_list_of_the_same() -> None:
+def test_set_is_decoded_as_sorted_list() -> None:
     codec = MsgpackCodec()
     for value in ({3, 1, 100, 5}, {"b", "a"}, set(), frozenset({7})):
         found = codec.decode_result(codec.encode_canonical_result(value))
@@ -51,7 +53,7 @@ def test_a_set_arrives_as_a_list_of_the_same() -> None:
 
 
 @pytest.mark.parametrize("bits", NANS)
-def test_a_nan_is_the_same_whatever_processor_made_it(bits: str) -> None:
+def test_all_nan_bit_patterns_encode_identically(bits: str) -> None:
     codec = MsgpackCodec()
     (value,) = struct.unpack(">d", bytes.fromhex(bits))
     assert math.isnan(value)
@@ -62,7 +64,7 @@ def test_a_nan_is_the_same_whatever_processor_made_it(bits: str) -> None:
     assert list(both.values()) == [1, 2]
 
 
-def test_a_codec_of_ones_own_keeps_its_encoding() -> None:
+def test_codec_subclass_keeps_its_result_encoding() -> None:
     class Loud(MsgpackCodec):
         def encode_result(self, result: Any) -> bytes:
             return super().encode_result(result) + b"!"

@@ -1,4 +1,4 @@
-"""What arrives as another type than it was given is told at once, and once."""
+"""The codec logs one warning for each type that is decoded as a different type."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from clusterconsensus.codec import MsgpackCodec
 from tests.codec.values import Colour, Crate, Named, Size
 
 
-def test_a_type_that_arrives_as_another_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_type_conversion_is_logged_once_per_type(caplog: pytest.LogCaptureFixture) -> None:
     codec = MsgpackCodec()
     for _ in range(3):
         codec.encode_change({"when": date(2026, 1, 1), "who": [UUID(int=1)]})
@@ -24,7 +24,7 @@ def test_a_type_that_arrives_as_another_is_told_once(caplog: pytest.LogCaptureFi
     assert all("MsgpackCodec(change_type=" in message for message in caplog.messages)
 
 
-def test_one_time_without_a_zone_is_told_among_others_with_one(
+def test_naive_datetime_is_logged_even_after_aware_datetimes(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     codec = MsgpackCodec()
@@ -48,7 +48,7 @@ def test_one_time_without_a_zone_is_told_among_others_with_one(
         (Colour.HALF, "its value"),
     ],
 )
-def test_for_changes_and_results(
+def test_type_conversion_is_logged_for_changes_and_results(
     value: object, instead: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     codec = MsgpackCodec()
@@ -60,7 +60,7 @@ def test_for_changes_and_results(
     assert f"State.apply returned a {name}, and submit returns {instead} instead" in told
 
 
-def test_with_types_nothing_surprises(caplog: pytest.LogCaptureFixture) -> None:
+def test_typed_codec_logs_no_conversion_warning(caplog: pytest.LogCaptureFixture) -> None:
     codec = MsgpackCodec(change_type=date, result_type=set[str])
     codec.encode_change(date(2026, 1, 1))
     codec.encode_canonical_result({"a", "b"})

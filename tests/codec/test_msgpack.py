@@ -1,4 +1,4 @@
-"""The default codec: what goes in comes out, and what cannot is said at once."""
+"""The default codec: round trips, and immediate errors for unsupported values."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ plain: st.SearchStrategy[Any] = st.recursive(
 @pytest.mark.search
 @settings(max_examples=how_many(25, 100))
 @given(plain)
-def test_plain_data_comes_back_as_it_was(value: Any) -> None:
+def test_plain_data_round_trips(value: Any) -> None:
     codec: Codec = MsgpackCodec()
     assert codec.decode_change(codec.encode_change(value)) == value
     assert codec.decode_result(codec.encode_result(value)) == value
@@ -49,7 +49,7 @@ class Audit(msgspec.Struct, tag=True):
     pass
 
 
-def test_without_types_objects_arrive_as_plain_data() -> None:
+def test_untyped_codec_decodes_objects_as_plain_data() -> None:
     codec = MsgpackCodec()
     assert codec.decode_change(codec.encode_change((1, (2,)))) == [1, [2]]
     assert codec.decode_change(codec.encode_change(Deposit("x", 3))) == {
@@ -58,7 +58,7 @@ def test_without_types_objects_arrive_as_plain_data() -> None:
     }
 
 
-def test_with_types_they_arrive_as_what_they_were() -> None:
+def test_typed_codec_round_trips_objects() -> None:
     codec = MsgpackCodec(change_type=Withdraw | Audit, result_type=tuple[int, ...])
     assert codec.decode_change(codec.encode_change(Withdraw("x"))) == Withdraw("x")
     assert codec.decode_change(codec.encode_change(Audit())) == Audit()
@@ -68,18 +68,18 @@ def test_with_types_they_arrive_as_what_they_were() -> None:
     )
 
 
-def test_a_typed_codec_refuses_what_is_of_another_type() -> None:
+def test_typed_codec_rejects_value_of_wrong_type() -> None:
     codec = MsgpackCodec(change_type=Deposit)
     with pytest.raises(msgspec.ValidationError):
         codec.decode_change(codec.encode_change("not a deposit"))
 
 
 @pytest.mark.parametrize("value", [object(), 2**64, {1: object()}, "\udcff"])
-def test_what_cannot_be_encoded_raises(value: object) -> None:
+def test_unencodable_value_raises(value: object) -> None:
     with pytest.raises((TypeError, OverflowError, UnicodeEncodeError)):
         MsgpackCodec().encode_change(value)
 
 
-def test_a_type_that_is_not_supported_is_said_at_once() -> None:
+def test_unsupported_change_type_raises_at_construction() -> None:
     with pytest.raises(TypeError):
         MsgpackCodec(change_type=Deposit | Withdraw)

@@ -1,5 +1,8 @@
-"""What one member can encode and another cannot decode, because its Python or its stack is another
-one, is refused; what is in a log already is decoded however deep it is."""
+"""The nesting limit.
+
+Encoding rejects values that a member with another Python version or stack size could not decode.
+Values that are already in a log are decoded at any depth.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ def depth(value: Any) -> int:
 
 @pytest.mark.parametrize("dicts", [False, True])
 @pytest.mark.parametrize("inside", [1, "x" * 500, date(2026, 1, 1), []])
-def test_nesting_ends_at_a_limit_of_the_librarys_own(inside: Any, dicts: bool) -> None:
+def test_value_deeper_than_max_nesting_is_rejected(inside: Any, dicts: bool) -> None:
     codec = MsgpackCodec()
     levels = MAX_NESTING - (inside == [])
     deepest = nested(levels, inside=inside, dicts=dicts)
@@ -57,7 +60,7 @@ def test_nesting_ends_at_a_limit_of_the_librarys_own(inside: Any, dicts: bool) -
 
 
 @pytest.mark.parametrize("wrap", [Pair, Slot, lambda held: (held,), lambda held: Named(held, 1)])
-def test_objects_count_as_what_they_are_encoded_to(wrap: Callable[[Any], Any]) -> None:
+def test_objects_count_toward_nesting_limit(wrap: Callable[[Any], Any]) -> None:
     value: Any = "x"
     for _ in range(MAX_NESTING):
         value = wrap(value)
@@ -66,7 +69,7 @@ def test_objects_count_as_what_they_are_encoded_to(wrap: Callable[[Any], Any]) -
         check_nesting(wrap(value))
 
 
-def test_what_holds_itself_is_refused_at_once() -> None:
+def test_self_referential_value_is_rejected() -> None:
     endless: list[Any] = []
     endless += [endless, endless, {"again": endless}]
     for refuse in (check_nesting, MsgpackCodec().encode_change, result_encoder(MsgpackCodec())):
@@ -74,7 +77,7 @@ def test_what_holds_itself_is_refused_at_once() -> None:
             refuse(endless)
 
 
-def test_the_limit_holds_for_results_of_any_codec() -> None:
+def test_nesting_limit_applies_to_results_of_custom_codec() -> None:
     class Own(MsgpackCodec):
         encode_canonical_result = None
 
@@ -84,14 +87,14 @@ def test_the_limit_holds_for_results_of_any_codec() -> None:
         encode(nested(MAX_NESTING + 1))
 
 
-def test_what_an_earlier_version_wrote_is_decoded_however_deep_it_is() -> None:
+def test_data_from_earlier_version_is_decoded_at_any_depth() -> None:
     codec = MsgpackCodec()
     for data in (b"\x91" * VERY_DEEP + b"\x01", b"\x81\xa1a" * VERY_DEEP + b"\xc0"):
         assert depth(codec.decode_change(data)) == VERY_DEEP
         assert depth(codec.decode_result(data)) == VERY_DEEP
 
 
-def test_with_types_too() -> None:
+def test_typed_codec_decodes_data_at_any_depth() -> None:
     @dataclasses.dataclass
     class Put:
         key: str

@@ -1,7 +1,7 @@
-"""Values of every shape that the default codec takes, from a random generator.
+"""Random values of every type that the default codec accepts.
 
-The same seed gives equal values in every process and on every Python. Sets can be filled the other
-way round, so that their members come in another order.
+The same seed gives equal values in every process and on every Python version. Sets can be filled in
+reverse to change their iteration order.
 """
 
 from __future__ import annotations

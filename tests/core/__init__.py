@@ -1,1 +1,1 @@
-"""Tests of the pure core, without any world around it."""
+"""Tests of the consensus core, without I/O."""

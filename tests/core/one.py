@@ -1,4 +1,4 @@
-"""One replica under test: events in, effects out, a clock that stands until it is moved."""
+"""Harness for a single replica: it feeds events, collects effects and has a manual clock."""
 
 from __future__ import annotations
 

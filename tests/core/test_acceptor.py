@@ -1,4 +1,4 @@
-"""Promise and accept: what is said, and what is on the disk when it is said."""
+"""The acceptor: its responses to probes, prepares and accepts, and what must be durable first."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ THIRD = Ballot(3, C)
 START = Position(FIRST, 1)
 
 
-def test_a_probe_is_granted_and_changes_nothing() -> None:
+def test_granting_a_probe_changes_no_state() -> None:
     one = One()
     before = one.replica.election.deadline
     found = one.receive(B, Probe(SECOND, 1))
@@ -40,7 +40,7 @@ def test_a_probe_is_granted_and_changes_nothing() -> None:
     assert not of_kind(found, effects.Persist)
 
 
-def test_a_probe_is_refused_while_another_master_is_heard() -> None:
+def test_probe_is_refused_while_another_master_is_active() -> None:
     one = One()
     one.accept(SECOND)
     assert sent(one.receive(C, Probe(THIRD, 1)), ProbeReply)[0].refusal is Refusal.STICKY
@@ -51,19 +51,19 @@ def test_a_probe_is_refused_while_another_master_is_heard() -> None:
     assert sent(one.receive(C, Probe(THIRD, 1)), ProbeReply)[0].refusal is Refusal.NONE
 
 
-def test_a_probe_of_an_old_ballot_learns_the_promise() -> None:
+def test_probe_with_old_ballot_is_refused_with_promised_ballot() -> None:
     one = One(promised=THIRD)
     reply = sent(one.receive(B, Probe(SECOND, 1)), ProbeReply)[0]
     assert (reply.refusal, reply.promised) == (Refusal.LOWER, THIRD)
 
 
-def test_who_is_in_no_newer_committed_configuration_is_refused() -> None:
+def test_probe_from_non_member_with_outdated_configuration_is_refused() -> None:
     one = One()
     assert sent(one.receive(D, Probe(Ballot(5, D), 0)), ProbeReply)[0].refusal is Refusal.NOT_MEMBER
     assert sent(one.receive(D, Probe(Ballot(5, D), 1)), ProbeReply)[0].refusal is Refusal.NONE
 
 
-def test_a_promise_waits_for_the_disk() -> None:
+def test_promise_is_sent_only_after_it_is_durable() -> None:
     one = One()
     one.slow = True
     found = one.receive(B, Prepare(SECOND, 1, START))
@@ -97,7 +97,7 @@ def test_a_ballot_is_promised_to_its_owner_only() -> None:
     assert one.receive(C, Accept(SECOND, START, (), 0, 1)) == []
 
 
-def test_an_absurd_ballot_is_ignored() -> None:
+def test_implausibly_high_ballot_is_ignored() -> None:
     one = One()
     absurd = Ballot(2**64 - 1, B)
     assert one.receive(B, Prepare(absurd, 1, START)) == []
@@ -105,7 +105,7 @@ def test_an_absurd_ballot_is_ignored() -> None:
     assert one.local.promised == FIRST
 
 
-def test_a_promise_shows_what_the_candidate_lacks() -> None:
+def test_promise_includes_entries_the_candidate_lacks() -> None:
     one = One(noop(2, SECOND), noop(3, SECOND), promised=SECOND)
     (promise,) = sent(one.receive(C, Prepare(THIRD, 1, START)), Promise)
     assert [entry.seq for entry in promise.suffix] == [2, 3]
@@ -114,7 +114,7 @@ def test_a_promise_shows_what_the_candidate_lacks() -> None:
     assert sent(one.receive(C, better), Promise)[0].suffix == ()
 
 
-def test_a_long_suffix_is_pulled_as_long_as_the_promise_stands() -> None:
+def test_log_suffix_can_be_pulled_until_promise_is_superseded() -> None:
     one = One(
         noop(2, SECOND), noop(3, SECOND), promised=SECOND, settings=Settings(max_batch_bytes=1)
     )
@@ -127,7 +127,7 @@ def test_a_long_suffix_is_pulled_as_long_as_the_promise_stands() -> None:
     assert not sent(one.receive(C, PromisePull(THIRD, 3)), PromisePart)
 
 
-def test_a_pull_loads_only_what_left_the_memory() -> None:
+def test_pull_loads_only_evicted_entries_from_disk() -> None:
     one = One(noop(2, SECOND), noop(3, SECOND), promised=SECOND)
     one.local.log.evict(2, 0)
     one.receive(C, Prepare(THIRD, 0, Position(FIRST, 0)))
@@ -138,7 +138,7 @@ def test_a_pull_loads_only_what_left_the_memory() -> None:
     assert part.more
 
 
-def test_accepting_is_promising() -> None:
+def test_accept_also_persists_promise_for_its_ballot() -> None:
     one = One()
     found = one.accept(SECOND, noop(2, SECOND))
     (batch,) = of_kind(found, effects.Persist)
@@ -147,7 +147,7 @@ def test_accepting_is_promising() -> None:
     assert sent(found, Accepted)[-1].match == 2
 
 
-def test_an_acknowledgement_claims_what_the_disk_holds() -> None:
+def test_acknowledgement_covers_only_durable_entries() -> None:
     one = One()
     one.accept(SECOND)
     one.slow = True
@@ -161,7 +161,7 @@ def test_an_acknowledgement_claims_what_the_disk_holds() -> None:
     assert [message.match for message in sent(one.turn(events.Persisted(2)), Accepted)] == [2]
 
 
-def test_a_new_round_is_answered_at_once_whatever_the_disk_does() -> None:
+def test_new_heartbeat_round_is_acknowledged_without_waiting_for_disk() -> None:
     one = One()
     one.accept(SECOND)
     one.slow = True
@@ -176,7 +176,7 @@ def test_nothing_is_acknowledged_before_the_promise_is_durable() -> None:
     assert len(sent(one.turn(events.Persisted(1)), Accepted)) == 1
 
 
-def test_a_sync_of_what_was_cut_is_no_claim() -> None:
+def test_sync_of_truncated_entries_does_not_advance_durable_sequence() -> None:
     """Written, cut and written anew: only the second sync covers it."""
     one = One()
     one.slow = True
@@ -188,14 +188,14 @@ def test_a_sync_of_what_was_cut_is_no_claim() -> None:
     assert [message.match for message in sent(found, Accepted)] == [2]
 
 
-def test_lower_accepts_are_refused() -> None:
+def test_accept_with_lower_ballot_is_rejected() -> None:
     one = One(promised=THIRD)
     (reject,) = sent(one.accept(SECOND, noop(2, SECOND)), Reject)
     assert (reject.refusal, reject.promised) == (Refusal.LOWER, THIRD)
     assert one.local.log.last_seq == 1
 
 
-def test_a_gap_is_not_followed_by_an_acknowledgement() -> None:
+def test_accept_after_log_gap_is_rejected_and_not_acknowledged() -> None:
     one = One()
     found = one.accept(SECOND, noop(9, SECOND), previous=Position(SECOND, 8))
     (reject,) = sent(found, Reject)
@@ -204,13 +204,13 @@ def test_a_gap_is_not_followed_by_an_acknowledgement() -> None:
     assert not sent(found, Accepted)
 
 
-def test_a_conflict_is_hinted_by_its_run() -> None:
+def test_conflict_hint_skips_all_entries_of_conflicting_ballot() -> None:
     one = One(*(noop(seq, SECOND) for seq in range(2, 6)), promised=SECOND)
     (reject,) = sent(one.accept(THIRD, previous=Position(THIRD, 4)), Reject)
     assert reject.hint == 1
 
 
-def test_commit_is_bounded_by_what_was_verified() -> None:
+def test_commit_advances_only_over_entries_verified_against_master() -> None:
     one = One(noop(2, SECOND), promised=SECOND)
     one.accept(THIRD, previous=START, commit=2)
     assert one.local.commit == 1
@@ -218,7 +218,7 @@ def test_commit_is_bounded_by_what_was_verified() -> None:
     assert one.local.commit == 2
 
 
-def test_what_is_committed_is_never_replaced() -> None:
+def test_accept_that_would_replace_committed_entry_halts_member() -> None:
     one = One()
     one.accept(SECOND, noop(2, SECOND), commit=2)
     found = one.accept(THIRD, noop(2, THIRD))
@@ -226,7 +226,7 @@ def test_what_is_committed_is_never_replaced() -> None:
     assert one.turn(events.Tick()) == []
 
 
-def test_accepts_from_below_the_commit_only_confirm() -> None:
+def test_accept_of_committed_entries_leaves_log_unchanged() -> None:
     one = One()
     entries = tuple(noop(seq, SECOND) for seq in range(2, 6))
     one.accept(SECOND, *entries, commit=5)
@@ -246,13 +246,13 @@ def test_accepts_from_below_the_commit_only_confirm() -> None:
         Accept(SECOND, START, (Entry.make(2, SECOND, EntryKind.CONFIG, 1.0, b"x"),), 0, 1),
     ],
 )
-def test_what_no_master_sends_is_dropped(message: Accept) -> None:
+def test_malformed_accept_is_dropped(message: Accept) -> None:
     one = One()
     assert one.receive(B, message) == []
     assert one.local.log.last_seq == 1
 
 
-def test_a_log_that_was_read_from_disk_accepts_like_any_other() -> None:
+def test_log_loaded_from_disk_accepts_new_entries() -> None:
     one = One(noop(2, SECOND), promised=SECOND)
     one.local.log = Log(2, [(1, FIRST), (2, SECOND)], [configuration_entry(1, FIRST, A, B, C)], 1.0)
     found = one.accept(SECOND, noop(3, SECOND), previous=Position(SECOND, 2))
@@ -261,7 +261,7 @@ def test_a_log_that_was_read_from_disk_accepts_like_any_other() -> None:
 
 @pytest.mark.parametrize("first", [-1, 0, 4])
 @pytest.mark.parametrize("cached", [True, False])
-def test_a_pull_of_what_no_log_holds_is_ignored(first: int, cached: bool) -> None:
+def test_pull_outside_log_range_is_ignored(first: int, cached: bool) -> None:
     one = One(noop(2, SECOND), noop(3, SECOND), promised=SECOND)
     if not cached:
         one.local.log.evict(3, 0)
@@ -294,7 +294,7 @@ def compacted(*, removed: bool = False) -> One:
         (9, Position(SECOND, 7), Refusal.NONE),
     ],
 )
-def test_who_would_have_to_adopt_what_is_gone_is_refused(
+def test_candidate_that_needs_compacted_entries_is_refused(
     base: int, last: Position, refusal: Refusal
 ) -> None:
     one = compacted()
@@ -306,7 +306,7 @@ def test_who_would_have_to_adopt_what_is_gone_is_refused(
     assert (one.local.promised == THIRD) is (refusal is Refusal.NONE)
 
 
-def test_a_candidate_tells_what_it_has() -> None:
+def test_probe_includes_candidate_log_position() -> None:
     """Otherwise everybody whose log is compacted refuses its probe, and nobody is ever elected."""
     one = compacted()
     one.now = one.replica.election.deadline
@@ -317,7 +317,7 @@ def test_a_candidate_tells_what_it_has() -> None:
     assert sent(found, ProbeReply)[0].refusal is Refusal.NONE
 
 
-def test_an_accept_from_below_the_base_confirms_and_brings_what_is_new() -> None:
+def test_accept_starting_in_compacted_prefix_appends_only_new_entries() -> None:
     """What is covered matches by definition: compacted is never read as conflicting (C-12)."""
     one = compacted()
     entries = tuple(noop(seq, SECOND) for seq in range(3, 10))
@@ -330,13 +330,13 @@ def test_an_accept_from_below_the_base_confirms_and_brings_what_is_new() -> None
     assert (one.local.commit, one.local.log.last_seq, sent(found, Reject)) == (7, 9, [])
 
 
-def test_an_accept_that_contradicts_what_is_chosen_and_still_here_stops_the_member() -> None:
+def test_accept_conflicting_with_committed_entry_in_compacted_log_halts_member() -> None:
     one = compacted()
     found = one.accept(THIRD, noop(5, THIRD), noop(6, THIRD), previous=Position(SECOND, 4))
     assert "I-1" in of_kind(found, effects.Halt)[0].reason
 
 
-def test_a_gap_behind_the_base_is_hinted_no_lower_than_the_commit() -> None:
+def test_gap_hint_in_compacted_log_is_not_below_commit() -> None:
     one = compacted()
     found = one.accept(THIRD, previous=Position(THIRD, 8))
     assert sent(found, Reject)[0].hint == 6
@@ -345,7 +345,7 @@ def test_a_gap_behind_the_base_is_hinted_no_lower_than_the_commit() -> None:
 
 
 @pytest.mark.parametrize("first", [1, 4])
-def test_a_pull_of_what_is_compacted_is_not_answered(first: int) -> None:
+def test_pull_of_compacted_entries_is_ignored(first: int) -> None:
     one = compacted()
     one.receive(C, Prepare(THIRD, 4, Position(SECOND, 4)))
     assert one.receive(C, PromisePull(THIRD, first)) == []
@@ -353,7 +353,7 @@ def test_a_pull_of_what_is_compacted_is_not_answered(first: int) -> None:
     assert [entry.seq for entry in part.entries] == [5, 6, 7, 8]
 
 
-def test_a_promise_says_that_there_is_more_when_compaction_came_between() -> None:
+def test_promise_sets_more_flag_if_log_was_compacted_before_sending() -> None:
     one = compacted()
     one.slow = True
     one.receive(C, Prepare(THIRD, 4, Position(SECOND, 4)))
@@ -362,7 +362,7 @@ def test_a_promise_says_that_there_is_more_when_compaction_came_between() -> Non
     assert (promise.suffix, promise.more) == ((), True)
 
 
-def test_a_pull_whose_entries_went_meanwhile_is_not_answered() -> None:
+def test_pull_is_dropped_if_entries_are_compacted_while_loading() -> None:
     one = compacted()
     one.local.log.evict(6, 0)
     one.receive(C, Prepare(THIRD, 4, Position(SECOND, 4)))
@@ -373,14 +373,14 @@ def test_a_pull_whose_entries_went_meanwhile_is_not_answered() -> None:
 # -- who is answered otherwise (M8, W4, E11)
 
 
-def test_who_was_removed_is_told() -> None:
+def test_probe_from_removed_member_is_refused_as_removed() -> None:
     one = compacted(removed=True)
     one.accept(SECOND)
     (reply,) = sent(one.receive(C, Probe(THIRD, 0, 9, Position(SECOND, 9))), ProbeReply)
     assert reply.refusal is Refusal.REMOVED, "whether or not a master is heard"
 
 
-def test_a_question_for_no_ballot_is_never_granted() -> None:
+def test_probe_with_zero_ballot_is_never_granted() -> None:
     """M8, E2: not even by who has promised nothing yet; and it leaves nothing behind."""
     replica = Replica(ReplicaState(B, Settings(), Log()))
     replica.start(0.0, 0.5)
@@ -391,7 +391,7 @@ def test_a_question_for_no_ballot_is_never_granted() -> None:
     assert freeze(replica) == before
 
 
-def test_who_is_told_that_it_was_removed_stands_no_more() -> None:
+def test_member_notified_of_removal_stops_running_for_election() -> None:
     one = One()
     one.now = one.replica.election.deadline
     (probe,) = sent(one.tick(), Probe)[:1]
@@ -410,7 +410,7 @@ def test_who_is_told_that_it_was_removed_stands_no_more() -> None:
     assert leader.local.leads
 
 
-def test_a_master_that_hands_over_does_not_protect_itself() -> None:
+def test_handover_prepare_overrides_stickiness_only_for_current_ballot() -> None:
     """E11: only whom it asked, and only for the very ballot that is followed."""
     one = One()
     one.accept(SECOND)
@@ -430,7 +430,7 @@ def test_a_master_that_hands_over_does_not_protect_itself() -> None:
     assert not leader.local.leads
 
 
-def test_who_has_heard_no_master_yet_is_asked_by_none() -> None:
+def test_zero_handover_ballot_does_not_override_stickiness_after_restart() -> None:
     """The ballot of nobody is no master's: it excuses nothing."""
     one = One(settings=Settings(lease_reads=True))
     found = one.receive(C, Prepare(THIRD, 1, START))
@@ -440,7 +440,7 @@ def test_who_has_heard_no_master_yet_is_asked_by_none() -> None:
 # -- the acknowledgement
 
 
-def test_an_acknowledgement_tells_what_the_member_knows_and_keeps() -> None:
+def test_acknowledgement_reports_feature_level_and_lease_duration() -> None:
     one = One(settings=Settings(lease_reads=True))
     (accepted,) = sent(one.accept(SECOND), Accepted)
     assert (accepted.level, accepted.lease_seconds, accepted.recovering) == (
@@ -455,7 +455,7 @@ def test_an_acknowledgement_tells_what_the_member_knows_and_keeps() -> None:
     assert not accepted.lease_seconds
 
 
-def test_what_was_verified_counts_for_its_ballot_alone() -> None:
+def test_verified_sequence_resets_with_new_ballot() -> None:
     one = One()
     one.accept(SECOND, noop(2, SECOND))
     acceptor = one.replica.acceptor

@@ -1,4 +1,4 @@
-"""Catching up with a snapshot: pieces and their pace, what gives way to it, what is forgotten."""
+"""Catch-up by snapshot: chunk transfer, rate limit, installation and log compaction."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ class Leader:
         return offsets
 
 
-def test_who_lacks_what_is_compacted_is_sent_the_snapshot() -> None:
+def test_follower_missing_compacted_entries_is_sent_snapshot() -> None:
     leader = Leader()
     found = leader.load(leader.begin())
     (message,) = sent(found, StartParticipation)
@@ -126,7 +126,7 @@ def test_who_lacks_what_is_compacted_is_sent_the_snapshot() -> None:
     )
 
 
-def test_a_member_that_was_away_while_the_log_was_compacted_is_served_when_it_comes_back() -> None:
+def test_follower_absent_during_compaction_gets_snapshot_on_return() -> None:
     """What was sent to it first was lost, and is no longer in the log when it answers at last."""
     leader = Leader()
     found: list[Effect] = []
@@ -145,7 +145,7 @@ def test_a_member_that_was_away_while_the_log_was_compacted_is_served_when_it_co
     assert of_kind(found, effects.LoadChunk)
 
 
-def test_a_member_that_was_away_and_lacks_nothing_goes_on_with_the_log() -> None:
+def test_returning_follower_that_is_up_to_date_gets_no_snapshot() -> None:
     leader = Leader()
     leader.beat()
     number = leader.one.replica.master._round
@@ -154,7 +154,7 @@ def test_a_member_that_was_away_and_lacks_nothing_goes_on_with_the_log() -> None
     assert leader.one.replica.master.progress[C].next == 12
 
 
-def test_the_pace_is_kept() -> None:
+def test_snapshot_transfer_respects_rate_limit() -> None:
     """1000 bytes each second, in pieces of 100 bytes."""
     leader = Leader()
     found = leader.load(leader.begin())
@@ -165,7 +165,7 @@ def test_the_pace_is_kept() -> None:
     assert of_kind(leader.one.tick(0.06), effects.LoadChunk)
 
 
-def test_what_was_not_sent_in_time_is_not_made_up_for_at_once() -> None:
+def test_delayed_transfer_does_not_burst_to_catch_up() -> None:
     leader = Leader()
     found = leader.load(leader.begin())
     leader.ack(100)
@@ -176,7 +176,7 @@ def test_what_was_not_sent_in_time_is_not_made_up_for_at_once() -> None:
     assert not of_kind(found, effects.LoadChunk)
 
 
-def test_no_more_than_the_window_is_on_its_way() -> None:
+def test_chunks_in_flight_are_limited_to_window() -> None:
     leader = Leader(settings=Settings(keep_log_entries=0, chunk_bytes=CHUNK))
     offsets = leader.drain(leader.begin())
     assert offsets == [CHUNK * number for number in range(WINDOW_CHUNKS)]
@@ -190,7 +190,7 @@ def full_window() -> Leader:
     return leader
 
 
-def test_a_lost_piece_is_sent_again_once() -> None:
+def test_lost_chunk_is_resent_once() -> None:
     leader = full_window()
     assert leader.drain(leader.ack(CHUNK)) == [WINDOW_CHUNKS * CHUNK]
     # The second piece was lost: each that follows it is answered with what is wanted.
@@ -201,7 +201,7 @@ def test_a_lost_piece_is_sent_again_once() -> None:
     assert not leader.catch_up.sending[C].went_back
 
 
-def test_what_is_not_acknowledged_for_long_is_sent_again() -> None:
+def test_unacknowledged_chunks_are_resent_after_timeout() -> None:
     leader = full_window()
     sending = leader.catch_up.sending[C]
     assert sending.next == WINDOW_CHUNKS * CHUNK
@@ -215,7 +215,7 @@ def test_what_is_not_acknowledged_for_long_is_sent_again() -> None:
     assert leader.one.now >= began + 0.9 * limit
 
 
-def test_when_its_time_has_come_it_acts() -> None:
+def test_resend_fires_at_deadline_despite_float_rounding() -> None:
     """Otherwise the deadline stays in the past, and there are ticks without end."""
     leader = full_window()
     sending = leader.catch_up.sending[C]
@@ -228,7 +228,7 @@ def test_when_its_time_has_come_it_acts() -> None:
         assert sending.loading
 
 
-def test_a_receiver_that_restarted_is_sent_the_file_from_its_beginning() -> None:
+def test_transfer_restarts_from_beginning_after_receiver_restart() -> None:
     leader = full_window()
     leader.ack(2 * CHUNK)
     sending = leader.catch_up.sending[C]
@@ -237,7 +237,7 @@ def test_a_receiver_that_restarted_is_sent_the_file_from_its_beginning() -> None
     assert (sending.acked, of_kind(found, effects.LoadChunk)[0].offset) == (0, 0)
 
 
-def test_a_broken_connection_takes_what_was_on_its_way() -> None:
+def test_chunks_in_flight_are_resent_after_disconnect() -> None:
     leader = full_window()
     leader.drain(leader.ack(CHUNK))
     found = leader.one.turn(events.Disconnected(C))
@@ -245,7 +245,7 @@ def test_a_broken_connection_takes_what_was_on_its_way() -> None:
     leader.one.turn(events.Disconnected(B))  # who is sent none
 
 
-def test_a_piece_that_was_read_for_what_is_no_longer_wanted_is_not_sent() -> None:
+def test_loaded_chunk_is_not_sent_if_no_longer_needed() -> None:
     leader = Leader()
     found = leader.begin()
     (wanted,) = of_kind(found, effects.LoadChunk)
@@ -261,7 +261,7 @@ def test_a_piece_that_was_read_for_what_is_no_longer_wanted_is_not_sent() -> Non
         assert not sent(leader.one.turn(event), StartParticipation)
 
 
-def test_a_file_that_is_gone_is_replaced_by_what_there_is_now() -> None:
+def test_transfer_switches_to_newest_snapshot_if_file_is_deleted() -> None:
     leader = Leader()
     leader.begin()
     newer = SnapshotId(Position(leader.ballot, 11), 50, 9)
@@ -277,7 +277,7 @@ def test_a_file_that_is_gone_is_replaced_by_what_there_is_now() -> None:
     assert of_kind(found, effects.LoadChunk)
 
 
-def test_who_has_installed_it_goes_on_with_the_log() -> None:
+def test_log_replication_resumes_after_snapshot_is_installed() -> None:
     leader = full_window()
     found = leader.ack(1_000, installed=11)
     assert not leader.catch_up.sending
@@ -287,7 +287,7 @@ def test_who_has_installed_it_goes_on_with_the_log() -> None:
     assert leader.ack(1_000, installed=11) == [], "once more says nothing new"
 
 
-def test_who_acknowledges_the_log_needs_no_snapshot() -> None:
+def test_log_acknowledgement_cancels_snapshot_transfer() -> None:
     leader = full_window()
     number = leader.one.replica.master._round
     leader.one.receive(C, Accepted(leader.ballot, 11, number, 0, 0))
@@ -295,7 +295,7 @@ def test_who_acknowledges_the_log_needs_no_snapshot() -> None:
 
 
 @pytest.mark.parametrize("wanted", [-1, 1_001])
-def test_what_no_receiver_wants_is_ignored(wanted: int) -> None:
+def test_invalid_snapshot_acknowledgement_is_ignored(wanted: int) -> None:
     leader = full_window()
     before = vars(leader.catch_up.sending[C]).copy()
     leader.ack(wanted)
@@ -316,7 +316,7 @@ def test_an_acknowledgement_beyond_the_log_is_ignored() -> None:
     assert C in leader.catch_up.sending
 
 
-def test_a_refusal_counts_as_following_while_a_snapshot_is_on_its_way() -> None:
+def test_rejects_during_snapshot_transfer_count_as_quorum_contact() -> None:
     """b is gone: c alone, which lacks entries, makes the majority that keeps the master (E9)."""
     leader = Leader()
     leader.begin()
@@ -335,7 +335,7 @@ def test_a_refusal_counts_as_following_while_a_snapshot_is_on_its_way() -> None:
     assert leader.one.now >= began + PATIENCE * limit
 
 
-def test_a_refusal_without_a_snapshot_on_its_way_keeps_nobody_leading() -> None:
+def test_rejects_without_snapshot_transfer_do_not_count_as_quorum_contact() -> None:
     leader = Leader()
     leader.one.local.snapshot = None
     began = leader.one.now
@@ -347,7 +347,7 @@ def test_a_refusal_without_a_snapshot_on_its_way_keeps_nobody_leading() -> None:
     assert C not in leader.catch_up.sending
 
 
-def test_who_leads_no_more_sends_no_more() -> None:
+def test_deposed_master_stops_snapshot_transfer() -> None:
     leader = full_window()
     leader.one.receive(C, Reject(leader.ballot, Refusal.LOWER, Ballot(9, C), 11, 0, 1))
     assert not leader.one.local.leads
@@ -357,7 +357,7 @@ def test_who_leads_no_more_sends_no_more() -> None:
     assert leader.one.replica.master.deadline == math.inf
 
 
-def test_who_leaves_the_configuration_is_sent_no_more() -> None:
+def test_snapshot_transfer_to_removed_member_stops() -> None:
     leader = full_window()
     leader.one.replica.master.append_configuration(
         configuration_entry(12, leader.ballot, A, B).payload
@@ -368,7 +368,7 @@ def test_who_leaves_the_configuration_is_sent_no_more() -> None:
 # -- what is forgotten (S6)
 
 
-def test_the_log_reaches_back_to_the_older_of_two_snapshots() -> None:
+def test_compaction_keeps_log_back_to_older_snapshot() -> None:
     one = One(*(noop(seq, FIRST) for seq in range(2, 11)), settings=Settings(keep_log_entries=2))
     one.local.commit = one.local.apply_asked = one.local.applied = 9
     newest = SnapshotId(Position(FIRST, 9), 10, 1)
@@ -384,7 +384,7 @@ def test_the_log_reaches_back_to_the_older_of_two_snapshots() -> None:
     assert one.local.log.base.seq == 4
 
 
-def test_a_damaged_log_is_forgotten_up_to_the_new_snapshot() -> None:
+def test_corrupt_log_is_compacted_up_to_new_snapshot() -> None:
     one = One(*(noop(seq, FIRST) for seq in range(2, 11)), settings=Settings(keep_log_entries=5))
     one.local.commit = one.local.apply_asked = one.local.applied = 9
     newest = SnapshotId(Position(FIRST, 9), 10, 1)
@@ -393,7 +393,7 @@ def test_a_damaged_log_is_forgotten_up_to_the_new_snapshot() -> None:
     assert one.local.log.base == Position(FIRST, 9)
 
 
-def test_what_a_transfer_needs_is_kept_up_to_a_limit() -> None:
+def test_compaction_keeps_entries_for_active_transfer_up_to_limit() -> None:
     settings = Settings(keep_log_entries=0, max_kept_log_entries=3, chunk_bytes=CHUNK)
     leader = Leader(settings=settings)
     leader.begin()
@@ -431,7 +431,7 @@ def give(one: One, offset: int = 0, snapshot: SnapshotId = SNAPSHOT) -> list[Eff
     return one.receive(B, message)
 
 
-def test_a_piece_is_kept_and_answered_when_it_is() -> None:
+def test_chunk_is_acknowledged_after_it_is_stored() -> None:
     one = One()
     found = give(one)
     assert of_kind(found, effects.StoreChunk) == [effects.StoreChunk(SNAPSHOT, 0, piece(0))]
@@ -446,13 +446,13 @@ def test_a_piece_is_kept_and_answered_when_it_is() -> None:
     assert one.turn(events.ChunkStored(other, 200)) == []
 
 
-def test_a_garbled_piece_is_dropped() -> None:
+def test_chunk_with_bad_checksum_is_dropped() -> None:
     one = One()
     found = one.receive(B, StartParticipation(SECOND, SNAPSHOT, 0, piece(0), crc32(b"")))
     assert not of_kind(found, effects.StoreChunk)
 
 
-def test_a_piece_is_judged_like_an_accept() -> None:
+def test_chunk_with_stale_or_invalid_ballot_is_not_stored() -> None:
     one = One(promised=THIRD)
     found = give(one)
     (reject,) = sent(found, Reject)
@@ -465,7 +465,7 @@ def test_a_piece_is_judged_like_an_accept() -> None:
     assert one.receive(B, StartParticipation(absurd, SNAPSHOT, 0, chunk, crc32(chunk))) == []
 
 
-def test_a_snapshot_from_the_future_is_ignored() -> None:
+def test_snapshot_with_ballot_above_senders_is_ignored() -> None:
     """A master has nothing of a ballot above its own; the log must not end above the promise."""
     one = One()
     future = SnapshotId(Position(THIRD, 20), 250, 77)
@@ -474,7 +474,7 @@ def test_a_snapshot_from_the_future_is_ignored() -> None:
     assert not of_kind(found, effects.Halt)
 
 
-def test_a_piece_ends_a_mastership_of_a_lower_ballot() -> None:
+def test_chunk_with_higher_ballot_deposes_master() -> None:
     one = One()
     one.lead()
     ballot = Ballot(9, C)
@@ -484,7 +484,7 @@ def test_a_piece_ends_a_mastership_of_a_lower_ballot() -> None:
     assert (one.local.role, one.local.master, one.local.promised) == (Role.FOLLOWER, C, ballot)
 
 
-def test_what_is_committed_already_needs_no_snapshot() -> None:
+def test_snapshot_of_already_committed_entries_is_not_stored() -> None:
     one = One(*(noop(seq, SECOND) for seq in range(2, 22)), promised=SECOND)
     one.accept(SECOND, previous=Position(SECOND, 21), commit=21)
     found = give(one)
@@ -492,7 +492,7 @@ def test_what_is_committed_already_needs_no_snapshot() -> None:
     assert sent(found, SnapshotAck) == [SnapshotAck(SECOND, SNAPSHOT, 0, 21)]
 
 
-def test_a_snapshot_is_given_up_when_the_entries_come_from_elsewhere() -> None:
+def test_partial_snapshot_is_discarded_when_log_catches_up() -> None:
     one = One(*(noop(seq, SECOND) for seq in range(2, 22)), promised=SECOND)
     give(one)
     one.turn(events.ChunkStored(SNAPSHOT, 100))
@@ -505,7 +505,7 @@ def test_a_snapshot_is_given_up_when_the_entries_come_from_elsewhere() -> None:
     assert (receiver.snapshot, receiver.received_bytes) == (None, 0)
 
 
-def test_who_was_removed_gives_up_the_snapshot_that_it_was_sent() -> None:
+def test_removed_member_discards_partial_snapshot() -> None:
     one = One(promised=SECOND)
     give(one)
     one.turn(events.ChunkStored(SNAPSHOT, 100))
@@ -519,7 +519,7 @@ def test_who_was_removed_gives_up_the_snapshot_that_it_was_sent() -> None:
     assert (one.replica.receiver.snapshot, one.replica.receiver.received_bytes) == (None, 0)
 
 
-def test_the_log_gives_way_to_the_snapshot() -> None:
+def test_received_snapshot_replaces_conflicting_log() -> None:
     one = One(*(noop(seq, FIRST) for seq in range(2, 31)))
     give(one)
     found = one.turn(whole())
@@ -542,7 +542,7 @@ def test_the_log_gives_way_to_the_snapshot() -> None:
     assert [apply.seq for apply in of_kind(found, effects.Apply)] == [21]
 
 
-def test_the_promise_is_kept_when_the_log_gives_way() -> None:
+def test_promise_survives_snapshot_installation() -> None:
     """S4: the log may go, what was promised may not."""
     one = One()
     give(one)
@@ -555,7 +555,7 @@ def test_the_promise_is_kept_when_the_log_gives_way() -> None:
     assert not sent(found, Accepted)
 
 
-def test_a_log_that_holds_the_entry_is_kept() -> None:
+def test_log_containing_last_snapshot_entry_is_kept() -> None:
     one = One(*(noop(seq, SECOND) for seq in range(2, 31)), promised=SECOND)
     give(one)
     found = one.turn(whole())
@@ -566,7 +566,7 @@ def test_a_log_that_holds_the_entry_is_kept() -> None:
     assert sent(found, Accepted)[-1].match == 20
 
 
-def test_a_snapshot_that_comes_too_late_changes_nothing() -> None:
+def test_snapshot_older_than_commit_is_not_installed() -> None:
     one = One()
     give(one)
     entries = tuple(noop(seq, SECOND) for seq in range(2, 26))
@@ -577,7 +577,7 @@ def test_a_snapshot_that_comes_too_late_changes_nothing() -> None:
     assert sent(found, SnapshotAck) == [SnapshotAck(SECOND, SNAPSHOT, 250, 25)]
 
 
-def test_a_snapshot_from_before_the_base_does_not_bring_the_log_back() -> None:
+def test_snapshot_older_than_log_base_is_not_installed() -> None:
     """C-15: what is compacted cannot be compared any more, and need not be."""
     one = One()
     give(one)
@@ -600,7 +600,7 @@ def test_an_older_snapshot_does_not_replace_a_newer_one() -> None:
     assert one.local.snapshot == newer
 
 
-def test_a_master_looks_at_no_snapshot() -> None:
+def test_master_ignores_received_snapshot() -> None:
     one = One()
     one.lead()
     before = one.local.log.last
@@ -608,7 +608,7 @@ def test_a_master_looks_at_no_snapshot() -> None:
     assert (one.local.log.last, one.local.leads) == (before, True)
 
 
-def test_syncs_of_the_old_log_make_nothing_of_the_new_one_durable() -> None:
+def test_sync_from_before_snapshot_install_does_not_make_new_entries_durable() -> None:
     one = One()
     one.accept(SECOND)
     one.slow = True
@@ -629,7 +629,7 @@ def test_syncs_of_the_old_log_make_nothing_of_the_new_one_durable() -> None:
     assert sent(found, Accepted)[-1].match == 61
 
 
-def test_syncs_of_a_longer_old_log_make_nothing_of_the_new_one_durable() -> None:
+def test_sync_of_longer_replaced_log_does_not_make_new_entries_durable() -> None:
     """The old log was longer than the snapshot, and of another history."""
     one = One()
     one.accept(SECOND)
@@ -648,7 +648,7 @@ def test_syncs_of_a_longer_old_log_make_nothing_of_the_new_one_durable() -> None
     assert not of_kind(one.tick(), effects.Apply)
 
 
-def test_a_candidate_whose_log_gives_way_does_not_mix_two_logs() -> None:
+def test_snapshot_installed_during_candidacy_fails_election_safely() -> None:
     """The promises were given for the log as it was: this attempt comes to nothing, safely."""
     one = One()
     give(one)
@@ -669,7 +669,7 @@ def test_a_candidate_whose_log_gives_way_does_not_mix_two_logs() -> None:
     one.local.log.check()
 
 
-def test_a_learner_becomes_what_the_snapshot_says() -> None:
+def test_unjoined_member_takes_its_role_from_snapshot_configuration() -> None:
     one = One(name=D)
     roles = [one.local.role]
     give(one)

@@ -1,4 +1,4 @@
-"""Finding a state machine that computes something else (R9)."""
+"""Detection of diverged state machines by comparing checksums (R9)."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ def report(one: One, source: Incarnation, checksum: int, applied: int = 2) -> li
     return one.receive(source, Accepted(one.ballot, 2, number, applied, checksum))
 
 
-def test_equal_checksums_say_nothing() -> None:
+def test_equal_checksums_quarantine_no_member() -> None:
     one = led()
     found = report(one, B, 2) + report(one, C, 2)
     assert not sent(found, Quarantine)
     assert not of_kind(found, effects.Halt)
 
 
-def test_the_minority_is_told() -> None:
+def test_follower_with_minority_checksum_is_quarantined() -> None:
     one = led()
     found = report(one, B, 99) + report(one, C, 2)
     assert sent(found, Quarantine) == [Quarantine(one.ballot, 2, 2, 99)]
@@ -45,7 +45,7 @@ def test_the_minority_is_told() -> None:
     assert one.local.leads
 
 
-def test_a_master_in_the_minority_stops() -> None:
+def test_master_with_minority_checksum_halts() -> None:
     one = led()
     report(one, C, 0, applied=0)  # it is there, and will report: nothing is decided before
     assert not sent(report(one, B, 99), Quarantine)
@@ -53,21 +53,21 @@ def test_a_master_in_the_minority_stops() -> None:
     assert of_kind(found, effects.Halt)[0].diverged
 
 
-def test_of_two_the_master_is_believed() -> None:
+def test_master_checksum_wins_in_two_member_cluster() -> None:
     one = led((A, B))
     found = report(one, B, 99)
     assert sent(found, Quarantine)
     assert not of_kind(found, effects.Halt)
 
 
-def test_only_equal_sequences_are_compared() -> None:
+def test_checksums_are_compared_only_at_equal_sequences() -> None:
     one = led()
     found = report(one, B, 99, applied=1) + report(one, C, 98, applied=1)
     assert not sent(found, Quarantine)
     assert not of_kind(found, effects.Halt)
 
 
-def test_what_is_kept_is_bounded() -> None:
+def test_checksum_history_is_bounded() -> None:
     one = led()
     comparison = one.replica.master.divergence
     for seq in range(3, CHECKSUMS_KEPT + 100):
@@ -75,7 +75,7 @@ def test_what_is_kept_is_bounded() -> None:
     assert len(comparison._own) == len(comparison._order) == CHECKSUMS_KEPT
 
 
-def test_who_is_told_serves_no_more_and_does_not_stand() -> None:
+def test_quarantined_member_reports_divergence_and_starts_no_election() -> None:
     one = One()
     ballot = Ballot(2, B)
     one.accept(ballot)
@@ -88,12 +88,12 @@ def test_who_is_told_serves_no_more_and_does_not_stand() -> None:
     assert one.local.role.value == "follower"
 
 
-def test_whoever_asks_an_event_for_nothing_gets_nothing() -> None:
+def test_tick_without_checksum_reports_quarantines_no_member() -> None:
     one = led()
     assert not sent(one.turn(events.Tick()), Quarantine)
 
 
-def test_a_sequence_that_is_reported_again_is_kept_once() -> None:
+def test_repeated_sequence_is_stored_once_in_checksum_history() -> None:
     one = led()
     comparison = one.replica.master.divergence
     for _ in range(CHECKSUMS_KEPT + 1):
@@ -102,7 +102,7 @@ def test_a_sequence_that_is_reported_again_is_kept_once() -> None:
     assert sent(report(one, B, 99) + report(one, C, 2), Quarantine)
 
 
-def test_what_was_reported_to_an_ended_mastership_decides_nothing() -> None:
+def test_checksums_reported_in_previous_mastership_are_discarded() -> None:
     one = led()
     report(one, C, 0, applied=0)  # it is there: nothing is decided before it reports
     report(one, B, 99)

@@ -1,4 +1,4 @@
-"""Standing for election: timers, probes, prepares, adoption."""
+"""Elections from the candidate's side: timers, probes, prepares and log adoption."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def grant(one: One, ballot: Ballot) -> list[effects.Effect]:
     return one.receive(B, ProbeReply(ballot, Refusal.NONE, FIRST, START))
 
 
-def test_the_timer_is_between_one_and_two_timeouts() -> None:
+def test_election_timer_is_between_one_and_two_timeouts() -> None:
     for chance in (0.0, 0.5, 0.99):
         one = One()
         one.chance = chance
@@ -68,14 +68,14 @@ def test_the_timer_is_between_one_and_two_timeouts() -> None:
         assert 1.0 <= one.replica.election.deadline - one.now < 2.0
 
 
-def test_nothing_durable_happens_before_a_majority_grants() -> None:
+def test_candidate_does_not_promise_before_majority_grants_probe() -> None:
     one = One()
     assert stand(one) == OWN
     assert one.local.role is Role.CANDIDATE
     assert one.local.promised == FIRST
 
 
-def test_a_granted_probe_leads_to_a_durable_promise_and_then_to_prepares() -> None:
+def test_candidate_persists_own_promise_before_sending_prepares() -> None:
     one = One()
     one.slow = True
     found = grant(one, stand(one))
@@ -96,7 +96,7 @@ def test_answers_for_another_ballot_are_not_counted() -> None:
     assert not one.local.leads
 
 
-def test_refusals_are_no_promises() -> None:
+def test_refusals_do_not_count_as_promises() -> None:
     one = One()
     grant(one, stand(one))
     for refusal in (Refusal.STICKY, Refusal.LOWER, Refusal.NOT_MEMBER):
@@ -105,7 +105,7 @@ def test_refusals_are_no_promises() -> None:
     assert not one.local.leads
 
 
-def test_only_voters_count() -> None:
+def test_promise_from_non_voter_is_not_counted() -> None:
     one = One()
     grant(one, stand(one))
     one.receive(D, Promise(OWN, Refusal.NONE, OWN, START))
@@ -114,7 +114,7 @@ def test_only_voters_count() -> None:
     assert one.local.leads
 
 
-def test_a_refused_probe_learns_which_instance_can_win() -> None:
+def test_refused_probe_is_retried_with_higher_ballot() -> None:
     one = One()
     stand(one)
     reply = ProbeReply(OWN, Refusal.LOWER, Ballot(7, C), START)
@@ -122,7 +122,7 @@ def test_a_refused_probe_learns_which_instance_can_win() -> None:
     assert probe.ballot == Ballot(8, A)
 
 
-def test_one_attempt_starts_over_only_so_often() -> None:
+def test_immediate_probe_retries_are_limited() -> None:
     one = One()
     ballot = stand(one)
     for number in range(IMMEDIATE_PROBES + 1):
@@ -133,7 +133,7 @@ def test_one_attempt_starts_over_only_so_often() -> None:
     assert probes == []
 
 
-def test_hearing_a_master_ends_a_candidacy() -> None:
+def test_accept_from_master_ends_candidacy() -> None:
     one = One()
     stand(one)
     found = one.accept(Ballot(3, B))
@@ -142,7 +142,7 @@ def test_hearing_a_master_ends_a_candidacy() -> None:
     assert (one.local.role, one.local.master) == (Role.FOLLOWER, B)
 
 
-def test_promising_another_ends_a_candidacy() -> None:
+def test_promise_to_another_candidate_ends_candidacy() -> None:
     one = One()
     grant(one, stand(one))
     one.receive(C, Prepare(Ballot(3, C), 1, START))
@@ -151,7 +151,7 @@ def test_promising_another_ends_a_candidacy() -> None:
     assert not one.local.leads
 
 
-def test_the_best_log_is_adopted_before_leading() -> None:
+def test_candidate_adopts_most_recent_log_before_leading() -> None:
     one = One()
     grant(one, stand(one))
     better = Position(Ballot(1, B), 2)
@@ -180,7 +180,7 @@ def test_a_higher_ballot_beats_a_longer_log() -> None:
     assert one.local.log.last == Position(OWN, 3)
 
 
-def test_a_long_log_is_pulled_piece_by_piece() -> None:
+def test_candidate_pulls_long_log_in_chunks() -> None:
     one = One()
     grant(one, stand(one))
     other = Ballot(1, B)
@@ -195,7 +195,7 @@ def test_a_long_log_is_pulled_piece_by_piece() -> None:
     assert one.local.leads
 
 
-def test_what_fits_no_log_ends_the_attempt() -> None:
+def test_promise_with_noncontiguous_entries_ends_candidacy() -> None:
     one = One()
     grant(one, stand(one))
     suffix = (noop(5, Ballot(1, B)),)
@@ -204,7 +204,7 @@ def test_what_fits_no_log_ends_the_attempt() -> None:
     assert one.local.role is Role.FOLLOWER
 
 
-def test_an_adopted_configuration_is_counted_by() -> None:
+def test_quorum_is_counted_in_adopted_configuration() -> None:
     """The adopted log makes d and e voters: two promises of five are not enough (E6)."""
     one = One()
     grant(one, stand(one))
@@ -218,7 +218,7 @@ def test_an_adopted_configuration_is_counted_by() -> None:
     assert one.local.leads
 
 
-def test_a_configuration_without_this_member_ends_the_attempt() -> None:
+def test_adopting_configuration_without_candidate_ends_candidacy() -> None:
     one = One()
     grant(one, stand(one))
     other = Ballot(1, B)
@@ -231,7 +231,7 @@ def test_a_configuration_without_this_member_ends_the_attempt() -> None:
     assert one.replica.election.candidacy is None
 
 
-def test_back_off_is_bounded() -> None:
+def test_election_backoff_is_bounded() -> None:
     one = One()
     one.chance = 0.99
     for _ in range(6):
@@ -251,14 +251,14 @@ def test_a_candidacy_without_progress_ends() -> None:
     assert one.local.role is Role.FOLLOWER
 
 
-def test_a_lone_voter_does_not_wait() -> None:
+def test_single_voter_becomes_master_immediately() -> None:
     one = One(voters=(A,))
     assert one.replica.election.deadline <= one.now
     one.tick()
     assert one.local.role is Role.MASTER
 
 
-def test_who_is_no_voter_does_not_stand() -> None:
+def test_non_voter_does_not_run_for_election() -> None:
     one = One(name=D)
     for _ in range(5):
         (question,) = sent(one.tick(3.0), Probe)
@@ -269,7 +269,7 @@ def test_who_is_no_voter_does_not_stand() -> None:
     assert of_kind(asked, effects.ElectionEnded)[0].refusal
 
 
-def test_a_broken_connection_to_the_master_makes_it_stand_soon() -> None:
+def test_disconnect_from_master_shortens_election_timer() -> None:
     one = One()
     one.accept(Ballot(2, B))
     one.turn(events.Disconnected(C))
@@ -279,7 +279,7 @@ def test_a_broken_connection_to_the_master_makes_it_stand_soon() -> None:
     assert not one.local.hears_master()
 
 
-def test_an_asked_for_election_ends_when_it_is_won() -> None:
+def test_requested_election_completes_when_won() -> None:
     one = One()
     one.turn(events.StartElection())
     grant(one, OWN)
@@ -290,7 +290,7 @@ def test_an_asked_for_election_ends_when_it_is_won() -> None:
     assert one.replica.election.deadline == math.inf
 
 
-def test_an_asked_for_election_ends_when_a_majority_refuses() -> None:
+def test_requested_election_fails_when_majority_refuses() -> None:
     one = One()
     one.turn(events.StartElection())
     one.receive(B, ProbeReply(OWN, Refusal.STICKY, FIRST, START))
@@ -298,14 +298,14 @@ def test_an_asked_for_election_ends_when_a_majority_refuses() -> None:
     assert "b: STICKY, c: STICKY" in of_kind(found, effects.ElectionEnded)[0].refusal
 
 
-def test_an_asked_for_election_ends_without_answers() -> None:
+def test_requested_election_times_out_without_responses() -> None:
     one = One()
     one.turn(events.StartElection())
     found = one.tick(2.1)
     assert of_kind(found, effects.ElectionEnded)[0].refusal
 
 
-def test_a_candidacy_goes_on_as_long_as_it_gets_further() -> None:
+def test_progress_extends_candidacy_deadline() -> None:
     one = One()
     grant(one, stand(one))
     election, other = one.replica.election, Ballot(1, B)
@@ -336,7 +336,7 @@ def away(reason: str) -> One:
 
 
 @pytest.mark.parametrize("reason", ["learner", "recovering", "priority 0"])
-def test_who_must_not_stand_asks_whether_it_was_removed(reason: str) -> None:
+def test_ineligible_member_without_master_checks_whether_it_was_removed(reason: str) -> None:
     """M8: within 2 E, all whom it knows but itself, and as long as it hears no master."""
     one = away(reason)
     began = one.now
@@ -365,7 +365,7 @@ def wait(one: One, times: int) -> None:
         one.tick()
 
 
-def test_who_never_stands_leads_when_asked_to_and_nobody_else_does() -> None:
+def test_priority_zero_member_can_be_elected_on_request_as_last_resort() -> None:
     """E15: it is a master like any other, not one that only stands in (E14)."""
     one = away("priority 0")
     for waits in range(LAST_RESORT_WAITS):
@@ -384,7 +384,9 @@ def test_who_never_stands_leads_when_asked_to_and_nobody_else_does() -> None:
 
 
 @pytest.mark.parametrize("heard", ["master", "candidate"])
-def test_who_never_stands_leaves_it_to_others_as_long_as_there_are_any(heard: str) -> None:
+def test_priority_zero_member_refuses_election_after_contact_with_another_contender(
+    heard: str,
+) -> None:
     one = away("priority 0")
     wait(one, LAST_RESORT_WAITS)
     if heard == "master":
@@ -397,7 +399,7 @@ def test_who_never_stands_leaves_it_to_others_as_long_as_there_are_any(heard: st
     assert "priority 0" in ended.refusal
 
 
-def test_who_never_stands_stops_when_nobody_answers() -> None:
+def test_priority_zero_member_does_not_retry_failed_election() -> None:
     one = away("priority 0")
     wait(one, LAST_RESORT_WAITS)
     assert one.local.role is Role.FOLLOWER
@@ -410,7 +412,7 @@ def test_who_never_stands_stops_when_nobody_answers() -> None:
         wait(one, 1)
 
 
-def test_whoever_has_its_own_removal_in_the_log_and_hears_nobody_asks() -> None:
+def test_member_with_uncommitted_removal_and_no_master_checks_whether_it_was_removed() -> None:
     """M8: it may be committed without this member knowing, and nobody left who would tell."""
     seats = tuple(sorted([seat(B), seat(C)]))
     payload = encode_configuration(Configuration(seats, 1, None, (A,)))

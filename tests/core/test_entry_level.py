@@ -1,4 +1,4 @@
-"""Which entries are marked with the feature level by whose rules they are applied (R8)."""
+"""The feature level recorded in entries, which selects the rules for applying them (R8)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def hear(one: One, *levels: int) -> None:
         one.receive(name, Accepted(one.ballot, 2, 1, 0, 0, level))
 
 
-def test_new_rules_hold_when_every_member_knows_them() -> None:
+def test_entries_use_new_feature_level_only_when_all_members_support_it() -> None:
     one = One()
     one.lead()
     assert written(one, 1) == UNMARKED_LEVEL, "b is old, and c was not heard"
@@ -49,14 +49,14 @@ def test_new_rules_hold_when_every_member_knows_them() -> None:
     assert written(one, 4) == UNMARKED_LEVEL, "c is an older program again"
 
 
-def test_a_cluster_without_changes_begins_by_them_whoever_is_silent() -> None:
+def test_new_cluster_uses_newest_feature_level_despite_silent_member() -> None:
     one = One()
     one.lead()
     hear(one, FEATURE_LEVEL)
     assert written(one, 1) == FEATURE_LEVEL, "nobody has said to be older"
 
 
-def test_a_silent_member_has_not_forgotten_them() -> None:
+def test_silent_member_does_not_lower_feature_level() -> None:
     """Otherwise each election with a dead member would end them for good."""
     one = One()
     one.lead()
@@ -65,7 +65,7 @@ def test_a_silent_member_has_not_forgotten_them() -> None:
     assert written(one, 1) == FEATURE_LEVEL
 
 
-def test_a_master_takes_them_from_changes_that_it_has_not_applied() -> None:
+def test_new_master_takes_feature_level_from_unapplied_entries() -> None:
     """It may have started a moment ago, and whoever is down may stay so for long."""
     payload = encode_groups([group(1)], FEATURE_LEVEL)
     changes = Entry.make(2, FIRST, EntryKind.CHANGES, 1.0, payload)
@@ -77,7 +77,7 @@ def test_a_master_takes_them_from_changes_that_it_has_not_applied() -> None:
     assert written(one, 3) == FEATURE_LEVEL, "an older change is applied late"
 
 
-def test_a_lone_member_uses_them_at_once() -> None:
+def test_single_member_uses_newest_feature_level_immediately() -> None:
     one = One(voters=(A,))
     one.tick()
     one.apply()
@@ -85,7 +85,7 @@ def test_a_lone_member_uses_them_at_once() -> None:
     assert decode_groups(batch.entries[0].payload)[0].level == FEATURE_LEVEL
 
 
-def test_an_entry_without_a_level_is_what_earlier_versions_write() -> None:
+def test_entry_without_feature_level_keeps_earlier_encoding() -> None:
     assert encode_groups([group(1)], 1) == encode_groups([group(1)])
     assert decode_groups(encode_groups([group(1)]))[0].level == UNMARKED_LEVEL
     marked = decode_groups(encode_groups([group(1), group(2)], FEATURE_LEVEL))

@@ -1,4 +1,4 @@
-"""Handing the mastership over (E11), and being handed it."""
+"""Mastership handover (E11), on the master and on the target."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def submit(one: One, attempt: int) -> list[Effect]:
     return one.turn(events.SubmitLocal(attempt, Group(1, 0, attempt, 1, b"x")))
 
 
-def test_a_level_target_is_asked_at_once() -> None:
+def test_handover_to_caught_up_target_starts_immediately() -> None:
     one = Led()
     found = one.ask("b")
     assert targets(found) == [B]
@@ -113,7 +113,7 @@ def test_a_level_target_is_asked_at_once() -> None:
     assert one.replica.master.holding
 
 
-def test_there_is_no_lease_any_more_once_another_may_have_been_asked() -> None:
+def test_lease_stays_disabled_after_failed_handover() -> None:
     """C-22: not even after the handover came to nothing."""
     one = One(settings=Settings(lease_reads=True))
     one.lead()
@@ -138,7 +138,7 @@ def test_there_is_no_lease_any_more_once_another_may_have_been_asked() -> None:
     assert not reads.has_lease(one.now)
 
 
-def test_what_comes_meanwhile_waits_and_is_not_refused() -> None:
+def test_submits_are_held_until_handover_completes() -> None:
     one = Led()
     one.ask("b")
     last = one.local.log.last_seq
@@ -152,7 +152,7 @@ def test_what_comes_meanwhile_waits_and_is_not_refused() -> None:
     assert ended.retryable, "the next master confirms it"
 
 
-def test_nothing_is_asked_before_the_target_holds_everything() -> None:
+def test_handover_waits_until_target_has_all_entries() -> None:
     one = Led()
     submit(one, 1)
     last = one.local.log.last_seq
@@ -163,7 +163,7 @@ def test_nothing_is_asked_before_the_target_holds_everything() -> None:
     assert targets(one.hear(B)) == [B]
 
 
-def test_a_target_that_does_not_answer_is_asked_again_and_given_up() -> None:
+def test_handover_to_unresponsive_target_is_retried_then_fails() -> None:
     one = Led()
     one.ask("b")
     submit(one, 1)
@@ -180,7 +180,7 @@ def test_a_target_that_does_not_answer_is_asked_again_and_given_up() -> None:
     assert one.local.role is Role.MASTER
 
 
-def test_a_target_whose_connection_breaks_is_given_up_at_once() -> None:
+def test_handover_fails_immediately_when_target_disconnects() -> None:
     one = Led()
     one.ask("b")
     submit(one, 1)
@@ -192,7 +192,7 @@ def test_a_target_whose_connection_breaks_is_given_up_at_once() -> None:
     assert targets(one.hear(B)) == [B]
 
 
-def test_a_target_that_does_not_catch_up_is_given_up() -> None:
+def test_handover_fails_if_target_does_not_catch_up() -> None:
     one = Led()
     submit(one, 1)
     one.ask("b")
@@ -206,7 +206,7 @@ def test_a_target_that_does_not_catch_up_is_given_up() -> None:
     assert "did not catch up" in done(found)[0].refusal
 
 
-def test_only_who_could_lead_is_asked() -> None:
+def test_handover_to_ineligible_member_is_refused() -> None:
     one = Led(with_priorities(1, 0, 1, learner=Incarnation("d@1")))
     assert "'z'" in done(one.ask("z", 1))[0].refusal
     found = one.ask("d", 2) + one.ask("b", 3)
@@ -218,7 +218,7 @@ def test_only_who_could_lead_is_asked() -> None:
     assert targets(one.ask("", 4)) == [C]
 
 
-def test_who_is_silent_or_recovering_is_not_asked() -> None:
+def test_handover_to_silent_or_recovering_member_is_refused() -> None:
     one = Led()
     one.live(1.1, B)
     found = one.ask("c")
@@ -236,7 +236,7 @@ def test_who_is_silent_or_recovering_is_not_asked() -> None:
     assert targets(found) == []
 
 
-def test_the_best_is_the_preferred_one_then_who_holds_most() -> None:
+def test_handover_target_is_chosen_by_priority_then_log_length() -> None:
     one = Led(with_priorities(2, 1, 2))
     assert targets(one.ask()) == [C]
     one = Led()
@@ -246,7 +246,7 @@ def test_the_best_is_the_preferred_one_then_who_holds_most() -> None:
     assert targets(one.ask()) == [C]
 
 
-def test_nobody_is_held_up_for_one_that_is_far_behind() -> None:
+def test_submits_are_not_held_for_target_that_lags_far_behind() -> None:
     one = Led()
     match = one.local.log.last_seq
     for attempt in range(LEVEL_ENTRIES + 2):
@@ -262,14 +262,14 @@ def test_nobody_is_held_up_for_one_that_is_far_behind() -> None:
     assert "lacks" in done(found)[0].refusal
 
 
-def test_the_target_answers_that_it_is_achieved() -> None:
+def test_handover_to_current_master_succeeds_immediately() -> None:
     one = Led()
     assert done(one.ask("a")) == [effects.MembershipDone(1, "")]
     (reply,) = sent(one.receive(C, ChangeMember(5, Action.TRANSFER, "a")), MembershipReply)
     assert reply == MembershipReply(5, "", False)
 
 
-def test_whoever_wanted_anybody_else_has_it_when_somebody_takes_over() -> None:
+def test_handover_without_named_target_succeeds_when_successor_prepares() -> None:
     one = Led()
     (target,) = targets(one.ask())
     found = one.receive(target, Prepare(Ballot(9, target), 1, one.local.log.last, one.ballot))
@@ -277,7 +277,7 @@ def test_whoever_wanted_anybody_else_has_it_when_somebody_takes_over() -> None:
 
 
 @pytest.mark.parametrize("action", [Action.REMOVE, Action.DEMOTE])
-def test_a_master_that_shall_go_hands_over_first(action: Action) -> None:
+def test_master_hands_over_before_its_removal_or_demotion(action: Action) -> None:
     """M7: and the next one is to be asked."""
     one = Led()
     found = one.turn(events.ChangeMemberLocal(1, action, Member("a", "")))
@@ -289,7 +289,7 @@ def test_a_master_that_shall_go_hands_over_first(action: Action) -> None:
     assert "hands over" in ended.refusal
 
 
-def test_no_configuration_is_appended_meanwhile() -> None:
+def test_membership_change_waits_during_handover() -> None:
     one = Led()
     one.ask("b")
     one.turn(events.ChangeMemberLocal(2, Action.REMOVE, Member("c", "")))
@@ -305,7 +305,7 @@ def calm(one: Led) -> list[Effect]:
     return one.live(CALM_TIMEOUTS * one.local.settings.election_timeout_seconds + 0.2, B, C)
 
 
-def test_a_preferred_voter_that_is_level_is_handed_the_mastership() -> None:
+def test_master_hands_over_to_caught_up_voter_with_higher_priority() -> None:
     one = Led(with_priorities(1, 2, 3))
     found = one.live(9.0, B, C)
     assert targets(found) == [], "not in the beginning of a mastership"
@@ -318,7 +318,7 @@ def test_a_preferred_voter_that_is_level_is_handed_the_mastership() -> None:
     assert targets(one.live(4.0, B, C))
 
 
-def test_a_preferred_voter_must_have_been_level_for_a_while() -> None:
+def test_priority_handover_waits_until_target_has_stayed_caught_up() -> None:
     one = Led(with_priorities(1, 1, 2))
     found = one.live(CALM_TIMEOUTS + 0.2, B)
     assert targets(found) == []
@@ -327,7 +327,7 @@ def test_a_preferred_voter_must_have_been_level_for_a_while() -> None:
     assert targets(one.live(1.0, B, C)) != []
 
 
-def test_among_equals_nothing_is_handed_over() -> None:
+def test_equal_priorities_cause_no_handover() -> None:
     one = Led()
     assert targets(calm(one) + one.live(5.0, B, C)) == []
 
@@ -349,14 +349,14 @@ def slow_syncs(one: Led, seconds: float, *ahead: Incarnation) -> list[Effect]:
     return found
 
 
-def test_a_slow_disk_hands_over_to_a_quicker_one() -> None:
+def test_master_with_slow_disk_hands_over_to_faster_member() -> None:
     one = Led()
     calm(one)
     assert set(targets(slow_syncs(one, 0.5, C))) == {C}
 
 
 @pytest.mark.parametrize("seconds", [0.01, 0.5])
-def test_a_quick_disk_or_one_among_slow_ones_does_not(seconds: float) -> None:
+def test_no_handover_if_master_disk_is_fast_or_all_disks_are_slow(seconds: float) -> None:
     one = Led()
     calm(one)
     ahead = (C,) if seconds < 0.1 else ()
@@ -375,7 +375,7 @@ def follower(*entries: Entry) -> One:
     return one
 
 
-def test_the_target_prepares_at_once_and_says_by_whose_leave() -> None:
+def test_handover_target_prepares_immediately_and_names_previous_ballot() -> None:
     one = follower()
     found = one.receive(B, TransferMaster(Ballot(2, B), one.local.log.last_seq))
     (prepare,) = sent(found, Prepare)
@@ -386,7 +386,7 @@ def test_the_target_prepares_at_once_and_says_by_whose_leave() -> None:
     assert one.local.role is Role.PENDING_MASTER
 
 
-def test_only_the_master_that_is_heard_hands_over() -> None:
+def test_handover_request_is_accepted_only_from_current_master() -> None:
     one = follower()
     last = one.local.log.last_seq
     for source, message in (
@@ -401,7 +401,7 @@ def test_only_the_master_that_is_heard_hands_over() -> None:
 
 
 @pytest.mark.parametrize("why", ["recovering", "quarantined", "removed", "priority", "learner"])
-def test_who_may_not_stand_does_not(why: str) -> None:
+def test_ineligible_member_ignores_handover_request(why: str) -> None:
     entry = {
         "priority": with_priorities(0, 1, 1),
         "learner": Entry.make(
@@ -427,7 +427,7 @@ def test_who_may_not_stand_does_not(why: str) -> None:
         assert one.local.role is not Role.CANDIDATE
 
 
-def test_whoever_follows_that_master_promises_although_it_is_heard() -> None:
+def test_follower_promises_to_handover_target_despite_active_master() -> None:
     one = follower()
     ballot = Ballot(5, C)
     last = one.local.log.last
@@ -438,7 +438,7 @@ def test_whoever_follows_that_master_promises_although_it_is_heard() -> None:
     assert sent(found, Promise)[0].refusal is Refusal.NONE
 
 
-def test_submits_of_others_are_held_too() -> None:
+def test_forwarded_submits_are_held_during_handover() -> None:
     one = Led()
     one.ask("b")
     found = one.receive(C, Submit(1, group(1, 1, request("x"))))

@@ -1,4 +1,4 @@
-"""The facts of one member: what only rises, what the disk has confirmed, what is told."""
+"""``ReplicaState``: monotonic fields, durability tracking and role change events."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def made(name: str = "a", entries: int = 3) -> ReplicaState:
 
 
 @pytest.mark.parametrize("ballot", [ZERO, FIRST])
-def test_a_promise_only_rises(ballot: Ballot) -> None:
+def test_promised_ballot_only_increases(ballot: Ballot) -> None:
     local = made()
     with pytest.raises(AssertionError, match="I-5"):
         local.raise_promise(ballot)
@@ -62,7 +62,7 @@ def test_the_commit_never_goes_back_and_stays_within_the_log() -> None:
     assert local.commit == 3
 
 
-def test_a_ballot_out_of_all_proportion_is_not_remembered() -> None:
+def test_implausibly_high_ballot_is_not_recorded() -> None:
     local = made()
     limit = local.max_seen_instance + MAX_INSTANCE_JUMP
     assert not local.see_ballot(Ballot(limit + 1, B))
@@ -73,7 +73,7 @@ def test_a_ballot_out_of_all_proportion_is_not_remembered() -> None:
     assert local.max_seen_instance == limit
 
 
-def test_a_sync_confirms_everything_up_to_its_ticket_and_nothing_behind() -> None:
+def test_sync_confirms_only_writes_up_to_its_ticket() -> None:
     local = made()
     numbers = []
     for seq in (4, 5, 6):
@@ -87,7 +87,7 @@ def test_a_sync_confirms_everything_up_to_its_ticket_and_nothing_behind() -> Non
     assert (local.log.durable_seq, local.promised_durable) == (6, SECOND)
 
 
-def test_what_was_cut_is_not_confirmed_by_an_earlier_sync() -> None:
+def test_earlier_sync_does_not_confirm_entries_rewritten_after_truncation() -> None:
     local = made()
     local.log.append(noop(4, FIRST))
     earlier = local.persist(entries=(noop(4, FIRST),))
@@ -101,7 +101,7 @@ def test_what_was_cut_is_not_confirmed_by_an_earlier_sync() -> None:
     assert local.log.durable_seq == 4
 
 
-def test_the_disk_is_waited_for_since_the_oldest_sync_under_way() -> None:
+def test_disk_wait_is_measured_from_oldest_pending_sync() -> None:
     local = made()
     assert local.disk_waits_seconds() == 0.0
     local.now = 5.0
@@ -114,7 +114,7 @@ def test_the_disk_is_waited_for_since_the_oldest_sync_under_way() -> None:
     assert local.disk_waits_seconds() == 2.0
 
 
-def test_a_master_was_heard_for_less_than_one_timeout() -> None:
+def test_master_contact_expires_after_one_election_timeout() -> None:
     local = made()
     assert not local.hears_master()
     local.heard_at, local.now = 10.0, 10.9
@@ -133,14 +133,16 @@ def test_a_master_was_heard_for_less_than_one_timeout() -> None:
         ("d", None, Role.UNJOINED),
     ],
 )
-def test_what_a_member_is_by_its_seat(name: str, standing: Standing | None, role: Role) -> None:
+def test_initial_role_follows_configuration(
+    name: str, standing: Standing | None, role: Role
+) -> None:
     local = made(name)
     assert local.standing is standing
     assert local.is_voter is (standing is Standing.VOTER)
     assert local.role is role
 
 
-def test_a_role_is_told_when_anything_in_it_is_new() -> None:
+def test_role_event_is_emitted_only_when_role_ballot_or_master_changes() -> None:
     local = made()
 
     def told(role: Role, ballot: Ballot, master: str) -> int:
@@ -158,7 +160,7 @@ def test_a_role_is_told_when_anything_in_it_is_new() -> None:
     assert told(Role.CANDIDATE, Ballot(5, B), NOBODY) == 1
 
 
-def test_a_log_that_was_given_up_is_confirmed_by_no_earlier_sync() -> None:
+def test_earlier_sync_does_not_confirm_entries_after_log_reset() -> None:
     local = made()
     local.log.append(noop(4, FIRST))
     earlier = local.persist(promised=SECOND, entries=(noop(4, FIRST),))
@@ -179,7 +181,7 @@ def test_a_log_that_was_given_up_is_confirmed_by_no_earlier_sync() -> None:
     assert local.log.durable_seq == 4
 
 
-def test_a_promise_on_its_way_is_confirmed_though_the_log_was_given_up() -> None:
+def test_pending_promise_becomes_durable_despite_log_reset() -> None:
     local = made()
     local.raise_promise(SECOND)
     number = local.persist(promised=SECOND)
@@ -189,7 +191,7 @@ def test_a_promise_on_its_way_is_confirmed_though_the_log_was_given_up() -> None
     assert local.promised_durable == SECOND
 
 
-def test_the_latest_syncs_are_remembered() -> None:
+def test_recent_sync_durations_are_recorded() -> None:
     local = made()
     for count in range(RECENT_SYNCS + 4):
         local.now = 10.0 * count
@@ -207,7 +209,7 @@ def test_the_latest_syncs_are_remembered() -> None:
         (1, True, True, Role.REMOVED),
     ],
 )
-def test_who_was_removed_is_removed_for_good(
+def test_member_counts_as_removed_only_after_commit_or_notification(
     commit: int, told: bool, removed: bool, role: Role
 ) -> None:
     """By the newest committed configuration, or because somebody said so; not by one that is not
@@ -223,7 +225,7 @@ def test_who_was_removed_is_removed_for_good(
     assert local.standing is None
 
 
-def test_a_member_that_is_removed_says_so_when_that_is_committed() -> None:
+def test_role_becomes_removed_when_removal_commits() -> None:
     log = Log()
     log.append(configuration_entry(1, FIRST, A, B, C))
     log.durable_seq = 1

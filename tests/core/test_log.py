@@ -1,4 +1,4 @@
-"""The log: contiguous, never cut at or below the commit, configurations never stored twice."""
+"""The in-memory log: contiguity, truncation, merging, eviction, compaction and configurations."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def make(*entries: Entry) -> Log:
     return log
 
 
-def test_an_empty_log() -> None:
+def test_empty_log_has_zero_position_and_no_voters() -> None:
     log = Log()
     assert log.last == Position(ZERO, 0)
     assert log.ballot_at(0) == ZERO
@@ -37,7 +37,7 @@ def test_an_empty_log() -> None:
     assert log.committed_configuration(0)[0] == 0
 
 
-def test_entries_follow_each_other() -> None:
+def test_append_rejects_sequence_gap_and_lower_ballot() -> None:
     log = make(noop(1, FIRST))
     with pytest.raises(LogError, match="cannot follow"):
         log.append(noop(3, FIRST))
@@ -46,7 +46,7 @@ def test_entries_follow_each_other() -> None:
         log.append(noop(3, FIRST))
 
 
-def test_ballots_are_known_by_runs() -> None:
+def test_log_finds_ballot_and_its_first_entry_by_sequence() -> None:
     log = make(noop(1, FIRST), noop(2, FIRST), noop(3, SECOND))
     assert [log.ballot_at(seq) for seq in range(5)] == [ZERO, FIRST, FIRST, SECOND, None]
     assert log.run_start(2) == 1
@@ -56,7 +56,7 @@ def test_ballots_are_known_by_runs() -> None:
         log.position(4)
 
 
-def test_the_latest_configuration_counts_until_it_is_cut() -> None:
+def test_latest_configuration_applies_until_truncated() -> None:
     log = make(configuration_entry(1, FIRST, A, B, C), configuration_entry(2, FIRST, A, B, C, D))
     assert list(log.voters) == [A, B, C, D]
     assert log.committed_configuration(1)[0] == 1
@@ -66,13 +66,13 @@ def test_the_latest_configuration_counts_until_it_is_cut() -> None:
     log.check()
 
 
-def test_merging_keeps_what_is_the_same() -> None:
+def test_merge_keeps_matching_entries() -> None:
     log = make(noop(1, FIRST), noop(2, FIRST), noop(3, FIRST))
     assert log.merge((noop(1, FIRST), noop(2, FIRST)), 0) == (None, ())
     assert log.last_seq == 3
 
 
-def test_merging_cuts_at_the_first_difference() -> None:
+def test_merge_truncates_at_first_conflict() -> None:
     log = make(noop(1, FIRST), noop(2, FIRST), noop(3, FIRST))
     log.durable_seq = 3
     fresh = (noop(2, SECOND),)
@@ -82,13 +82,13 @@ def test_merging_cuts_at_the_first_difference() -> None:
     log.check()
 
 
-def test_merging_never_replaces_what_is_committed() -> None:
+def test_merge_never_replaces_committed_entries() -> None:
     log = make(noop(1, FIRST), noop(2, FIRST))
     with pytest.raises(LogError, match="committed"):
         log.merge((noop(2, SECOND),), 2)
 
 
-def test_eviction_keeps_ballots_and_what_is_needed() -> None:
+def test_evicted_entries_keep_their_ballots() -> None:
     log = make(*(noop(seq, FIRST) for seq in range(1, 11)))
     log.evict(6, 0)
     assert log.first_cached == 7
@@ -101,7 +101,7 @@ def test_eviction_keeps_ballots_and_what_is_needed() -> None:
     log.check()
 
 
-def test_a_slice_holds_at_least_one_entry_and_not_much_more_than_asked() -> None:
+def test_slice_respects_limits_but_returns_at_least_one_entry() -> None:
     entries = [Entry.make(s, FIRST, EntryKind.CHANGES, 1.0, b"x" * 100) for s in range(1, 6)]
     log = make(*entries)
     assert [entry.seq for entry in log.slice(2, 1)] == [2]
@@ -110,7 +110,7 @@ def test_a_slice_holds_at_least_one_entry_and_not_much_more_than_asked() -> None
     assert log.slice(6, 100) == ()
 
 
-def test_a_log_from_a_journal() -> None:
+def test_log_restored_from_journal_is_durable_and_appendable() -> None:
     config = configuration_entry(1, FIRST, A, B)
     log = Log(3, [(1, FIRST), (3, SECOND)], [config], 5.0)
     assert log.last == Position(SECOND, 3)
@@ -132,11 +132,11 @@ def test_a_log_from_a_journal() -> None:
         (Entry.make(2, SECOND, EntryKind.CONFIG, 1.0, b"\xff"),),
     ],
 )
-def test_what_cannot_be_part_of_a_log(entries: tuple[Entry, ...]) -> None:
+def test_well_formed_rejects_invalid_entry_sequences(entries: tuple[Entry, ...]) -> None:
     assert not well_formed(Position(FIRST, 1), entries, SECOND)
 
 
-def test_what_can() -> None:
+def test_well_formed_accepts_valid_entry_sequences() -> None:
     assert well_formed(Position(FIRST, 1), (noop(2, FIRST), noop(3, SECOND)), SECOND)
     assert well_formed(Position(FIRST, 1), (), SECOND)
 
@@ -164,7 +164,7 @@ def test_any_sequence_of_merges_keeps_the_invariants() -> None:
 
 
 @pytest.mark.parametrize("damage", ["an entry", "a stray entry", "ballots", "durable"])
-def test_a_broken_log_does_not_pass_its_check(damage: str) -> None:
+def test_invariant_check_detects_inconsistent_log(damage: str) -> None:
     log = make(noop(1, FIRST), noop(2, SECOND), noop(3, SECOND))
     log.evict(1, 0)
     log.check()
@@ -197,7 +197,7 @@ def compacted() -> Log:
     return log
 
 
-def test_a_compacted_log_begins_behind_its_base() -> None:
+def test_compacted_log_starts_after_its_base() -> None:
     log = compacted()
     assert (log.base, log.last) == (Position(FIRST, 4), Position(SECOND, 8))
     assert [log.ballot_at(seq) for seq in range(3, 10)] == [
@@ -225,7 +225,7 @@ def test_compacting_keeps_the_newest_configuration_at_or_below_the_base() -> Non
     assert log.voters == (A, B, C)
 
 
-def test_a_configuration_behind_the_base_does_not_displace_the_one_before_it() -> None:
+def test_compaction_keeps_configuration_preceding_an_uncommitted_one() -> None:
     """It may be cut off still, and then the one before counts again."""
     log = make(
         configuration_entry(1, FIRST, A, B),
@@ -241,7 +241,7 @@ def test_a_configuration_behind_the_base_does_not_displace_the_one_before_it() -
 
 
 @pytest.mark.parametrize("seq", [5, 6, 7, 8])
-def test_compacting_again_anywhere(seq: int) -> None:
+def test_repeated_compaction_preserves_remaining_entries(seq: int) -> None:
     log = compacted()
     before = {at: log.ballot_at(at) for at in range(seq, 9)}
     bytes_before = log.cached_bytes
@@ -258,7 +258,7 @@ def test_compacting_again_anywhere(seq: int) -> None:
     assert log.last == Position(SECOND, 9)
 
 
-def test_compacting_what_is_not_in_memory() -> None:
+def test_evicted_entries_can_be_compacted() -> None:
     log = compacted()
     log.evict(7, 0)
     log.compact(6)
@@ -267,7 +267,7 @@ def test_compacting_what_is_not_in_memory() -> None:
     assert [entry.seq for entry in log.slice(8, 100)] == [8]
 
 
-def test_compacting_never_goes_beyond_what_is_durable() -> None:
+def test_compaction_beyond_durable_sequence_is_rejected() -> None:
     log = compacted()
     log.durable_seq = 6
     with pytest.raises(LogError, match="S6"):
@@ -276,7 +276,7 @@ def test_compacting_never_goes_beyond_what_is_durable() -> None:
     assert log.base.seq == 4
 
 
-def test_the_base_is_never_cut() -> None:
+def test_truncation_into_compacted_prefix_is_rejected() -> None:
     log = compacted()
     for seq in (4, 3):
         with pytest.raises(LogError, match="I-7"):
@@ -290,7 +290,7 @@ def test_the_base_is_never_cut() -> None:
     log.check()
 
 
-def test_what_is_below_the_base_matches_by_definition() -> None:
+def test_merge_treats_compacted_entries_as_matching() -> None:
     log = compacted()
     # Even of another ballot: nobody can tell here (C-12); the acceptor compares what it can.
     fresh = (noop(9, SECOND),)
@@ -300,7 +300,7 @@ def test_what_is_below_the_base_matches_by_definition() -> None:
     log.check()
 
 
-def test_a_log_that_gives_way_to_a_snapshot() -> None:
+def test_reset_adopts_snapshot_position_and_configuration() -> None:
     log = compacted()
     configuration = Configuration((seat(A), seat(D)), 3)
     base = Position(Ballot(3, C), 6)
@@ -318,7 +318,7 @@ def test_a_log_that_gives_way_to_a_snapshot() -> None:
     log.check()
 
 
-def test_a_log_from_a_journal_and_a_snapshot() -> None:
+def test_restored_log_combines_journal_and_snapshot_configurations() -> None:
     """The journal reaches back to the older snapshot, the configuration is the newer one's."""
     known = (4, Configuration((seat(A), seat(B), seat(C)), 2))
     entries = [configuration_entry(3, FIRST, A), configuration_entry(6, SECOND, A, B)]
@@ -336,7 +336,7 @@ def test_a_log_from_a_journal_and_a_snapshot() -> None:
 
 
 @pytest.mark.parametrize("damage", ["runs", "base", "cache"])
-def test_a_broken_base_does_not_pass_the_check(damage: str) -> None:
+def test_invariant_check_detects_inconsistent_log_base(damage: str) -> None:
     log = compacted()
     if damage == "runs":
         log._run_starts[0] = 4
@@ -348,7 +348,7 @@ def test_a_broken_base_does_not_pass_the_check(damage: str) -> None:
         log.check()
 
 
-def test_any_sequence_of_deeds_keeps_the_invariants() -> None:
+def test_random_log_operations_preserve_invariants() -> None:
     draw = random.Random(6)
     for _ in range(100):
         log = make(noop(1, FIRST))

@@ -1,4 +1,4 @@
-"""The master: batches, pipelines, commit, stepping down; and what it knows of each follower."""
+"""The master: batching, pipelining, commit, stepping down and follower progress."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ def ack(one: One, match: int, number: int = 1) -> list[effects.Effect]:
     return one.receive(B, Accepted(one.ballot, match, number, 0, 0))
 
 
-def test_the_first_own_entry_is_a_noop() -> None:
+def test_first_entry_of_new_master_is_noop() -> None:
     one = led()
     entry = one.local.log.entry(2)
     assert (entry.kind, entry.ballot) == (EntryKind.NOOP, one.ballot)
 
 
-def test_one_turn_is_one_batch() -> None:
+def test_submits_of_one_iteration_form_one_batch() -> None:
     one = led()
     found = one.turn(
         events.SubmitLocal(1, group(1)),
@@ -68,7 +68,7 @@ def test_one_turn_is_one_batch() -> None:
     assert [origin.source for origin in origins] == [NOBODY, B, C]
 
 
-def test_what_comes_while_the_disk_works_gathers() -> None:
+def test_submits_during_disk_sync_are_batched() -> None:
     one = led()
     one.slow = True
     one.turn(events.SubmitLocal(1, group(1)))
@@ -79,14 +79,14 @@ def test_what_comes_while_the_disk_works_gathers() -> None:
     assert len(decode_groups(batch.entries[0].payload)) == 2
 
 
-def test_a_batch_is_cut_into_entries_by_size() -> None:
+def test_batch_is_split_into_entries_by_size() -> None:
     one = led(Settings(max_batch_bytes=400))
     one.turn(*(events.SubmitLocal(number, group(number, 100)) for number in range(1, 5)))
     assert one.local.log.last_seq == 4
     assert one.local.log.entry(3).time >= one.local.log.entry(2).time
 
 
-def test_a_full_master_refuses() -> None:
+def test_submit_beyond_staging_limit_is_refused_as_overloaded() -> None:
     one = led(Settings(max_staged_bytes=400))
     one.turn(events.SubmitLocal(1, group(1, 200)))
     refused = one.turn(events.SubmitLocal(2, group(2, 200)))
@@ -97,7 +97,7 @@ def test_a_full_master_refuses() -> None:
     assert not of_kind(one.turn(events.SubmitLocal(3, group(4, 200))), effects.SubmitRefused)
 
 
-def test_an_attempt_is_taken_or_refused_once() -> None:
+def test_duplicate_submit_attempt_is_ignored() -> None:
     one = led(Settings(max_staged_bytes=400))
     one.turn(events.SubmitLocal(1, group(1, 200)))
     one.receive(B, Submit(7, group(3, 200)))
@@ -111,7 +111,7 @@ def test_an_attempt_is_taken_or_refused_once() -> None:
     assert one.local.log.last_seq == before + 1
 
 
-def test_who_does_not_lead_refuses() -> None:
+def test_non_master_refuses_submits() -> None:
     one = One()
     local = one.turn(events.SubmitLocal(1, group()))
     assert of_kind(local, effects.SubmitRefused) == [effects.SubmitRefused(1, Refusal.NOT_APPENDED)]
@@ -120,7 +120,7 @@ def test_who_does_not_lead_refuses() -> None:
     assert one.turn(events.CloseSessionsLocal(CloseSessions(((1, 1.0),)))) == []
 
 
-def test_sessions_are_entries_before_the_groups_of_the_turn() -> None:
+def test_session_entries_precede_changes_of_same_iteration() -> None:
     one = led()
     one.turn(events.SubmitLocal(1, group()), events.Received(B, OpenSession(5)))
     assert one.local.log.entry(3).kind == EntryKind.SESSION
@@ -128,7 +128,7 @@ def test_sessions_are_entries_before_the_groups_of_the_turn() -> None:
     assert one.replica.master.origins[3][0].attempt == 5
 
 
-def test_an_entry_is_chosen_by_a_majority_of_durable_copies() -> None:
+def test_entry_commits_when_durable_on_majority() -> None:
     one = led()
     one.slow = True
     one.turn(events.SubmitLocal(1, group()))
@@ -138,14 +138,14 @@ def test_an_entry_is_chosen_by_a_majority_of_durable_copies() -> None:
     assert one.local.commit == 3
 
 
-def test_copies_at_members_without_a_vote_do_not_count() -> None:
+def test_non_voter_acknowledgement_does_not_commit_entry() -> None:
     one = led()
     one.turn(events.SubmitLocal(1, group()))
     one.receive(D, Accepted(one.ballot, 3, 1, 0, 0))
     assert one.local.commit == 2
 
 
-def test_entries_of_older_ballots_are_not_chosen_by_counting() -> None:
+def test_entries_of_older_ballots_commit_only_with_entry_of_current_ballot() -> None:
     """The log ends with an entry of ballot 1 that a majority holds; only the NOOP decides (C-2)."""
     one = One(noop(2, FIRST), noop(3, FIRST))
     one.now = one.replica.election.deadline
@@ -160,7 +160,7 @@ def test_entries_of_older_ballots_are_not_chosen_by_counting() -> None:
     assert one.local.commit == 4
 
 
-def test_acknowledgements_of_another_ballot_or_from_the_future_are_ignored() -> None:
+def test_acknowledgement_with_wrong_ballot_sequence_or_round_is_ignored() -> None:
     one = led()
     one.turn(events.SubmitLocal(1, group()))
     one.receive(B, Accepted(Ballot(1, A), 3, 1, 0, 0))
@@ -180,7 +180,7 @@ def test_a_master_without_a_majority_steps_down() -> None:
     assert not sent(one.tick(0.1), Accept)
 
 
-def test_what_counts_is_when_the_acknowledged_round_was_sent() -> None:
+def test_quorum_contact_is_measured_from_heartbeat_send_time() -> None:
     one = led()
     one.tick(0.9)
     number = one.replica.master._round  # the round that has just been sent
@@ -203,7 +203,7 @@ def test_a_master_whose_disk_hangs_steps_down() -> None:
     assert one.local.role is Role.FOLLOWER
 
 
-def test_a_higher_promise_in_a_refusal_ends_the_mastership() -> None:
+def test_reject_with_higher_ballot_deposes_master() -> None:
     one = led()
     one.receive(B, Reject(one.ballot, Refusal.LOWER, Ballot(9, C), 2, 0, 1))
     assert one.local.role is Role.FOLLOWER
@@ -217,7 +217,7 @@ def test_a_master_does_not_promise_while_it_leads() -> None:
     assert one.local.leads
 
 
-def test_what_was_queued_is_refused_when_stepping_down() -> None:
+def test_queued_submits_are_refused_when_master_steps_down() -> None:
     one = led()
     one.slow = True
     one.turn(events.SubmitLocal(1, group(1)))
@@ -235,7 +235,7 @@ def test_heartbeats_carry_the_commit() -> None:
     assert all((beat.entries, beat.commit) == ((), 2) for beat in beats)
 
 
-def test_followers_that_are_equally_far_share_one_message() -> None:
+def test_followers_at_same_position_share_one_accept_message() -> None:
     one = led()
     for name in (B, C):
         one.receive(name, Accepted(one.ballot, 2, 1, 0, 0))
@@ -244,7 +244,7 @@ def test_followers_that_are_equally_far_share_one_message() -> None:
     assert [send.to for send in sends] == [(B, C)]
 
 
-def test_entries_that_left_the_memory_are_loaded_for_a_follower() -> None:
+def test_evicted_entries_are_loaded_for_lagging_follower() -> None:
     one = led()
     one.local.log.evict(1, 0)
     reject = Reject(one.ballot, Refusal.GAP, one.ballot, 1, 0, 1)
@@ -268,7 +268,7 @@ def test_replicated_time_never_goes_back() -> None:
 LIMITS = Settings(window_messages=2, window_bytes=100)
 
 
-def test_one_message_while_probing() -> None:
+def test_probing_allows_one_message_in_flight() -> None:
     progress = Progress(5, 0.0)
     assert progress.may_send(LIMITS)
     progress.on_sent(5, 10)
@@ -280,7 +280,7 @@ def test_one_message_while_probing() -> None:
 
 
 @pytest.mark.parametrize(("count", "size"), [(2, 1), (1, 100)])
-def test_a_window_while_streaming(count: int, size: int) -> None:
+def test_streaming_is_limited_by_in_flight_window(count: int, size: int) -> None:
     progress = Progress(5, 0.0)
     progress.on_accepted(4)
     for number in range(count):
@@ -291,14 +291,14 @@ def test_a_window_while_streaming(count: int, size: int) -> None:
     assert progress.may_send(LIMITS)
 
 
-def test_match_never_goes_back() -> None:
+def test_follower_match_sequence_never_decreases() -> None:
     progress = Progress(5, 0.0)
     progress.on_accepted(9)
     progress.on_accepted(4)
     assert (progress.match, progress.next) == (9, 10)
 
 
-def test_a_gap_goes_back_to_the_hint_and_never_below_match() -> None:
+def test_gap_rewinds_next_sequence_to_hint_but_not_below_match() -> None:
     progress = Progress(20, 0.0)
     assert progress.on_gap(19, 7)
     assert (progress.next, progress.probing) == (8, True)
@@ -309,7 +309,7 @@ def test_a_gap_goes_back_to_the_hint_and_never_below_match() -> None:
     assert not progress.on_gap(6, 0)
 
 
-def test_a_disconnected_follower_is_probed_from_what_it_surely_holds() -> None:
+def test_disconnected_follower_is_probed_from_its_match_sequence() -> None:
     one = led()
     one.turn(events.SubmitLocal(1, group()))
     one.turn(events.Disconnected(B))
@@ -318,7 +318,7 @@ def test_a_disconnected_follower_is_probed_from_what_it_surely_holds() -> None:
     assert progress.next == 3
 
 
-def test_a_gap_in_what_was_never_sent_changes_nothing() -> None:
+def test_gap_report_for_unsent_entries_is_ignored() -> None:
     one = led()
     one.receive(C, Accepted(one.ballot, 0, 1, 0, 0))
     progress = one.replica.master.progress[C]
@@ -346,7 +346,7 @@ def test_only_a_master_closes_sessions() -> None:
     assert one.local.log.last_seq == 3
 
 
-def test_session_entries_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_session_entries_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("clusterconsensus.consensus.master.MAX_SESSION_ORDERS", 2)
     one = led()
     order = events.CloseSessionsLocal(CloseSessions(((1, 1.0),)))
@@ -359,13 +359,13 @@ def test_session_entries_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) 
     assert one.local.log.last_seq == 7
 
 
-def test_what_waits_for_the_disk_counts_as_staged() -> None:
+def test_unwritten_submits_count_toward_staging_limit() -> None:
     one = led(Settings(max_staged_bytes=400))
     found = one.turn(*(events.SubmitLocal(number, group(number, 200)) for number in (1, 2)))
     assert of_kind(found, effects.SubmitRefused) == [effects.SubmitRefused(2, Refusal.OVERLOADED)]
 
 
-def test_a_mastership_begins_with_nothing_staged() -> None:
+def test_staged_byte_count_resets_with_new_mastership() -> None:
     size = len(group(1, 200).body) + GROUP_OVERHEAD_BYTES
     one = led(Settings(max_staged_bytes=size))
     one.slow = True
@@ -386,7 +386,7 @@ def test_a_mastership_begins_with_nothing_staged() -> None:
     assert of_kind(one.turn(events.SubmitLocal(3, group(3, 200))), effects.SubmitRefused)
 
 
-def test_who_does_not_lead_has_no_heartbeats_to_send() -> None:
+def test_non_master_has_no_heartbeat_deadline() -> None:
     one = One(voters=(A,))
     one.slow = True
     for _ in range(3):
@@ -398,7 +398,7 @@ def test_who_does_not_lead_has_no_heartbeats_to_send() -> None:
 # -- what is known of each member
 
 
-def test_a_follower_that_lost_what_it_held_is_probed_from_what_it_still_holds() -> None:
+def test_follower_that_lost_entries_is_probed_from_its_remaining_log() -> None:
     progress = Progress(20, 0.0)
     progress.on_accepted(19)
     progress.on_sent(21, 10)
@@ -412,7 +412,7 @@ def test_a_follower_that_lost_what_it_held_is_probed_from_what_it_still_holds() 
     assert (progress.match, progress.next, progress.awaited) == (9, 10, False)
 
 
-def test_the_feature_level_is_what_everybody_knows() -> None:
+def test_cluster_feature_level_is_minimum_over_members() -> None:
     one = led()
     master = one.replica.master
     assert master.feature_level == OLDEST_LEVEL, "c was not heard, and b did not say"
@@ -437,7 +437,7 @@ def test_the_feature_level_is_what_everybody_knows() -> None:
     assert master.feature_level == FEATURE_LEVEL
 
 
-def test_changes_are_applied_by_rules_that_all_members_know() -> None:
+def test_changes_use_feature_level_supported_by_all_members() -> None:
     one = led()
     master = one.replica.master
     one.receive(B, Accepted(one.ballot, 2, 1, 0, 0, FEATURE_LEVEL))
@@ -450,13 +450,13 @@ def test_changes_are_applied_by_rules_that_all_members_know() -> None:
     assert master.rules_level() == 2, "b was replaced by an older program"
 
 
-def test_a_lone_member_knows_what_it_knows() -> None:
+def test_single_member_cluster_has_its_own_feature_level() -> None:
     one = One(voters=(A,))
     one.tick()
     assert (one.local.role, one.replica.master.feature_level) == (Role.MASTER, FEATURE_LEVEL)
 
 
-def test_nothing_is_refused_and_nothing_appended_while_the_mastership_is_handed_over() -> None:
+def test_submits_during_handover_are_queued_up_to_staging_limit() -> None:
     one = led()
     one.replica.master.holding = True
     found = one.turn(
@@ -475,7 +475,7 @@ def test_nothing_is_refused_and_nothing_appended_while_the_mastership_is_handed_
     assert of_kind(refused, effects.SubmitRefused) == [effects.SubmitRefused(2, Refusal.OVERLOADED)]
 
 
-def test_who_was_removed_is_still_told_and_counts_for_nothing() -> None:
+def test_removed_member_still_gets_entries_but_does_not_count_for_quorum() -> None:
     one = led()
     master = one.replica.master
     master.keep_sending[C] = math.inf
@@ -497,7 +497,7 @@ def test_who_was_removed_is_still_told_and_counts_for_nothing() -> None:
     assert master.keep_sending == {}
 
 
-def test_who_is_told_no_more_is_forgotten() -> None:
+def test_progress_of_removed_member_is_dropped_when_replication_ends() -> None:
     one = led()
     master = one.replica.master
     master.keep_sending[C] = math.inf
@@ -507,7 +507,7 @@ def test_who_is_told_no_more_is_forgotten() -> None:
     assert list(master.progress) == [B]
 
 
-def test_heard_lately_means_that_an_answered_round_was_sent_lately() -> None:
+def test_last_contact_is_send_time_of_acknowledged_heartbeat() -> None:
     one = led()
     master = one.replica.master
     assert master.heard_within(A, 0.0)
@@ -522,7 +522,7 @@ def test_heard_lately_means_that_an_answered_round_was_sent_lately() -> None:
     assert not master.heard_within(D, 100.0)
 
 
-def test_a_master_sends_nothing_that_it_has_compacted() -> None:
+def test_master_does_not_send_compacted_entries() -> None:
     one = led()
     one.local.commit = one.local.apply_asked = one.local.applied = 2
     one.local.log.compact(2)
@@ -538,7 +538,7 @@ def test_a_master_sends_nothing_that_it_has_compacted() -> None:
     assert sent(one.tick(0.1), Accept)
 
 
-def test_what_was_loaded_and_compacted_meanwhile_is_not_sent() -> None:
+def test_entries_compacted_while_loading_are_not_sent() -> None:
     one = led()
     one.local.log.evict(1, 0)
     reject = Reject(one.ballot, Refusal.GAP, one.ballot, 1, 0, 1)
@@ -549,7 +549,7 @@ def test_what_was_loaded_and_compacted_meanwhile_is_not_sent() -> None:
     assert not of_kind(found, effects.Halt)
 
 
-def test_a_read_asks_everybody_once_when_a_connection_breaks() -> None:
+def test_repeated_disconnects_rebroadcast_pending_read_only_once() -> None:
     """Each message to a member that cannot be reached tells again that the connection is lost."""
     one = One()
     one.lead()

@@ -1,4 +1,6 @@
-"""Membership at the master: questions, one configuration at a time, and who is told."""
+"""Membership requests on the master: identity checks, one configuration at a time, and
+responses.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +81,7 @@ def test_a_member_is_identified_added_and_promoted() -> None:
     assert ended(catch_up(one, C)) == effects.MembershipDone(1, "")
 
 
-def test_another_one_at_the_address_is_refused() -> None:
+def test_add_is_refused_if_different_member_responds_at_address() -> None:
     one = led()
     nonce = asked_nonce(ask(one))
     done = ended(one.receive(Incarnation("z@1"), Identity(nonce, "")))
@@ -93,21 +95,21 @@ def test_a_member_of_another_cluster_is_refused() -> None:
     assert "another cluster" in ended(one.receive(D, Identity(nonce, "c2"))).refusal
 
 
-def test_an_answer_to_another_question_is_ignored() -> None:
+def test_identity_response_with_wrong_nonce_is_ignored() -> None:
     one = led()
     nonce = asked_nonce(ask(one))
     assert not of_kind(one.receive(D, Identity(nonce + 1, "")), effects.MembershipDone)
     assert one.local.log.configuration_seq == 1
 
 
-def test_adding_a_voter_is_achieved_already() -> None:
+def test_adding_existing_voter_succeeds() -> None:
     one = led()
     ask(one, Member("b", "b:1"))
     one.tick(0.1)
     assert ended(catch_up(one, B)) == effects.MembershipDone(1, "")
 
 
-def test_a_voter_that_has_another_disk_now_is_not_what_was_added() -> None:
+def test_adding_existing_voter_with_different_disk_is_refused() -> None:
     one = led()
     nonce = asked_nonce(ask(one, Member("c", "c:1")))
     done = ended(one.receive(Incarnation("c@another"), Identity(nonce, "")))
@@ -119,7 +121,7 @@ def test_a_known_member_at_another_address_is_refused() -> None:
     assert "b:1" in ended(ask(one, Member("b", "elsewhere:1"))).refusal
 
 
-def test_the_same_question_twice_is_one_request() -> None:
+def test_duplicate_membership_request_is_queued_once() -> None:
     one = led()
     ask(one)
     one.receive(B, AddMember(1, "e", "e:1"))
@@ -127,21 +129,21 @@ def test_the_same_question_twice_is_one_request() -> None:
     assert len(one.replica.membership._requests) == 2
 
 
-def test_who_does_not_lead_says_so() -> None:
+def test_non_master_refuses_membership_request_as_retryable() -> None:
     one = One()
     done = ended(ask(one))
     assert done.retryable
     assert sent(one.receive(B, AddMember(1, "e", "e:1")), MembershipReply)[0].retryable
 
 
-def test_requests_are_limited() -> None:
+def test_pending_membership_requests_are_limited() -> None:
     one = led()
     for nonce in range(MAX_REQUESTS):
         ask(one, Member(f"m{nonce}", f"m{nonce}:1"), nonce)
     assert str(MAX_REQUESTS) in ended(ask(one, NEW, 999)).refusal
 
 
-def test_nothing_is_appended_before_an_own_entry_is_chosen() -> None:
+def test_configuration_change_waits_for_first_commit_of_new_master() -> None:
     one = One()
     one.now = one.replica.election.deadline
     one.tick()
@@ -157,7 +159,7 @@ def test_nothing_is_appended_before_an_own_entry_is_chosen() -> None:
     assert one.local.log.configuration_seq == 3
 
 
-def test_one_configuration_at_a_time() -> None:
+def test_configuration_change_waits_for_previous_one_to_commit() -> None:
     one = led()
     one.receive(D, Identity(asked_nonce(ask(one)), ""))
     other = Incarnation("e@1")
@@ -183,7 +185,7 @@ def test_a_learner_that_is_slow_or_silent_is_not_promoted() -> None:
     assert list(one.local.log.voters) == [A, B, C, D]
 
 
-def test_no_vote_for_a_newcomer_while_too_few_are_alive() -> None:
+def test_learner_is_not_promoted_while_too_few_voters_are_alive() -> None:
     one = led()
     one.receive(D, Identity(asked_nonce(ask(one)), ""))
     catch_up(one, B)
@@ -196,7 +198,7 @@ def test_no_vote_for_a_newcomer_while_too_few_are_alive() -> None:
 
 
 @pytest.mark.parametrize("known", [False, True])
-def test_deadlines_are_never_left_in_the_past(known: bool) -> None:
+def test_membership_deadline_is_never_in_the_past(known: bool) -> None:
     one = led(Settings(read_timeout_seconds=2.0))
     found = ask(one)
     if known:
@@ -208,7 +210,7 @@ def test_deadlines_are_never_left_in_the_past(known: bool) -> None:
     assert one.replica.membership.deadline == math.inf
 
 
-def test_a_request_is_answered_in_time() -> None:
+def test_adding_unresponsive_member_times_out() -> None:
     one = led(Settings(read_timeout_seconds=2.0))
     ask(one)
     found: list[Effect] = []
@@ -220,7 +222,7 @@ def test_a_request_is_answered_in_time() -> None:
     assert "did not answer" in done.refusal
 
 
-def test_the_next_master_is_to_be_asked() -> None:
+def test_pending_requests_fail_as_retryable_when_master_steps_down() -> None:
     one = led()
     ask(one)
     one.receive(B, AddMember(4, "e", "e:1"))
@@ -229,7 +231,7 @@ def test_the_next_master_is_to_be_asked() -> None:
     assert sent(found, MembershipReply)[0].retryable
 
 
-def test_who_was_quick_once_and_has_fallen_behind_is_not_promoted() -> None:
+def test_learner_that_caught_up_then_fell_behind_is_not_promoted() -> None:
     """M4: the latest round counts, also while the configuration before is not chosen yet."""
     one = led()
     one.receive(D, Identity(asked_nonce(ask(one)), ""))
@@ -259,7 +261,7 @@ def test_who_was_quick_once_and_has_fallen_behind_is_not_promoted() -> None:
     assert list(one.local.log.voters) == [A, B, C, D]
 
 
-def test_questions_differ_and_those_of_another_run_do_too() -> None:
+def test_identity_nonces_are_unique_across_requests_and_restarts() -> None:
     asked = []
     for chance in (0.25, 0.5):
         one = led()
@@ -297,7 +299,7 @@ def heard(settings: Settings | None = None) -> One:
     return one
 
 
-def test_a_member_is_removed_when_the_others_have_decided_so() -> None:
+def test_removal_commits_with_majority_of_remaining_voters() -> None:
     one = heard()
     assert not of_kind(change(one, Action.REMOVE, "c"), effects.MembershipDone)
     assert list(one.local.log.voters) == [A, B], "in force at once (M1)"
@@ -312,7 +314,7 @@ def test_a_member_is_removed_when_the_others_have_decided_so() -> None:
     assert one.local.log.configuration.seat(Incarnation("c@2")) is not None
 
 
-def test_a_removed_member_is_told_until_it_knows() -> None:
+def test_replication_to_removed_member_continues_until_it_learns_of_commit() -> None:
     """M8."""
     one = heard()
     change(one, Action.REMOVE, "c")
@@ -331,7 +333,7 @@ def test_a_removed_member_is_told_until_it_knows() -> None:
     assert not accepts_to(one.tick(0.1), C)
 
 
-def test_a_removed_member_that_is_not_heard_is_left_alone_after_a_while() -> None:
+def test_replication_to_unresponsive_removed_member_times_out() -> None:
     one = heard()
     one.receive(B, ChangeMember(1, Action.REMOVE, "c"))
     for _ in range(98):
@@ -345,7 +347,7 @@ def test_a_removed_member_that_is_not_heard_is_left_alone_after_a_while() -> Non
     assert one.replica.master.keep_sending == {}
 
 
-def test_too_few_living_voters_are_waited_for_and_then_refused() -> None:
+def test_removal_leaving_too_few_live_voters_waits_then_is_refused() -> None:
     """M9."""
     one = heard()
     one.now += 1.0
@@ -364,7 +366,7 @@ def test_too_few_living_voters_are_waited_for_and_then_refused() -> None:
     assert list(one.local.log.voters) == [A, C]
 
 
-def test_whose_connection_broke_does_not_count_as_living() -> None:
+def test_disconnected_voter_does_not_count_as_alive() -> None:
     """Else the next configuration could wait for a process that has just died."""
     one = heard()
     one.turn(events.Disconnected(C))
@@ -375,7 +377,7 @@ def test_whose_connection_broke_does_not_count_as_living() -> None:
     assert list(one.local.log.voters) == [A, C]
 
 
-def test_who_is_heard_in_time_counts_as_living() -> None:
+def test_pending_removal_proceeds_when_enough_voters_respond() -> None:
     one = led()
     one.tick(0.1)
     catch_up(one, B)
@@ -385,7 +387,7 @@ def test_who_is_heard_in_time_counts_as_living() -> None:
     assert list(one.local.log.voters) == [A, C]
 
 
-def test_what_contradicts_another_request_waits_for_its_end() -> None:
+def test_conflicting_membership_request_waits_for_earlier_one() -> None:
     one = heard()
     change(one, Action.DEMOTE, "c", 1)
     change(one, Action.PROMOTE, "c", 2)
@@ -402,7 +404,7 @@ def test_what_contradicts_another_request_waits_for_its_end() -> None:
     assert list(one.local.log.voters) == [A, B, C]
 
 
-def test_a_request_that_takes_long_is_not_undone_meanwhile() -> None:
+def test_slow_promotion_is_not_undone_by_later_demote_request() -> None:
     one = heard()
     change(one, Action.DEMOTE, "c", 1)
     catch_up(one, B)
@@ -425,7 +427,7 @@ def test_a_request_that_takes_long_is_not_undone_meanwhile() -> None:
     assert list(one.local.log.voters) == [A, B]
 
 
-def test_a_recovering_learner_gets_no_vote() -> None:
+def test_recovering_learner_is_not_promoted() -> None:
     one = heard()
     one.receive(D, Identity(asked_nonce(ask(one)), ""))
     catch_up(one, B, C)
@@ -444,7 +446,7 @@ def test_a_recovering_learner_gets_no_vote() -> None:
     assert list(one.local.log.voters) == [A, B, C, D]
 
 
-def test_an_address_is_moved_when_the_member_answers_or_nobody_does() -> None:
+def test_address_change_succeeds_whether_or_not_member_responds() -> None:
     one = heard()
     moved = Member("c", "elsewhere:1")
     found = one.turn(events.ChangeMemberLocal(1, Action.MOVE, moved))
@@ -463,7 +465,7 @@ def test_an_address_is_moved_when_the_member_answers_or_nobody_does() -> None:
     assert all(effect.to == back for effect in of_kind(found, effects.Contact))
 
 
-def test_a_member_is_replaced_once_the_old_disk_is_silent() -> None:
+def test_member_is_replaced_once_its_old_incarnation_stops_responding() -> None:
     one = heard()
     again = Incarnation("c@2")
     found = one.turn(events.ChangeMemberLocal(1, Action.REPLACE, Member("c", "c:1")))
@@ -494,7 +496,7 @@ def test_a_living_member_is_not_replaced() -> None:
     assert one.local.log.configuration_seq == 1
 
 
-def test_a_learner_that_is_removed_before_it_kept_pace_is_forgotten() -> None:
+def test_removing_lagging_learner_discards_its_promotion_tracking() -> None:
     story = Story()
     for line in ("cluster a b c", "elect a", "machine d", "add d via a", "run 0.05", "isolate d"):
         story.command(line)

@@ -1,4 +1,4 @@
-"""What a change means for a configuration."""
+"""The next step and the resulting configuration for each kind of membership change."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def with_learner(*, promoting: bool = False, removed: tuple[str, ...] = ()) -> C
     return Configuration(seats, 1, None, tuple(Incarnation(name) for name in removed))
 
 
-def test_a_newcomer_is_asked_who_it_is_and_comes_as_a_learner() -> None:
+def test_new_member_is_identified_then_added_as_learner() -> None:
     assert ask(Action.ADD, "d", "d:1") == Ask()
     found = adopted(ask(Action.ADD, "d", "d:1", disk_id="1", priority=5))
     assert seated(found, "d") == Seat("d", "1", "d:1", LEARNER, True, 5)
@@ -80,7 +80,7 @@ def test_a_newcomer_is_asked_who_it_is_and_comes_as_a_learner() -> None:
     assert seated(found, "d") == Seat("d", "1", "d:1", LEARNER, False, 1)
 
 
-def test_adding_whoever_is_there_already() -> None:
+def test_adding_existing_member_only_updates_promotion_flag() -> None:
     assert ask(Action.ADD, "b", "b:1") == Settled()
     waits = with_learner(promoting=True)
     stays = with_learner()
@@ -92,13 +92,13 @@ def test_adding_whoever_is_there_already() -> None:
     assert "demote" in refused(ask(Action.ADD_LEARNER, "b", "b:1"))
 
 
-def test_adding_another_disk_or_address_names_what_helps() -> None:
+def test_adding_member_with_new_disk_or_address_suggests_replace_or_move() -> None:
     assert "replace it" in refused(ask(Action.ADD, "b", "b:1", disk_id="2"))
     assert "move it" in refused(ask(Action.ADD, "b", "b:2"))
 
 
 @pytest.mark.parametrize("action", [Action.ADD, Action.ADD_LEARNER])
-def test_who_was_removed_never_comes_back(action: Action) -> None:
+def test_removed_incarnation_cannot_be_added_again(action: Action) -> None:
     """I3."""
     gone = Configuration(THREE.seats, 1, None, (D,))
     assert "empty directory" in refused(ask(action, "d", "d:1", configuration=gone, disk_id="1"))
@@ -106,7 +106,7 @@ def test_who_was_removed_never_comes_back(action: Action) -> None:
     assert adopted(fresh).removed == (D,)
 
 
-def test_a_member_is_removed_for_good() -> None:
+def test_removal_is_recorded_and_idempotent() -> None:
     found = adopted(ask(Action.REMOVE, "b"))
     assert found.voters == (A, C)
     assert found.removed == (B,)
@@ -115,7 +115,7 @@ def test_a_member_is_removed_for_good() -> None:
 
 
 @pytest.mark.parametrize("action", [Action.REMOVE, Action.DEMOTE])
-def test_what_is_left_must_be_able_to_decide(action: Action) -> None:
+def test_remove_and_demote_require_live_majority_of_remaining_voters(action: Action) -> None:
     """M9."""
     assert isinstance(ask(action, "c", alive=(A, B)), Adopt)
     step = ask(action, "b", alive=(A, B))
@@ -131,7 +131,7 @@ def test_what_is_left_must_be_able_to_decide(action: Action) -> None:
 
 
 @pytest.mark.parametrize("action", [Action.REMOVE, Action.DEMOTE])
-def test_who_recovers_does_not_count_as_living(action: Action) -> None:
+def test_recovering_voter_does_not_count_toward_live_majority(action: Action) -> None:
     """M9, W4: b acknowledges and has no vote, so without c nobody could follow the master a."""
     step = ask(action, "c", recovering=(B,))
     assert isinstance(step, Refuse)
@@ -141,25 +141,25 @@ def test_who_recovers_does_not_count_as_living(action: Action) -> None:
     assert isinstance(ask(action, "b", recovering=(B,)), Adopt), "it has no vote to take"
 
 
-def test_who_recovers_is_alive_with_its_old_disk() -> None:
+def test_replacing_recovering_member_is_refused() -> None:
     """W4: it will be whole again; nobody takes its place unless forced."""
     step = ask(Action.REPLACE, "b", "b:1", disk_id="2", recovering=(B,))
     assert "alive with its old disk" in refused(step)
 
 
-def test_a_handover_is_no_change_of_the_configuration() -> None:
+def test_handover_is_rejected_as_configuration_change() -> None:
     with pytest.raises(ValueError, match="hand over to member 'b'"):
         ask(Action.TRANSFER, "b")
 
 
 @pytest.mark.parametrize("action", [Action.REMOVE, Action.DEMOTE])
-def test_a_master_hands_over_before_it_goes(action: Action) -> None:
+def test_removing_or_demoting_master_requires_handover(action: Action) -> None:
     """M7."""
     assert ask(action, "a") == HandOver()
     assert isinstance(ask(action, "a", alive=(A, B)), Refuse)
 
 
-def test_somebody_who_may_lead_stays() -> None:
+def test_change_leaving_no_electable_voter_is_refused() -> None:
     seats = tuple(replace(held, priority=int(held.id == "b")) for held in THREE.seats)
     only_b = Configuration(seats, 1)
     for action in (Action.REMOVE, Action.DEMOTE):
@@ -171,7 +171,7 @@ def test_somebody_who_may_lead_stays() -> None:
     assert isinstance(ask(Action.PRIORITY, "c", configuration=only_b, priority=0), Settled)
 
 
-def test_a_vote_is_taken_and_given() -> None:
+def test_demote_makes_learner_and_promote_marks_it_for_promotion() -> None:
     found = adopted(ask(Action.DEMOTE, "b"))
     assert found.voters == (A, C)
     assert seated(found, "b") == seat(B, LEARNER)
@@ -185,7 +185,7 @@ def test_a_vote_is_taken_and_given() -> None:
         assert "'z'" in refused(ask(action, "z"))
 
 
-def test_another_disk_takes_the_place_of_the_old_one_in_one_step() -> None:
+def test_replace_swaps_old_incarnation_for_learner_in_one_step() -> None:
     """M2: one vote goes, and none comes before it has caught up."""
     assert ask(Action.REPLACE, "c", "c:2") == Ask()
     alive = (A, B)
@@ -210,7 +210,7 @@ def test_a_learner_is_replaced_by_a_learner() -> None:
     assert ask(Action.REPLACE, "d", "d:1", configuration=found, disk_id="2") == Settled()
 
 
-def test_a_living_member_is_not_replaced_but_by_force() -> None:
+def test_replacing_live_member_requires_force() -> None:
     step = ask(Action.REPLACE, "c", "c:1", disk_id="2")
     assert isinstance(step, Refuse)
     assert step.passing
@@ -220,7 +220,7 @@ def test_a_living_member_is_not_replaced_but_by_force() -> None:
     assert "'z'" in refused(ask(Action.REPLACE, "z", "z:1"))
 
 
-def test_an_address_changes_without_the_vote() -> None:
+def test_move_changes_address_and_keeps_voters() -> None:
     """I5."""
     assert ask(Action.MOVE, "b", "b:1") == Settled()
     assert ask(Action.MOVE, "b", "b:2") == Ask()
@@ -236,7 +236,7 @@ def test_an_address_changes_without_the_vote() -> None:
     assert "'z'" in refused(ask(Action.MOVE, "z", "z:1"))
 
 
-def test_priorities() -> None:
+def test_priority_change_is_applied_only_within_valid_range() -> None:
     found = adopted(ask(Action.PRIORITY, "b", priority=9))
     assert seated(found, "b") == replace(seat(B), priority=9)
     assert ask(Action.PRIORITY, "b", configuration=found, priority=9) == Settled()
@@ -247,7 +247,7 @@ def test_priorities() -> None:
 
 
 @pytest.mark.parametrize("action", [held for held in Action if held is not Action.TRANSFER])
-def test_at_most_one_vote_changes(action: Action) -> None:
+def test_each_step_changes_at_most_one_voter(action: Action) -> None:
     """M2."""
     for member_id in "bd":
         for promoting in (False, True):
@@ -266,7 +266,7 @@ def test_at_most_one_vote_changes(action: Action) -> None:
                 assert len({*before} ^ {*after}) <= 1
 
 
-def test_a_change_says_what_it_is() -> None:
+def test_each_membership_change_has_distinct_description() -> None:
     member = Member("d", "d:1")
     said = {action: str(MembershipChange(action, member, 3)) for action in Action}
     assert said[Action.ADD] == "add member d (d:1)"

@@ -1,8 +1,8 @@
-"""The wire format of every message: it survives the trip, and its bytes stay what they are.
+"""The wire format of every message: round trips and golden bytes.
 
-A changed golden value means that two versions no longer understand each other: new fields go to the
-end, with a default. ``golden/messages.txt`` holds a line for each kind, and one for each shorter
-form in which programs of an earlier version send it; such a line is never changed or removed.
+A changed golden value breaks compatibility between versions, so new fields must come last and have
+a default. ``golden/messages.txt`` has a line for each message type, and one for each shorter form
+that an earlier version sends. Never change or remove the latter.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ def test_every_message_has_an_example() -> None:
 
 
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
-def test_it_survives_the_trip(message: Message) -> None:
+def test_message_round_trips(message: Message) -> None:
     arrived = decode(encode(message))
     assert arrived == message
     assert type(arrived) is type(message)
@@ -141,13 +141,13 @@ def test_it_survives_the_trip(message: Message) -> None:
 
 
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
-def test_its_bytes_stay_what_they_are(message: Message) -> None:
+def test_message_encoding_matches_golden_bytes(message: Message) -> None:
     golden = GOLDEN[type(message).__name__]
     assert encode(message).hex() == golden
     assert decode(bytes.fromhex(golden)) == message
 
 
-def test_tags_are_distinct_and_first() -> None:
+def test_message_type_tags_are_unique() -> None:
     tags = [encode(message)[1] for message in EXAMPLES]
     assert len(set(tags)) == len(EXAMPLES)
 
@@ -155,24 +155,24 @@ def test_tags_are_distinct_and_first() -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"\x90", b"\x91\x63", b"\xc0", b"\x92\x01\x01", encode(EXAMPLES[0])[:-1]]
 )
-def test_what_is_no_message_is_refused(data: bytes) -> None:
+def test_decoding_invalid_bytes_raises(data: bytes) -> None:
     with pytest.raises(msgspec.MsgspecError):
         decode(data)
 
 
-def test_the_highest_instance_travels() -> None:
+def test_maximum_ballot_number_round_trips() -> None:
     message = Probe(Ballot(2**64 - 1, Incarnation("a@d1")), 0)
     assert decode(encode(message)) == message
 
 
 @pytest.mark.parametrize("name", list(EARLIER))
-def test_what_an_earlier_version_sends_is_still_understood(name: str) -> None:
+def test_message_from_earlier_version_is_decoded(name: str) -> None:
     arrived = decode(bytes.fromhex(GOLDEN[name]))
     assert arrived == EARLIER[name]
 
 
 @pytest.mark.parametrize("name", list(EARLIER))
-def test_an_earlier_version_overlooks_what_is_new(name: str) -> None:
+def test_earlier_version_ignores_new_fields(name: str) -> None:
     """It was made with fewer fields, and reads what has more."""
     kind, _, count = name.partition(" of ")
     (message,) = (each for each in EXAMPLES if type(each).__name__ == kind)
@@ -186,7 +186,7 @@ def test_an_earlier_version_overlooks_what_is_new(name: str) -> None:
     assert msgspec.structs.astuple(arrived) == msgspec.structs.astuple(message)[: int(count)]
 
 
-def test_no_message_of_an_earlier_version_has_become_longer_unnoticed() -> None:
+def test_fields_added_since_earlier_version_have_defaults() -> None:
     """What an earlier version sends in full is all that it sends: every field behind is new, has a
     default, and is listed here."""
     grown = {name.partition(" of ")[0]: int(name.partition(" of ")[2]) for name in EARLIER}
@@ -199,7 +199,7 @@ def test_no_message_of_an_earlier_version_has_become_longer_unnoticed() -> None:
             assert not field.required
 
 
-def test_refusals_and_actions_keep_their_numbers() -> None:
+def test_refusal_and_action_enum_values_are_stable() -> None:
     assert {refusal.name: int(refusal) for refusal in Refusal} == {
         "NONE": 0,
         "LOWER": 1,

@@ -1,4 +1,4 @@
-"""Majorities."""
+"""Majority calculations."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.core.one import A, B, C, D
 
 
 @pytest.mark.parametrize(("voters", "size"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (6, 4)])
-def test_sizes(voters: int, size: int) -> None:
+def test_majority_size_is_more_than_half(voters: int, size: int) -> None:
     assert majority_size(voters) == size
 
 
@@ -25,13 +25,13 @@ def test_majorities_of_adjacent_voter_sets_share_a_member() -> None:
                 assert set(one) & set(other)
 
 
-def test_only_voters_count() -> None:
+def test_non_voters_do_not_count_toward_majority() -> None:
     assert not is_majority((A, B, C), {A, D})
     assert is_majority((A, B, C), {A, C, D})
     assert not is_majority((), {A})
 
 
-def test_the_value_a_majority_has_reached() -> None:
+def test_majority_value_is_highest_value_reached_by_majority() -> None:
     assert majority_value((A, B, C), {A: 9, B: 5, C: 2}, 0) == 5
     assert majority_value((A, B, C), {A: 9, D: 8}, 0) == 0
     assert majority_value((A, B, C, D), {A: 9, B: 8, C: 7, D: 6}, 0) == 7

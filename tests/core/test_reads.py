@@ -1,4 +1,6 @@
-"""Linearizable reads: never before the first own entry, never without a later round, or a lease."""
+"""Linearizable reads. They need a commit in the master's ballot, and then either a heartbeat round
+that started after the read or a lease.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ def rounds(found: list[effects.Effect]) -> int:
     return max(accept.round for accept in sent(found, Accept))
 
 
-def test_a_read_begins_a_round_and_waits_for_a_majority_of_it() -> None:
+def test_read_waits_for_majority_to_acknowledge_new_heartbeat_round() -> None:
     one = led()
     busy = events.Persisted(0)  # whatever ends a turn: its reads share a round
     found = one.turn(busy, events.ReadLocal(7), events.Received(C, ReadAsk(3)))
@@ -47,7 +49,7 @@ def test_a_read_begins_a_round_and_waits_for_a_majority_of_it() -> None:
     assert sent(answered, ReadTell) == [ReadTell(3, True, 2)]
 
 
-def test_a_round_asks_a_bare_majority_and_soon_everybody() -> None:
+def test_read_round_contacts_minimal_majority_then_falls_back_to_all() -> None:
     one = led()
 
     def asked(found: list[effects.Effect]) -> list[Incarnation]:
@@ -70,7 +72,7 @@ def test_a_round_asks_a_bare_majority_and_soon_everybody() -> None:
     assert asked(one.turn(events.ReadLocal(4))) == [B]
 
 
-def test_an_answered_round_asks_nobody_else_before_the_next_heartbeat() -> None:
+def test_confirmed_read_round_sends_nothing_more_until_next_heartbeat() -> None:
     one = led()
     one.tick(0.1)
     beat = one.replica.deadline
@@ -81,7 +83,7 @@ def test_an_answered_round_asks_nobody_else_before_the_next_heartbeat() -> None:
     assert not sent(one.tick(0.011), Accept)
 
 
-def test_a_read_that_comes_later_needs_a_later_round() -> None:
+def test_read_is_not_confirmed_by_round_started_before_it() -> None:
     one = led()
     first = rounds(one.turn(events.ReadLocal(1)))
     second = rounds(one.turn(events.ReadLocal(2)))
@@ -90,7 +92,7 @@ def test_a_read_that_comes_later_needs_a_later_round() -> None:
     assert [ready.nonce for ready in of_kind(answered, effects.ReadReady)] == [1]
 
 
-def test_members_without_a_vote_confirm_nothing() -> None:
+def test_non_voter_cannot_confirm_read() -> None:
     one = led()
     number = rounds(one.turn(events.ReadLocal(1)))
     other = B.replace("b", "z")
@@ -98,7 +100,7 @@ def test_members_without_a_vote_confirm_nothing() -> None:
     assert not of_kind(found, effects.ReadReady)
 
 
-def test_no_read_before_the_first_own_entry_is_chosen() -> None:
+def test_read_waits_for_first_commit_of_new_master() -> None:
     one = One()
     one.now = one.replica.election.deadline
     one.tick()
@@ -119,13 +121,13 @@ def test_no_read_before_the_first_own_entry_is_chosen() -> None:
     assert of_kind(answered, effects.ReadReady) == [effects.ReadReady(1, 2)]
 
 
-def test_whoever_does_not_lead_refuses() -> None:
+def test_non_master_refuses_reads() -> None:
     one = One()
     assert of_kind(one.turn(events.ReadLocal(4)), effects.ReadRefused) == [effects.ReadRefused(4)]
     assert sent(one.receive(B, ReadAsk(5)), ReadTell) == [ReadTell(5, False, 0)]
 
 
-def test_stepping_down_refuses_whatever_waits() -> None:
+def test_pending_reads_are_refused_when_master_steps_down() -> None:
     one = led()
     one.turn(events.ReadLocal(1), events.Received(C, ReadAsk(2)))
     one.replica.step(events.ReadLocal(3), one.now, 0.5)
@@ -135,14 +137,14 @@ def test_stepping_down_refuses_whatever_waits() -> None:
     assert sent(found, ReadTell) == [ReadTell(2, False, 0)]
 
 
-def test_a_lone_voter_reads_at_once() -> None:
+def test_single_voter_reads_immediately() -> None:
     one = One(voters=(type(B)("a@1"),))
     one.tick()
     assert one.local.role.value == "master"
     assert of_kind(one.turn(events.ReadLocal(1)), effects.ReadReady)
 
 
-def test_questions_beyond_the_limit_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_beyond_pending_limit_are_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("clusterconsensus.consensus.reads.MAX_WAITING_READS", 2)
     one = led()
     busy = events.Persisted(0)
@@ -158,7 +160,7 @@ def test_questions_beyond_the_limit_are_dropped(monkeypatch: pytest.MonkeyPatch)
 # -- questions that are their own proof (L3)
 
 
-def test_a_follower_of_three_is_answered_without_a_round() -> None:
+def test_follower_read_in_three_member_cluster_needs_no_heartbeat_round() -> None:
     one = led()
     before = one.replica.master._round
     found = one.receive(C, ReadAsk(3, False, one.ballot, 2))
@@ -183,7 +185,9 @@ def told(found: list[effects.Effect]) -> dict[Incarnation, int]:
 
 
 @pytest.mark.parametrize("promised", [Ballot(9, B), FIRST, ZERO])
-def test_who_promised_another_ballot_proves_nothing(promised: Ballot) -> None:
+def test_follower_read_with_different_promised_ballot_needs_heartbeat_round(
+    promised: Ballot,
+) -> None:
     one = led()
     found = one.receive(C, ReadAsk(3, False, promised, 2))
     assert not sent(found, ReadTell)
@@ -191,7 +195,7 @@ def test_who_promised_another_ballot_proves_nothing(promised: Ballot) -> None:
     assert sent(answered, ReadTell) == [ReadTell(3, True, 2)]
 
 
-def test_who_is_no_majority_with_the_master_proves_nothing() -> None:
+def test_follower_read_waits_if_follower_and_master_are_not_a_majority() -> None:
     """Two of four are none, and who has no vote adds nothing."""
     one = led()
     assert not sent(one.receive(D, ReadAsk(3, False, one.ballot, 2)), ReadTell)
@@ -200,13 +204,13 @@ def test_who_is_no_majority_with_the_master_proves_nothing() -> None:
     assert not sent(one.receive(C, ReadAsk(4, False, one.ballot, 2)), ReadTell)
 
 
-def test_no_question_is_a_proof_before_the_first_own_entry_is_chosen() -> None:
+def test_follower_read_waits_for_first_commit_of_new_master() -> None:
     one = led()
     one.local.role = Role.PENDING_MASTER
     assert not sent(one.receive(C, ReadAsk(3, False, one.ballot, 2)), ReadTell)
 
 
-def test_a_question_tells_what_its_sender_has_promised() -> None:
+def test_read_request_carries_promised_ballot_unless_recovering() -> None:
     one = One()
     ballot = Ballot(2, B)
     one.accept(ballot)
@@ -247,7 +251,7 @@ def reads_at_once(one: One) -> bool:
     )
 
 
-def test_a_lease_answers_at_once() -> None:
+def test_lease_read_needs_no_heartbeat_round() -> None:
     one = held()
     before = one.replica.master._round
     found = one.turn(events.ReadLocal(1, True), events.Received(C, ReadAsk(2, True)))
@@ -260,7 +264,7 @@ def test_a_lease_answers_at_once() -> None:
     assert one.replica.master._round == before + 1
 
 
-def test_a_lease_ends_e_less_the_drift_after_the_round_was_sent() -> None:
+def test_lease_lasts_election_timeout_minus_drift_from_heartbeat_send_time() -> None:
     one = One(settings=LEASES)
     one.lead()
     one.tick(0.1)
@@ -286,7 +290,7 @@ def test_an_older_round_does_not_prolong_a_lease() -> None:
     assert one.replica.master.reads.lease_ends == ends
 
 
-def test_only_members_that_are_bound_count() -> None:
+def test_acknowledgement_without_lease_duration_grants_no_lease() -> None:
     assert has_lease(held())
     assert not has_lease(held(seconds=0.0))
     one = held(seconds=0.0)
@@ -294,7 +298,7 @@ def test_only_members_that_are_bound_count() -> None:
     assert not has_lease(one), "a version that does not say for how long it is bound"
 
 
-def test_a_lease_ends_when_the_first_of_its_majority_is_free() -> None:
+def test_lease_ends_with_shortest_grant_in_its_majority() -> None:
     one = held(seconds=0.3)
     one.now += 0.26
     assert has_lease(one)
@@ -302,7 +306,7 @@ def test_a_lease_ends_when_the_first_of_its_majority_is_free() -> None:
     assert not has_lease(one)
 
 
-def test_what_was_granted_before_a_restart_holds_and_no_longer() -> None:
+def test_lease_is_kept_but_not_extended_after_follower_disables_leases() -> None:
     one = held()
     ends = one.replica.master.reads.lease_ends
     renew(one, seconds=0.0)  # it was restarted without leases
@@ -311,11 +315,11 @@ def test_what_was_granted_before_a_restart_holds_and_no_longer() -> None:
     assert not has_lease(one)
 
 
-def test_who_has_no_vote_gives_no_lease() -> None:
+def test_non_voter_grants_no_lease() -> None:
     assert not has_lease(held(D))
 
 
-def test_without_the_setting_there_is_no_lease() -> None:
+def test_master_has_no_lease_when_lease_reads_are_disabled() -> None:
     one = One()
     one.lead()
     renew(one)
@@ -323,7 +327,7 @@ def test_without_the_setting_there_is_no_lease() -> None:
     assert not reads_at_once(one)
 
 
-def test_no_lease_before_the_first_own_entry_is_chosen() -> None:
+def test_new_master_has_no_lease_before_its_first_commit() -> None:
     one = held()
     one.local.role = Role.PENDING_MASTER
     assert not has_lease(one)
@@ -340,7 +344,7 @@ def test_a_clock_that_goes_back_ends_the_lease_for_the_ballot() -> None:
     assert not has_lease(one)
 
 
-def test_a_round_that_was_sent_while_the_time_stood_still_proves_nothing() -> None:
+def test_master_elected_while_clock_is_set_back_gets_no_lease() -> None:
     """A mastership that begins before the clock has caught up does not know when it sent what."""
     one = One(settings=LEASES)
     one.tick(6.0)
@@ -389,7 +393,7 @@ def test_the_next_mastership_may_have_a_lease_again() -> None:
     assert has_lease(one)
 
 
-def test_another_configuration_needs_another_majority() -> None:
+def test_lease_requires_majority_of_current_configuration() -> None:
     """M5: two of four are no majority, though they were two of three."""
     one = held()
     assert has_lease(one)
@@ -411,7 +415,7 @@ def test_stepping_down_ends_the_lease() -> None:
     assert one.replica.master.reads.lease_ends < 0
 
 
-def test_a_restarted_member_counts_as_having_heard_a_master() -> None:
+def test_restarted_member_refuses_votes_while_a_lease_may_be_active() -> None:
     """What it acknowledged before may be somebody's lease."""
     one = One(settings=LEASES)
     ballot = Ballot(2, B)
@@ -430,7 +434,7 @@ def test_a_restarted_member_counts_as_having_heard_a_master() -> None:
     assert not One().local.hears_master()
 
 
-def test_nobody_asks_for_an_election_while_a_lease_may_run() -> None:
+def test_requested_election_is_refused_while_a_lease_may_be_active() -> None:
     one = One(settings=LEASES)
     one.accept(Ballot(2, B))
     found = one.turn(events.StartElection())
@@ -447,7 +451,7 @@ def test_nobody_asks_for_an_election_while_a_lease_may_run() -> None:
     assert without.local.role is Role.CANDIDATE
 
 
-def test_a_broken_connection_does_not_end_a_lease() -> None:
+def test_disconnect_does_not_shorten_election_timer_with_leases_enabled() -> None:
     """E13 would: whoever stands at once has a vote that may still be part of it."""
     for settings, waits in ((LEASES, True), (Settings(), False)):
         one = One(settings=settings)
@@ -458,7 +462,7 @@ def test_a_broken_connection_does_not_end_a_lease() -> None:
         assert (one.replica.election.deadline == before) is waits
 
 
-def test_a_refusal_of_who_keeps_the_rules_prolongs_nothing_that_it_did_not_promise() -> None:
+def test_reject_does_not_extend_lease() -> None:
     """A member that lacks entries and is sent none is no part of a lease."""
     one = held()
     ends = one.replica.master.reads.lease_ends

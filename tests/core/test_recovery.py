@@ -1,4 +1,6 @@
-"""Recovering: no vote until whole, and what counts as the answer to the question when that is."""
+"""A member that lost data does not vote until it has recovered up to the master's target
+sequence.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,7 @@ def asked() -> tuple[One, int]:
     return one, nonce_of(one.accept(SECOND))
 
 
-def test_it_asks_the_master_that_it_hears_again_and_again() -> None:
+def test_recovering_member_repeats_recovery_request_every_heartbeat() -> None:
     one = lost()
     assert not sent(one.tick(0.5), RecoverAsk)
     found = one.accept(SECOND)
@@ -56,7 +58,7 @@ def test_it_asks_the_master_that_it_hears_again_and_again() -> None:
     assert nonce_of(one.accept(SECOND, number=3)) == nonce
 
 
-def test_each_run_asks_another_question() -> None:
+def test_recovery_nonce_differs_after_restart() -> None:
     nonces = set()
     for chance in (0.1, 0.2):
         one = lost()
@@ -65,7 +67,7 @@ def test_each_run_asks_another_question() -> None:
     assert len(nonces) == 2
 
 
-def test_it_has_no_vote_and_does_not_stand() -> None:
+def test_recovering_member_neither_votes_nor_runs_for_election() -> None:
     one = lost()
     found = one.receive(C, Probe(THIRD, 1, 9, Position(SECOND, 9)))
     assert sent(found, ProbeReply)[0].refusal is Refusal.RECOVERING
@@ -78,20 +80,20 @@ def test_it_has_no_vote_and_does_not_stand() -> None:
     assert "W4" in ended.refusal
 
 
-def test_it_accepts_and_acknowledges_what_it_holds() -> None:
+def test_recovering_member_accepts_and_acknowledges_entries() -> None:
     one = lost()
     found = one.accept(SECOND, noop(2, SECOND))
     (accepted,) = sent(found, Accepted)[-1:]
     assert (accepted.match, accepted.recovering) == (2, True)
 
 
-def test_a_gap_says_that_something_was_lost() -> None:
+def test_recovering_member_reports_gap_as_lost_entries() -> None:
     one = lost()
     (reject,) = sent(one.accept(SECOND, previous=Position(SECOND, 9)), Reject)
     assert (reject.refusal, reject.hint) == (Refusal.LOST, 1)
 
 
-def test_it_has_its_vote_again_when_it_is_whole_and_the_disk_says_so() -> None:
+def test_recovery_ends_when_target_sequence_is_durable() -> None:
     one, nonce = asked()
     assert not of_kind(one.receive(B, RecoverTell(SECOND, nonce, 4)), effects.Persist)
     assert one.replica.recovery.target_seq == 4
@@ -121,7 +123,7 @@ def test_it_has_its_vote_again_when_it_is_whole_and_the_disk_says_so() -> None:
     assert not sent(one.accept(Ballot(4, B)), RecoverAsk)
 
 
-def test_what_the_log_holds_counts_only_when_the_master_s_messages_verified_it() -> None:
+def test_recovery_counts_only_entries_verified_against_master() -> None:
     """Old entries that nobody compared may be of another history."""
     one = One(*(noop(seq, FIRST) for seq in range(2, 9)), promised=SECOND, recovering=True)
     nonce = nonce_of(one.accept(SECOND))
@@ -133,7 +135,7 @@ def test_what_the_log_holds_counts_only_when_the_master_s_messages_verified_it()
 
 
 @pytest.mark.parametrize("wrong", ["nonce", "ballot", "source"])
-def test_an_answer_to_anything_else_is_none(wrong: str) -> None:
+def test_recovery_response_with_wrong_nonce_ballot_or_sender_is_ignored(wrong: str) -> None:
     one, nonce = asked()
     source = C if wrong == "source" else B
     ballot = FIRST if wrong == "ballot" else SECOND
@@ -144,7 +146,7 @@ def test_an_answer_to_anything_else_is_none(wrong: str) -> None:
     assert one.local.recovering
 
 
-def test_another_ballot_is_asked_anew() -> None:
+def test_recovery_target_is_requested_again_in_new_ballot() -> None:
     """What this member acknowledged last may have been acknowledged in that one."""
     one, nonce = asked()
     one.receive(B, RecoverTell(SECOND, nonce, 2))
@@ -159,7 +161,7 @@ def test_another_ballot_is_asked_anew() -> None:
     assert of_kind(one.receive(C, RecoverTell(THIRD, nonce, 2)), effects.Recovered)
 
 
-def test_the_mark_once_on_its_way_is_not_taken_back_by_another_ballot() -> None:
+def test_new_ballot_does_not_cancel_pending_recovery_completion() -> None:
     one, nonce = asked()
     one.slow = True
     found = one.receive(B, RecoverTell(SECOND, nonce, 1))
@@ -171,14 +173,14 @@ def test_the_mark_once_on_its_way_is_not_taken_back_by_another_ballot() -> None:
     assert of_kind(found, effects.Recovered)
 
 
-def test_who_is_whole_hears_no_answer() -> None:
+def test_healthy_member_ignores_recovery_response() -> None:
     one = One()
     one.accept(SECOND)
     assert one.receive(B, RecoverTell(SECOND, 0, 1)) == []
     assert one.replica.recovery.target_seq == 0
 
 
-def test_only_a_master_that_serves_answers() -> None:
+def test_only_established_master_answers_recovery_request() -> None:
     one = One()
     assert not sent(one.receive(C, RecoverAsk(7)), RecoverTell), "no master"
     one.now = one.replica.election.deadline
@@ -195,7 +197,7 @@ def test_only_a_master_that_serves_answers() -> None:
     assert sent(found, RecoverTell) == [RecoverTell(ballot, 7, 2)]
 
 
-def test_a_master_sends_again_what_a_member_has_lost() -> None:
+def test_master_resends_entries_that_follower_lost() -> None:
     """It acknowledged entry 2 in this very ballot, and holds it no more (W4)."""
     one = One()
     one.lead()

@@ -1,4 +1,4 @@
-"""The façade: dispatch, founding a cluster, halting, applying."""
+"""``Replica``: event dispatch, bootstrap, halting and applying."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_a_message_for_another_layer_is_ignored() -> None:
     assert one.receive(B, messages.SessionOpened(1, 2)) == []
 
 
-def test_founding_a_cluster() -> None:
+def test_bootstrap_persists_initial_configuration_only_once() -> None:
     replica = Replica(ReplicaState(A, Settings(), Log()))
     assert replica.local.role.value == "unjoined"
     replica.start(0.0, 0.5)
@@ -42,7 +42,7 @@ def test_founding_a_cluster() -> None:
     assert of_kind(again, effects.Halt)
 
 
-def test_founding_leads_to_mastership_in_one_go() -> None:
+def test_bootstrapped_member_becomes_master_without_delay() -> None:
     replica = Replica(ReplicaState(A, Settings(), Log()))
     found = replica.step(events.Bootstrap(5.0, "a:1", None), 0.0, 0.5)
     for _ in range(6):
@@ -56,7 +56,7 @@ def test_founding_leads_to_mastership_in_one_go() -> None:
     assert of_kind(found, effects.Apply)[-1].seq == 2
 
 
-def test_applying_is_asked_once_and_reported_in_order() -> None:
+def test_each_commit_advance_requests_apply_once() -> None:
     one = One()
     second = Ballot(2, B)
     found = one.accept(second, noop(2, second), noop(3, second), commit=2)
@@ -79,14 +79,14 @@ def test_nothing_is_applied_before_it_is_durable() -> None:
 
 
 @pytest.mark.parametrize("seq", [0, 9])
-def test_applying_what_was_not_asked_for_halts(seq: int) -> None:
+def test_unrequested_applied_event_halts_replica(seq: int) -> None:
     one = One()
     found = one.turn(events.Applied(seq, 0))
     assert "I-6" in of_kind(found, effects.Halt)[0].reason
     assert one.tick(10.0) == []
 
 
-def test_a_persist_carries_the_commit_as_a_hint() -> None:
+def test_persist_effect_includes_commit_sequence() -> None:
     one = One()
     second = Ballot(2, B)
     one.accept(second, noop(2, second), commit=2)
@@ -94,7 +94,7 @@ def test_a_persist_carries_the_commit_as_a_hint() -> None:
     assert of_kind(found, effects.Persist)[0].commit == 2
 
 
-def test_configurations_are_announced_when_in_force_and_when_chosen() -> None:
+def test_configuration_change_is_emitted_on_append_and_on_commit() -> None:
     one = One()
     second = Ballot(2, B)
     entry = configuration_entry(2, second, A, B, C, D)
@@ -104,7 +104,7 @@ def test_configurations_are_announced_when_in_force_and_when_chosen() -> None:
     assert of_kind(found, effects.ConfigurationChanged) == [effects.ConfigurationChanged(2, True)]
 
 
-def test_the_cache_is_bounded() -> None:
+def test_log_cache_is_bounded() -> None:
     one = One(settings=Settings(log_cache_bytes=2_000))
     second = Ballot(2, B)
     previous = Position(FIRST, 1)
@@ -117,7 +117,7 @@ def test_the_cache_is_bounded() -> None:
     one.local.log.check()
 
 
-def test_events_give_the_same_effects_each_time() -> None:
+def test_same_events_produce_same_effects() -> None:
     def play() -> list[effects.Effect]:
         one = One()
         found = one.lead()
@@ -128,7 +128,7 @@ def test_events_give_the_same_effects_each_time() -> None:
     assert play() == play()
 
 
-def test_a_group_that_says_what_it_is_not_is_dropped() -> None:
+def test_malformed_submit_is_dropped() -> None:
     """It would stop every member once it is chosen."""
     one = One()
     one.lead()
@@ -140,7 +140,7 @@ def test_a_group_that_says_what_it_is_not_is_dropped() -> None:
 
 
 @pytest.mark.parametrize("damage", ["applied", "durable", "promised", "ballot"])
-def test_a_broken_invariant_halts(damage: str) -> None:
+def test_invariant_violation_halts_replica(damage: str) -> None:
     one = One()
     one.lead()
     if damage == "applied":
@@ -155,7 +155,9 @@ def test_a_broken_invariant_halts(damage: str) -> None:
     assert one.tick(1.0) == []
 
 
-def test_the_attempts_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_submit_attempt_cache_evicts_least_recently_used_session(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("clusterconsensus.consensus.replica.MAX_SESSIONS_SEEN", 2)
     one = One()
     one.lead()

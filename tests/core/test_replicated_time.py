@@ -1,4 +1,4 @@
-"""Replicated time (R10): never back, never still, and as quick as the monotonic clock says."""
+"""Replicated time (R10) never decreases or stalls, and advances with the monotonic clock."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ NOW = 1_700_000_000.0
 SLOWEST = 0.9
 
 
-def test_it_is_the_wall_clock_where_nothing_is_ahead_of_that() -> None:
+def test_replicated_time_equals_wall_clock_unless_log_is_ahead() -> None:
     time = ReplicatedTime(SLOWEST)
     time.follow(NOW - 50, 10.0)
     assert time.read(11.0, NOW) == NOW
     assert time.read(12.0, NOW + 7) == NOW + 7
 
 
-def test_it_goes_on_more_slowly_until_a_wall_clock_that_is_behind_has_come_up() -> None:
+def test_replicated_time_slows_until_wall_clock_catches_up() -> None:
     time = ReplicatedTime(SLOWEST)
     time.follow(NOW + 10, 0.0)
     assert time.read(0.0, NOW) == NOW + 10
@@ -31,7 +31,7 @@ def test_it_goes_on_more_slowly_until_a_wall_clock_that_is_behind_has_come_up() 
     assert time.read(101.0, NOW + 101) == NOW + 101
 
 
-def test_how_often_it_is_read_makes_no_difference() -> None:
+def test_replicated_time_is_independent_of_read_frequency() -> None:
     time = ReplicatedTime(SLOWEST)
     time.follow(NOW + DAY, 0.0)
     before = 0.0
@@ -42,7 +42,7 @@ def test_how_often_it_is_read_makes_no_difference() -> None:
     assert before == pytest.approx(NOW + DAY + 0.01 * SLOWEST, abs=1e-6)
 
 
-def test_a_master_that_is_deposed_goes_on_from_its_own_last_entry() -> None:
+def test_deposed_master_continues_time_from_its_last_entry() -> None:
     time = ReplicatedTime(SLOWEST)
     time.follow(NOW + DAY, 0.0)
     stamp = time.read(10.0, NOW)
@@ -57,7 +57,7 @@ def submit(one: One, number: int) -> Entry:
     return of_kind(found, effects.Persist)[0].entries[0]
 
 
-def test_a_new_master_whose_own_clock_is_behind_goes_on_from_the_log() -> None:
+def test_new_master_with_lagging_clock_continues_time_from_log() -> None:
     ahead = Entry.make(2, Ballot(2, B), EntryKind.NOOP, DAY)
     one = One(ahead, promised=Ballot(2, B))
     one.now += 100  # in which nobody wrote anything
@@ -68,7 +68,7 @@ def test_a_new_master_whose_own_clock_is_behind_goes_on_from_the_log() -> None:
     assert submit(one, 2).time == pytest.approx(first.time + 10 * SLOWEST)
 
 
-def test_what_was_cut_off_does_not_count() -> None:
+def test_timestamp_of_truncated_entry_is_discarded() -> None:
     """A deposed master's clock was ahead, and nobody chose what it wrote."""
     one = One(promised=Ballot(2, B))
     ahead = Entry.make(2, Ballot(2, B), EntryKind.NOOP, DAY)

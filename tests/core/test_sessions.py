@@ -1,4 +1,4 @@
-"""The session table: the same on every member, whatever arrives how often."""
+"""The session table is identical on every member, even if requests are duplicated."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_session_is_opened_once_per_nonce() -> None:
     assert session.last_time == 2.0
 
 
-def test_a_later_start_replaces_the_earlier_session() -> None:
+def test_higher_nonce_replaces_earlier_session_of_same_owner() -> None:
     table = SessionTable()
     table.open(5, NewSession(A, 1), 1.0)
     assert table.open(7, NewSession(A, 2), 2.0) == 7
@@ -44,7 +44,7 @@ def test_a_later_start_replaces_the_earlier_session() -> None:
     assert len(table) == 1
 
 
-def test_owners_have_sessions_of_their_own() -> None:
+def test_different_owners_get_different_sessions() -> None:
     table = SessionTable()
     assert table.open(5, NewSession(A, 1), 1.0) != table.open(6, NewSession(B, 1), 1.0)
     assert len(table) == 2
@@ -94,14 +94,14 @@ def test_idle_sessions_are_closed_only_if_still_idle() -> None:
     assert table.open(10, NewSession(A, 1), 9.0) == 10
 
 
-def test_beyond_the_limit_the_longest_idle_goes() -> None:
+def test_longest_idle_session_is_evicted_beyond_limit() -> None:
     table = SessionTable()
     table.open(5, NewSession(A, 1), 3.0)
     table.open(6, NewSession(B, 1), 2.0)
     assert table.idle(0.0, 1) == CloseSessions(((6, 2.0),))
 
 
-def test_of_too_many_those_that_were_hardly_used_go_first() -> None:
+def test_rarely_used_sessions_are_evicted_first() -> None:
     """X2: a quiet client that came back before is not crowded out by many that never do."""
     table = SessionTable()
     for number in range(1, 7):
@@ -124,7 +124,7 @@ def test_of_too_many_those_that_were_hardly_used_go_first() -> None:
     assert table.idle(0.0, 4, members=members) == CloseSessions(((6, 6.0), (2, 2.0)))
 
 
-def test_where_results_take_too_much_room_those_with_more_than_their_share_go() -> None:
+def test_sessions_with_large_results_are_evicted_beyond_byte_limit() -> None:
     table = SessionTable()
     for number, size in ((1, 10), (2, 300), (3, 300), (4, 300)):
         table.open(number, NewSession(incarnation("m", str(number)), 1), float(number))
@@ -139,7 +139,7 @@ def test_where_results_take_too_much_room_those_with_more_than_their_share_go() 
     )
 
 
-def test_an_earlier_version_opens_the_same_session_for_a_secret_one() -> None:
+def test_earlier_version_decodes_secret_session_as_plain_session() -> None:
     """X6: it passes over the last field, of the entry and in a snapshot."""
     payload = encode_session_order(NewSecretSession(A, 7, 2**52 - 1))
     assert decode_session_order(payload) == NewSession(A, 7)
@@ -147,7 +147,7 @@ def test_an_earlier_version_opens_the_same_session_for_a_secret_one() -> None:
     assert decode_secret_session(encode_session_order(NewSession(A, 7))).secret == 0
 
 
-def test_a_session_is_found_by_its_secret_as_long_as_it_lasts() -> None:
+def test_session_is_found_by_secret_until_closed() -> None:
     table = SessionTable()
     assert table.open(5, NewSecretSession(A, 1, 50), 1.0) == 5
     assert table.open(6, NewSession(B, 1), 1.0) == 6
@@ -163,7 +163,7 @@ def test_a_session_is_found_by_its_secret_as_long_as_it_lasts() -> None:
         assert each.with_secret(70) is None
 
 
-def test_orders_survive_their_encoding() -> None:
+def test_session_commands_round_trip() -> None:
     for order in (NewSession(A, 7), CloseSessions(((5, 1.5), (6, 2.5)))):
         assert decode_session_order(encode_session_order(order)) == order
 
@@ -180,7 +180,9 @@ def test_orders_survive_their_encoding() -> None:
         (-5, -5, 2, False),
     ],
 )
-def test_a_group_holds_what_it_says(first: int, acked_below: int, count: int, fine: bool) -> None:
+def test_request_group_with_inconsistent_fields_is_malformed(
+    first: int, acked_below: int, count: int, fine: bool
+) -> None:
     body = encode_requests([b"x", b"y"])
     group = Group(session=1, acked_below=acked_below, first=first, count=count, body=body)
     assert is_well_formed(group) is fine
@@ -190,13 +192,15 @@ def test_a_group_holds_what_it_says(first: int, acked_below: int, count: int, fi
     ("session", "first", "fine"),
     [(1, MAX_NUMBER - 2, True), (1, MAX_NUMBER - 1, False), (2**64 - 1, 1, False), (-1, 1, False)],
 )
-def test_a_group_has_numbers_that_every_format_holds(session: int, first: int, fine: bool) -> None:
+def test_request_group_with_out_of_range_numbers_is_malformed(
+    session: int, first: int, fine: bool
+) -> None:
     group = Group(session, 0, first, 2, encode_requests([b"x", b"y"]))
     assert is_well_formed(group) is fine
 
 
 @pytest.mark.parametrize("body", [encode_requests([]), b"", b"\xc1", b"\x91" * 100_000])
-def test_a_group_of_nothing_is_none(body: bytes) -> None:
+def test_empty_request_group_is_malformed(body: bytes) -> None:
     assert not is_well_formed(Group(session=1, acked_below=0, first=1, count=0, body=body))
 
 
@@ -215,7 +219,7 @@ def a_table() -> SessionTable:
     return table
 
 
-def test_a_restored_table_is_the_same_table() -> None:
+def test_restored_session_table_equals_original() -> None:
     """X1: whatever is asked of either, the answers are alike."""
     table, restored = a_table(), SessionTable()
     restored.open(3, NewSession(C, 1), 0.0)
@@ -239,7 +243,7 @@ def test_a_restored_table_is_the_same_table() -> None:
     assert restored.export() == table.export()
 
 
-def test_what_is_saved_does_not_change_any_more() -> None:
+def test_saved_session_table_is_unaffected_by_later_changes() -> None:
     table = a_table()
     before = table.export()
     saved = table.save()
@@ -252,7 +256,7 @@ def test_what_is_saved_does_not_change_any_more() -> None:
     assert table.export() != before
 
 
-def test_the_order_of_a_table_is_that_of_its_opening() -> None:
+def test_sessions_are_saved_in_opening_order() -> None:
     table = SessionTable()
     for seq, owner in ((5, C), (6, A), (7, B), (8, C)):
         table.open(seq, NewSession(owner, seq), 1.0)
@@ -262,7 +266,7 @@ def test_the_order_of_a_table_is_that_of_its_opening() -> None:
 
 
 @pytest.mark.parametrize("piece", [b"", b"\xc1", b"\x91" * 100_000, b"\x90"])
-def test_what_is_no_session_is_refused_and_changes_nothing(piece: bytes) -> None:
+def test_restoring_invalid_session_fails_and_leaves_table_unchanged(piece: bytes) -> None:
     table = a_table()
     before = table.export()
     with pytest.raises(SnapshotError, match="session 1 of a snapshot"):
@@ -270,7 +274,7 @@ def test_what_is_no_session_is_refused_and_changes_nothing(piece: bytes) -> None
     assert table.export() == before
 
 
-def test_a_session_twice_is_refused() -> None:
+def test_restoring_duplicate_session_fails() -> None:
     table = a_table()
     pieces = table.export()
     with pytest.raises(SnapshotError, match="in it twice"):

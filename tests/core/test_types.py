@@ -1,4 +1,4 @@
-"""The nouns: order, names, checksums."""
+"""The core's value types: ordering, string forms and checksums."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_positions_are_ordered_by_ballot_before_length() -> None:
     assert Position(Ballot(1, A), 9) < Position(Ballot(2, A), 3) < Position(Ballot(2, A), 4)
 
 
-def test_an_incarnation_is_an_id_and_a_disk() -> None:
+def test_incarnation_combines_member_id_and_disk_id() -> None:
     name = incarnation("a", "4f1c")
     assert member_id_of(name) == "a"
     assert name != incarnation("a", "77aa")
@@ -47,14 +47,14 @@ def test_an_incarnation_is_an_id_and_a_disk() -> None:
         Entry.make(1, Ballot(1, A), EntryKind.CHANGES, 1.0, b"y"),
     ],
 )
-def test_the_checksum_covers_every_field(other: Entry) -> None:
+def test_entry_checksum_covers_every_field(other: Entry) -> None:
     entry = Entry.make(1, Ballot(1, A), EntryKind.CHANGES, 1.0, b"x")
     assert entry.intact()
     forged = Entry(other.seq, other.ballot, other.kind, other.time, other.payload, entry.crc)
     assert not forged.intact()
 
 
-def test_a_configuration_knows_its_voters_and_seats() -> None:
+def test_configuration_lists_voters_and_looks_up_members() -> None:
     learner = seat(C, Standing.LEARNER, True)
     configuration = Configuration((seat(A), seat(B), learner))
     assert configuration.voters == (A, B)
@@ -67,18 +67,18 @@ def test_a_configuration_knows_its_voters_and_seats() -> None:
     assert promoted.previous_seq == 7
 
 
-def test_an_entry_names_itself() -> None:
+def test_entry_string_shows_sequence_ballot_and_kind() -> None:
     assert str(noop(3, Ballot(2, B))) == "3@2:b NOOP"
 
 
-def test_a_seat_knows_the_member_as_an_operator_names_it() -> None:
+def test_member_entry_exposes_id_address_and_incarnation() -> None:
     held = seat(B)
     assert held.member == Member("b", "b:1")
     assert str(held.member) == "b (b:1)"
     assert held.incarnation == B
 
 
-def test_an_entry_of_an_unknown_kind_can_be_named() -> None:
+def test_entry_string_shows_unknown_kind_number() -> None:
     """Whoever halts because of it says which it was."""
     entry = msgspec.structs.replace(noop(3, Ballot(2, B)), kind=77)
     assert str(entry).endswith("of the unknown kind 77")
@@ -96,7 +96,7 @@ def test_a_configuration_of_an_earlier_version_is_still_read() -> None:
     assert found.removed == ()
 
 
-def test_who_was_removed_is_remembered_in_order_and_within_a_limit(
+def test_removed_member_list_is_ordered_and_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("clusterconsensus.consensus.types.MAX_REMOVED", 2)
@@ -109,6 +109,6 @@ def test_who_was_removed_is_remembered_in_order_and_within_a_limit(
     assert (last.everyone, last.removed) == ((D,), (B, C))
 
 
-def test_a_snapshot_is_known_by_its_end_and_its_bytes() -> None:
+def test_snapshot_id_string_shows_position_and_size() -> None:
     snapshot = SnapshotId(Position(Ballot(2, A), 9), 100, 7)
     assert (snapshot.seq, str(snapshot)) == (9, "9@2:a (100 bytes)")

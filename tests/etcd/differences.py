@@ -1,4 +1,4 @@
-"""Random operations for both sides, and what of their answers has to be equal."""
+"""Random operations for the store and for etcd, and the response fields that must be equal."""
 
 import json
 from base64 import b64encode

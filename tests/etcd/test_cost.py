@@ -1,4 +1,4 @@
-"""What a put costs through gRPC, beside the same change submitted in the program."""
+"""The CPU cost of a put over gRPC, compared with an in-process submit."""
 
 import asyncio
 import time
@@ -18,7 +18,7 @@ MOST = 9.0
 """Times the processor time; usually it is 4 to 6."""
 
 
-def test_a_put_costs_a_few_times_what_a_submit_does(tmp_path):
+def test_grpc_put_costs_a_bounded_multiple_of_in_process_submit(tmp_path):
     """Only the thread of the event loop counts, and so none of the clients."""
     ports = Ports()
     address = ports.take()

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.skipif(ETCD is None, reason="needs Debian's etcd-server
 
 @pytest.mark.search
 @pytest.mark.timeout(300 + SEQUENCES)
-def test_random_calls_are_answered_alike(tmp_path):
+def test_random_requests_get_same_responses_as_from_etcd(tmp_path):
     async def main():
         async with ours(tmp_path) as here, theirs(tmp_path) as there:
             await here("/kv/put", key="AA==")  # as the other side was, to see whether it is up

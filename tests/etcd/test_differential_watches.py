@@ -1,7 +1,7 @@
-"""Watches of both sides tell the same events in the same order.
+"""Watches on the store and on etcd deliver the same events in the same order.
 
-etcd puts what history holds into one message; here each revision has one of its own, whose header
-tells that revision, so that a client that goes on behind it misses nothing.
+etcd sends past events in one message. The store sends one message per revision, with that revision
+in its header, so a client that resumes after it misses nothing.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""``etcdctl`` prints the same of Debian's etcd and of a store."""
+"""``etcdctl`` prints the same output for Debian's etcd and for the store."""
 
 import asyncio
 import re

@@ -1,4 +1,4 @@
-"""What clients rely on beyond equal answers: dead leases, lost majorities, refusals, speed."""
+"""Behaviour that etcd clients rely on: expired leases, quorum loss, rejected requests and speed."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""Calls over gRPC, made by grpcio: how they fail, how streams end, and that nothing is left."""
+"""Calls from a grpcio client: errors, stream termination and cleanup."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -55,7 +55,7 @@ async def failures(address):
 
 
 @pytest.mark.skipif(ETCD is None, reason="needs Debian's etcd-server")
-def test_calls_fail_as_with_etcd(tmp_path):
+def test_failing_calls_return_same_errors_as_etcd(tmp_path):
     async def main():
         async with ours(tmp_path) as here, theirs(tmp_path) as there:
             await here("/kv/put", key="AA==")

@@ -1,4 +1,4 @@
-"""Connections of HTTP/2. Their client is the library ``h2``, which takes nothing that is wrong."""
+"""HTTP/2 connections, tested with the strict client library ``h2``."""
 
 import asyncio
 import random

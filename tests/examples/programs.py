@@ -1,4 +1,4 @@
-"""Example programs as real processes, which are all dead when a test ends."""
+"""Run example programs as real processes, and kill them when the test ends."""
 
 from __future__ import annotations
 

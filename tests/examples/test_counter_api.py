@@ -1,4 +1,4 @@
-"""The counters in FastAPI, as real processes that speak with each other on their users' port."""
+"""The FastAPI counter example, as real processes that replicate over the application's port."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.examples.programs import Client, Programs
 from tests.test_docs import free_ports
 
 
-def test_three_members_count_together(tmp_path: Path) -> None:
+def test_counter_is_shared_by_three_members(tmp_path: Path) -> None:
     ports = free_ports(3)
     listed = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", ports, strict=True))
     with Programs("counter_api.py") as programs:

@@ -1,4 +1,4 @@
-"""The example of a transport of one's own fulfils the contract."""
+"""The custom transport example passes the transport conformance suite."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Jobs of the master, over the death of a master."""
+"""The example that runs scheduled jobs on the master, across a failover."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.sync.helpers import until
 from tests.test_docs import free_ports
 
 
-def test_each_turn_is_taken_once_over_a_failover(tmp_path: Path) -> None:
+def test_no_scheduled_job_runs_twice_across_failover(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.touch()
 

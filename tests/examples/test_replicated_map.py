@@ -1,4 +1,4 @@
-"""The port of the original's example, over each transport that it offers."""
+"""The replicated map example, over each transport that it supports."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.test_docs import free_ports
 
 @pytest.mark.search
 @pytest.mark.parametrize("transport", combined(transports(), ["http"]))
-def test_three_nodes_share_a_map_and_lose_one(transport: str, tmp_path: Path) -> None:
+def test_replicated_map_survives_loss_of_one_of_three_nodes(transport: str, tmp_path: Path) -> None:
     addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
     with Programs("replicated_map.py") as programs:
 

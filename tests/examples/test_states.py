@@ -1,4 +1,4 @@
-"""The states of the examples keep the contract of a state machine: they are there to be copied."""
+"""The examples' state machines pass the conformance suite, because users copy them."""
 
 from __future__ import annotations
 

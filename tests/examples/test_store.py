@@ -1,7 +1,6 @@
-"""The example store, as real processes that are told what to do on their standard input.
+"""The example store, as real processes that read commands from standard input.
 
-A child is known by its own process object; nothing else is ever signalled, and all of them are dead
-when a test ends.
+The tests signal only their own child processes, and all children are dead when a test ends.
 """
 
 from __future__ import annotations
@@ -122,7 +121,7 @@ async def until(ask: Callable[[], Awaitable[str]], wanted: str) -> None:
         await asyncio.sleep(0.02)
 
 
-def test_a_cluster_obeys_every_command(tmp_path: Path) -> None:
+def test_example_store_executes_every_command(tmp_path: Path) -> None:
     async def run() -> None:
         async with shop_in(tmp_path) as shop:
             a, b, c = await three(shop)
@@ -182,7 +181,7 @@ def test_a_cluster_obeys_every_command(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_a_killed_member_comes_back_with_everything(tmp_path: Path) -> None:
+def test_killed_member_has_all_data_after_restart(tmp_path: Path) -> None:
     async def run() -> None:
         async with shop_in(tmp_path) as shop:
             a, b, _ = await three(shop)
@@ -206,7 +205,7 @@ def test_a_killed_member_comes_back_with_everything(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_the_state_goes_through_a_snapshot_in_pieces() -> None:
+def test_state_round_trips_through_chunked_snapshot() -> None:
     found: dict[str, Any] = runpy.run_path(str(STORE.parent / "store_state.py"))
     old, new = found["Store"](), found["Store"]()
     old.values = {f"key {number}": "x" * number for number in range(1000)}
@@ -220,7 +219,7 @@ def test_the_state_goes_through_a_snapshot_in_pieces() -> None:
     assert new.values == expected
 
 
-def test_the_same_list_forms_a_cluster(tmp_path: Path) -> None:
+def test_members_started_with_same_member_list_form_cluster(tmp_path: Path) -> None:
     async def story() -> None:
         async with shop_in(tmp_path) as shop:
             listed = ",".join(f"{name}={shop.address(name)}" for name in "abc")

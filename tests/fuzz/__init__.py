@@ -1,6 +1,6 @@
-"""Bytes from outside, damaged and invented, for everything that reads them.
+"""Fuzzing of every decoder of external input.
 
-``mutating`` makes them out of good ones, ``targets`` names who reads them, ``test_decoders`` tries
-some hundred in every run, and ``python -m tests.fuzz`` as many as you like. ``test_running`` sends
-them to running members.
+``mutating`` derives corrupt inputs from valid ones, and ``targets`` lists the decoders.
+``test_decoders`` tries a few hundred inputs in every run, ``python -m tests.fuzz`` tries any
+number, and ``test_running`` sends them to running members.
 """

@@ -1,7 +1,7 @@
-"""``python -m tests.fuzz [TARGET ...] [--inputs N] [--seed N]``: damaged inputs, very many.
+"""Long fuzzing runs: ``python -m tests.fuzz [TARGET ...] [--inputs N] [--seed N]``.
 
-A defect ends the run with its traceback and the input, in hexadecimal. No input may need more than
-``ROOM_BYTES`` of memory: the system refuses it, and that is a defect, too.
+A bug ends the run and prints its traceback and the input in hexadecimal. Memory is limited to
+``ROOM_BYTES``; an input that needs more also counts as a bug.
 """
 
 from __future__ import annotations

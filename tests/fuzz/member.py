@@ -1,7 +1,6 @@
-"""A member that is sent whatever there is: ``python -m tests.fuzz.member KIND ADDRESS DIRECTORY``.
+"""A member process to fuzz: ``python -m tests.fuzz.member KIND ADDRESS DIRECTORY``.
 
-For each line that it is given it tells how it is, as a JSON object on a line, and it ends with its
-input.
+It prints its status as one line of JSON for each input line, and exits at the end of input.
 """
 
 from __future__ import annotations

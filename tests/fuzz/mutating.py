@@ -1,4 +1,4 @@
-"""Good bytes made bad. Most stays as it was, so that a reader gets far before it meets a fault."""
+"""Mutate valid inputs. Most bytes stay unchanged, so that the input reaches deep into a decoder."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Everything that reads bytes from outside, as a function that raises only for a defect.
+"""Fuzz targets: each decoder of external input, wrapped to raise only on a bug.
 
-Where a checksum guards a content, the content is damaged first and the checksum made afterwards:
-an enemy can do so, too.
+Checksums are recomputed after mutation, because an attacker can do the same.
 """
 
 from __future__ import annotations

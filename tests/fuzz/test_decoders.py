@@ -1,4 +1,4 @@
-"""A hundred damaged inputs for each decoder: no crash, and hardly any memory."""
+"""Each decoder handles a hundred corrupt inputs without crashing and within a memory limit."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ROOM_BYTES = 1024 * 1024
 
 @pytest.mark.search
 @pytest.mark.parametrize("name", TARGETS)
-def test_damaged_bytes_are_refused_in_order(name: str) -> None:
+def test_corrupt_input_causes_no_crash_or_excessive_memory_use(name: str) -> None:
     with asyncio.Runner() as runner:
         opening = TARGETS[name]()
         target = runner.run(opening.__aenter__())

@@ -1,5 +1,6 @@
-"""Damaged and oversized bytes for each reader in its place, a running member: it lives, goes on to
-lead, answers others in time, and gives the memory back."""
+"""A running member receives corrupt and oversized input. It must remain master, respond to other
+clients in time, and release the memory.
+"""
 
 from __future__ import annotations
 
@@ -194,7 +195,7 @@ async def running(kind: str, address: str, directory: Path) -> AsyncIterator[Rep
 
 
 @pytest.mark.parametrize("kind", WAYS)
-def test_a_running_member_bears_whatever_comes(kind: str, tmp_path: Path) -> None:
+def test_running_member_survives_fuzzed_requests(kind: str, tmp_path: Path) -> None:
     async def main() -> None:
         address = f"127.0.0.1:{free_port()}"
         random = Random(kind)
@@ -238,7 +239,7 @@ ANSWERS = {
 
 
 @pytest.mark.parametrize("kind", ANSWERS)
-def test_a_running_member_bears_whatever_it_is_answered(kind: str, tmp_path: Path) -> None:
+def test_running_member_survives_fuzzed_responses(kind: str, tmp_path: Path) -> None:
     """Programs that are no members, at the addresses of members that are to be taken in."""
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""What the tests of gRPC share: a state, and members that serve it."""
+"""Shared helpers for the gRPC tests: a state machine and members that serve it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a client's request becomes, and what its answer or error becomes on the way back."""
+"""The mapping of gRPC client requests to calls, and of results and errors to responses."""
 
 from __future__ import annotations
 
@@ -165,7 +165,7 @@ async def error_of(call: Any) -> grpc.aio.AioRpcError:
     return caught.value
 
 
-def test_every_request_becomes_its_call_and_every_answer_its_reply() -> None:
+def test_every_grpc_method_converts_its_request_and_response() -> None:
     assert {method_of(request) for request, *_ in REQUESTS} == set(METHODS)
     assert {type(call) for _, call, *_ in REQUESTS} == set(get_args(Call))
 
@@ -181,7 +181,7 @@ def test_every_request_becomes_its_call_and_every_answer_its_reply() -> None:
     run(main())
 
 
-def test_a_deadline_is_the_participants_too_but_for_a_rest() -> None:
+def test_grpc_deadline_becomes_call_timeout_minus_margin() -> None:
     async def main() -> None:
         async with served() as (address, clerk), grpc.aio.insecure_channel(address) as channel:
             clerk.answer_next = 1.0
@@ -192,7 +192,7 @@ def test_a_deadline_is_the_participants_too_but_for_a_rest() -> None:
     run(main())
 
 
-def test_an_error_arrives_with_its_status_and_as_a_failure() -> None:
+def test_error_is_returned_with_status_code_and_failure_metadata() -> None:
     async def main() -> None:
         async with served() as (address, clerk), grpc.aio.insecure_channel(address) as channel:
             stub = client_stub(channel)
@@ -242,7 +242,7 @@ def test_an_error_arrives_with_its_status_and_as_a_failure() -> None:
         (pb.ReadRequest(cluster="elsewhere"), "NOT_FOUND", "'elsewhere' is not here"),
     ],
 )
-def test_what_makes_no_sense_is_told(request_: Any, code: str, detail: str) -> None:
+def test_invalid_request_is_rejected_with_reason(request_: Any, code: str, detail: str) -> None:
     async def main() -> None:
         async with served() as (address, clerk), grpc.aio.insecure_channel(address) as channel:
             error = await error_of(getattr(client_stub(channel), method_of(request_))(request_))
@@ -253,7 +253,7 @@ def test_what_makes_no_sense_is_told(request_: Any, code: str, detail: str) -> N
     run(main())
 
 
-def test_bytes_that_are_no_request_are_told() -> None:
+def test_undecodable_request_returns_invalid_argument() -> None:
     async def main() -> None:
         async with served() as (address, _), grpc.aio.insecure_channel(address) as channel:
             read: Any = channel.unary_unary("/clusterconsensus.clients.v1.Clients/Read")
@@ -264,7 +264,7 @@ def test_bytes_that_are_no_request_are_told() -> None:
     run(main())
 
 
-def test_each_error_has_a_status_that_tells_what_is_known() -> None:
+def test_status_code_of_each_error_matches_its_outcome() -> None:
     kinds = [kind for kind in vars(errors).values() if isinstance(kind, type)]
     for kind in kinds:
         if not issubclass(kind, ConsensusError) or kind is errors.ApplyError:
@@ -278,7 +278,7 @@ def test_each_error_has_a_status_that_tells_what_is_known() -> None:
 
 
 @pytest.mark.parametrize("held", list(Permission))
-def test_a_certificate_says_what_a_client_may_do(held: Permission, tmp_path: Path) -> None:
+def test_client_certificate_determines_permitted_methods(held: Permission, tmp_path: Path) -> None:
     server = write(tmp_path / "a", names_of("a"))
     client = write(tmp_path / "client", [CLIENT_NAME.format(permission=held)]).pem()
 
@@ -305,7 +305,7 @@ def test_a_certificate_says_what_a_client_may_do(held: Permission, tmp_path: Pat
     run(main())
 
 
-def test_an_answer_that_a_client_does_not_take_is_no_refusal_of_the_cluster() -> None:
+def test_response_over_client_size_limit_has_no_failure_metadata() -> None:
     async def main() -> None:
         large = "x" * 5_000_000
         async with served() as (address, clerk):
@@ -324,7 +324,7 @@ def test_an_answer_that_a_client_does_not_take_is_no_refusal_of_the_cluster() ->
     run(main())
 
 
-def test_a_limit_of_the_cluster_is_told_with_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overload_is_reported_with_failure_metadata(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_service, "MAX_CALLS", 0)
 
     async def main() -> None:
@@ -337,7 +337,9 @@ def test_a_limit_of_the_cluster_is_told_with_a_failure(monkeypatch: pytest.Monke
     run(main())
 
 
-def test_lengths_of_changes_are_not_taken_for_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_change_count_check_does_not_mistake_length_bytes_for_tags(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(client_service, "MAX_CHANGES", 100)
     for length in (0x12, 0x12 << 7 | 0x12):
         change = '"' + "x" * (length - 2) + '"'

@@ -1,4 +1,4 @@
-"""Clients in another process, which know nothing but ``clients.proto``; and every call's answer."""
+"""The manual's gRPC client, run in another process with nothing but ``clients.proto``."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def call(*arguments: str, directory: Path) -> str:
     return out.decode()
 
 
-def test_the_documented_client_works_from_the_file_alone(tmp_path: Path) -> None:
+def test_documented_client_works_with_only_the_proto_file(tmp_path: Path) -> None:
     found = PROGRAM.search(PAGE.read_text())
     assert found is not None
     client = tmp_path / "client"

@@ -1,4 +1,4 @@
-"""Each of the protocol's questions as one call with an answer, as a tool would ask it."""
+"""The requests of the member protocol as unary calls, the way a tool would send them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.grpc.helpers import bank, participant
 from tests.transport.helpers import member, run
 
 
-def test_every_question_is_answered_on_its_call(tmp_path: Path) -> None:
+def test_protocol_requests_get_responses_as_unary_calls(tmp_path: Path) -> None:
     async def main() -> None:
         async with (
             bank(tmp_path) as members,

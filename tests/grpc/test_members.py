@@ -1,4 +1,4 @@
-"""Members that say what they should not, come back, or do not answer; and the news of it (E13)."""
+"""Peers that send invalid data, reconnect or stay silent, and when they are reported lost (E13)."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ async def raw_call(to: Member, *contents: bytes) -> AsyncIterator[RawCall]:
         (pb.Parcel(content=b"x", crc32=1).SerializeToString(), "fault_checksum", "its checksum"),
     ],
 )
-def test_what_cannot_be_believed_is_counted_told_and_ended(
+def test_invalid_peer_data_is_counted_and_ends_stream_with_reason(
     said: bytes, counter: str, reason: str
 ) -> None:
     async def main() -> None:
@@ -108,7 +108,7 @@ def test_a_second_hello_is_malformed() -> None:
     run(main())
 
 
-def test_a_letter_that_cannot_be_taken_is_dropped_alone() -> None:
+def test_invalid_message_is_dropped_without_rest_of_batch() -> None:
     unknown = pb.Content(letters=[pb.Letter(cluster="shop")]).SerializeToString()
     too_large = pb.Content.FromString(content(sealed(1)))
     too_large.letters[0].message.identity.cluster_id = "x" * SMALL.max_message_bytes
@@ -131,7 +131,7 @@ def test_a_letter_that_cannot_be_taken_is_dropped_alone() -> None:
     run(main())
 
 
-def test_a_cluster_is_refused_until_it_is_here() -> None:
+def test_messages_for_cluster_are_refused_until_it_is_attached() -> None:
     async def main() -> None:
         a = member("a")
         async with (
@@ -154,7 +154,7 @@ def test_a_cluster_is_refused_until_it_is_here() -> None:
     run(main())
 
 
-def test_a_call_without_a_word_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_stream_ends_with_handshake_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(incoming, "HANDSHAKE_SECONDS", 0.05)
 
     async def main() -> None:
@@ -166,7 +166,7 @@ def test_a_call_without_a_word_is_ended(monkeypatch: pytest.MonkeyPatch) -> None
     run(main())
 
 
-def test_calls_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incoming_streams_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(incoming, "MAX_CALLS", 1)
 
     async def main() -> None:
@@ -181,7 +181,7 @@ def test_calls_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     run(main())
 
 
-def test_neither_is_news_the_same_process_that_calls_again_nor_another_with_its_name() -> None:
+def test_second_stream_with_same_peer_name_does_not_report_peer_lost() -> None:
     async def main() -> None:
         a = member("a")
         again = pb.Content(hello=pb.Hello(address=RAW.address, run=8)).SerializeToString()
@@ -201,7 +201,7 @@ def test_neither_is_news_the_same_process_that_calls_again_nor_another_with_its_
     run(main())
 
 
-def test_what_is_no_message_is_not_sent(caplog: pytest.LogCaptureFixture) -> None:
+def test_malformed_outgoing_message_is_dropped(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         async with attached(a) as (left, _), attached(b) as (_, at_b):
@@ -215,7 +215,7 @@ def test_what_is_no_message_is_not_sent(caplog: pytest.LogCaptureFixture) -> Non
     run(main())
 
 
-def test_another_program_at_the_address_is_news() -> None:
+def test_foreign_server_at_peer_address_reports_peer_lost() -> None:
     async def main() -> None:
         a = member("a")
 
@@ -237,7 +237,7 @@ def test_another_program_at_the_address_is_news() -> None:
     run(main())
 
 
-def test_silence_is_no_news(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_handshake_timeout_does_not_report_peer_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outgoing, "GREETING_SECONDS", 0.05)
 
     async def main() -> None:

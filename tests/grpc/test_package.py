@@ -1,5 +1,4 @@
-"""The extra: asked for by name where it is missing, and not loaded by anybody who does not use
-it."""
+"""The ``grpc`` extra is imported only when used, and the error names it when it is missing."""
 
 from __future__ import annotations
 
@@ -18,7 +17,7 @@ except ModuleNotFoundError as error:
 """
 
 
-def test_the_extra_is_named_where_it_is_missing() -> None:
+def test_missing_grpc_package_error_names_the_extra() -> None:
     found = subprocess.run([sys.executable, "-c", PROGRAM], check=True, capture_output=True)
     assert found.stdout.decode() == (
         "clusterconsensus.transport.grpc needs grpc, which comes with the extra 'grpc': "

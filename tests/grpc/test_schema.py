@@ -1,5 +1,6 @@
-"""The protocol buffers: they say what the protocol says, their bytes stay what they are, and the
-generated code is that of the files."""
+"""The protobuf schema matches the protocol, its encoding is stable, and the generated code is up to
+date.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +42,7 @@ def golden() -> dict[str, bytes]:
     return {name: bytes.fromhex(data) for name, data in pairs}
 
 
-def test_messages_are_packed_as_ever() -> None:
+def test_message_encoding_matches_golden_bytes() -> None:
     made = {
         name: message_to_proto(message).SerializeToString()
         for name, message in zip(NAMES, EXAMPLES, strict=True)
@@ -52,17 +53,17 @@ def test_messages_are_packed_as_ever() -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_messages_are_read_as_ever(name: str) -> None:
+def test_golden_messages_are_decoded(name: str) -> None:
     found = message_from_proto(members_pb2.Message.FromString(golden()[name]))
     assert envelope.encode(found).hex() == PACKED[name]
 
 
 @pytest.mark.parametrize("name", sorted(EARLIER.keys() & golden().keys()))
-def test_what_an_earlier_version_sends_is_still_understood(name: str) -> None:
+def test_message_from_earlier_version_is_decoded(name: str) -> None:
     assert message_from_proto(members_pb2.Message.FromString(golden()[name])) == EARLIER[name]
 
 
-def test_a_parcel_is_read_as_ever() -> None:
+def test_golden_batch_is_decoded() -> None:
     (found,) = unpack(golden()["a parcel"]).letters
     reader = Reader(1_000)
     assert found.cluster == "bank"
@@ -71,7 +72,7 @@ def test_a_parcel_is_read_as_ever() -> None:
     )
 
 
-def test_the_highest_and_the_lowest_numbers_travel() -> None:
+def test_extreme_integer_values_round_trip() -> None:
     for message in (
         Probe(Ballot(2**64 - 1, Incarnation("a@d1")), 0),
         Submit(-(2**63), Group(1, 1, 1, 1, b"")),  # what is relayed for a client counts downwards
@@ -80,7 +81,7 @@ def test_the_highest_and_the_lowest_numbers_travel() -> None:
         assert message_from_proto(message_to_proto(message)) == message
 
 
-def test_numbers_are_those_of_the_protocol() -> None:
+def test_protobuf_numbers_match_protocol_tags_and_enums() -> None:
     kinds = members_pb2.Message.DESCRIPTOR.oneofs_by_name["kind"].fields
     tags = {kind.__struct_config__.tag: kind.__name__ for kind in get_args(Message)}
     found = {field.number: field.message_type and field.message_type.name for field in kinds}
@@ -90,7 +91,7 @@ def test_numbers_are_those_of_the_protocol() -> None:
         assert {f"{prefix}_{item.name}": int(item) for item in enum} == dict(theirs.items())
 
 
-def test_the_generated_code_is_fresh(tmp_path: Path) -> None:
+def test_generated_code_is_up_to_date(tmp_path: Path) -> None:
     """``make protocol`` makes it anew. Another version of the generator may write other text, but
     the same description."""
     outputs = [f"--{kind}_out={tmp_path}" for kind in ("python", "pyi", "grpc_python")]

@@ -1,4 +1,4 @@
-"""Members with certificates that are not believed, or join by an address alone."""
+"""gRPC security: untrusted certificates, connection renewal, joining and unauthorized requests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.transport.certificates import names_of, write
 from tests.transport.helpers import Recorder, member, run, until
 
 
-def test_a_peer_that_does_not_believe_our_certificate_is_not_gone(tmp_path: Path) -> None:
+def test_peer_that_rejects_our_certificate_is_not_reported_lost(tmp_path: Path) -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         left = GrpcTransport(a.address, tls=write(tmp_path / "a", names_of("a"), signed_by="next"))
@@ -37,7 +37,7 @@ def test_a_peer_that_does_not_believe_our_certificate_is_not_gone(tmp_path: Path
     run(main())
 
 
-def test_connections_are_made_anew_and_nobody_takes_it_for_an_end(
+def test_tls_connection_renewal_does_not_report_peer_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "CONNECTION_SECONDS", 0.1)
@@ -62,7 +62,7 @@ def test_connections_are_made_anew_and_nobody_takes_it_for_an_end(
     run(main())
 
 
-def test_a_member_joins_by_an_address_alone(tmp_path: Path) -> None:
+def test_member_joins_over_tls_with_only_an_address(tmp_path: Path) -> None:
     tls = {name: write(tmp_path / f"{name}-tls", names_of(name)) for name in "ab"}
 
     async def main() -> None:
@@ -76,7 +76,7 @@ def test_a_member_joins_by_an_address_alone(tmp_path: Path) -> None:
     run(main())
 
 
-def test_nothing_is_read_of_who_may_not_ask(
+def test_unauthorized_request_is_denied_without_reading_body(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Megabytes of a client that may only read, on each method that it may not use."""
@@ -108,7 +108,7 @@ def test_nothing_is_read_of_who_may_not_ask(
     run(main())
 
 
-def test_a_request_that_never_ends_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unary, "ARRIVAL_SECONDS", 0.05)
     a = member("a")
 
@@ -125,7 +125,7 @@ def test_a_request_that_never_ends_is_ended(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl")
-def test_a_page_in_a_browser_cannot_ask(tmp_path: Path) -> None:
+def test_browser_request_without_te_header_is_rejected(tmp_path: Path) -> None:
     """Browsers let no page set the header TE, and a page can send everything else as gRPC does."""
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""What clusters in trouble really say fits the protocol buffers, every message of it."""
+"""The protobuf schema can represent every message of simulated clusters under faults."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from clusterconsensus.transport.grpc.conversion import message_from_proto, messa
 from tests.simulation.test_client_sessions import Trial
 
 
-def test_all_that_simulated_members_say_survives(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_simulated_messages_round_trip_through_protobuf(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     said: set[str] = set()
 
     def encode(message: Message) -> bytes:

@@ -1,1 +1,3 @@
-"""Members on hosts of their own, with a real network between them that fails as real ones do."""
+"""Tests with members on separate virtual hosts, connected by a real network with injected
+faults.
+"""

@@ -1,12 +1,11 @@
-"""Hosts on one machine: a network namespace for each, a switch between them, and faults.
+"""Virtual hosts on one machine: a network namespace for each, a switch and fault injection.
 
-Each namespace exists as long as the process in it that reads its standard input, and that ends with
-this process, however this one ends. All that is made here is made inside of these namespaces, so it
-goes with them: neither the machine's own network nor any other namespace is touched.
+Each namespace is kept alive by a process that reads its standard input, and therefore exits with
+this process in every case. All resources are created inside these namespaces and disappear with
+them. The machine's own network and other namespaces are not touched.
 
-Packets are lost at the host that would receive them (``nftables``), so a link can be cut in one
-direction. They are late on the way through a process that holds them back (``wirefilter``), because
-not every kernel can do that (``netem``).
+The receiving host drops packets (``nftables``), so a link can be cut in one direction. A separate
+process delays packets (``wirefilter``), because not every kernel has ``netem``.
 """
 
 from __future__ import annotations

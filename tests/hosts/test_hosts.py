@@ -1,9 +1,9 @@
-"""A cluster bears what real networks do: links that are cut, in one direction too, lossy and slow.
+"""A cluster tolerates real network faults: partitions, one-way links, packet loss and delay.
 
-The three kinds of partial connectivity of E12 are those in which members may fight for mastership
-for ever. So what is waited for is a master that *stays*, while changes go through.
+In the three kinds of partial connectivity of E12, members could compete for mastership forever. The
+tests therefore wait for a *stable* master that commits changes.
 
-``CLUSTERCONSENSUS_HOST_CYCLES`` repeats each story.
+``CLUSTERCONSENSUS_HOST_CYCLES`` repeats each scenario.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ def others(group: Spread, *names: str) -> str:
     return "".join(name for name in group.names if name not in names)
 
 
-def test_three_hosts_have_a_master_that_stays(tmp_path: Path) -> None:
+def test_master_stabilizes_under_partial_and_one_way_partitions(tmp_path: Path) -> None:
     async def chain(group: Spread, hosts: Hosts) -> None:
         """E12, chained: whoever does not hear the master would like to lead."""
         master = await group.master()
@@ -132,7 +132,7 @@ def test_three_hosts_have_a_master_that_stays(tmp_path: Path) -> None:
     live(tmp_path, "abc", chain, one_way)
 
 
-def test_the_only_one_who_reaches_a_majority_leads(tmp_path: Path) -> None:
+def test_only_member_connected_to_majority_becomes_master(tmp_path: Path) -> None:
     """E12, quorum loss and constrained election: everybody reaches the one in the middle and nobody
     else, first while the old master does too, then while the one in the middle is behind."""
 
@@ -154,7 +154,7 @@ def test_the_only_one_who_reaches_a_majority_leads(tmp_path: Path) -> None:
 @pytest.mark.skipif(
     bool(missing(*NEEDED_FOR_DELAYS)), reason=missing(*NEEDED_FOR_DELAYS) or "all is there"
 )
-def test_lossy_and_slow_links(tmp_path: Path) -> None:
+def test_cluster_makes_progress_over_lossy_and_slow_links(tmp_path: Path) -> None:
     async def story(group: Spread, hosts: Hosts) -> None:
         loop = asyncio.get_running_loop()
         master = await group.steady()

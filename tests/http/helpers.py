@@ -1,4 +1,4 @@
-"""What the tests over HTTP share: a scripted desk, a served application, raw requests."""
+"""Shared helpers for the HTTP tests: a scripted client handler, a server and raw requests."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Messages as JSON: they look as ever, and the very bytes that were sent come out again.
+"""The JSON encoding of messages is stable, and decoding restores the original bytes.
 
-A line of ``golden/messages.txt`` is never changed or removed: two versions must understand each
-other. A new field has a default.
+Never change or remove a line of ``golden/messages.txt``, because versions must stay compatible. A
+new field must have a default.
 """
 
 from __future__ import annotations
@@ -74,12 +74,12 @@ def reader(limit: int = 100_000) -> tuple[Reader, Counters]:
     return Reader(limit, counters), counters
 
 
-def test_every_message_is_golden() -> None:
+def test_every_message_type_has_golden_json() -> None:
     assert set(golden()) - set(EARLIER) == set(MESSAGES)
 
 
 @pytest.mark.parametrize("name", MESSAGES)
-def test_a_message_is_written_as_ever_and_read_to_the_byte(name: str) -> None:
+def test_message_matches_golden_json_and_round_trips(name: str) -> None:
     sent = parts(MESSAGES[name])
     word, body = written([Packer().pack(sent)])
     assert word == WORDS[type(MESSAGES[name])]
@@ -91,7 +91,7 @@ def test_a_message_is_written_as_ever_and_read_to_the_byte(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(EARLIER.keys() & golden().keys()))
-def test_what_an_earlier_version_writes_is_still_understood(name: str) -> None:
+def test_json_from_earlier_version_is_decoded(name: str) -> None:
     word = WORDS[type(EARLIER[name])]
     (delivery,) = reader()[0].read(word, golden()[name].encode())
     assert delivery.data == b"".join(parts(EARLIER[name]))
@@ -117,7 +117,7 @@ plain = st.recursive(
 @given(
     st.lists(plain.map(encode) | st.binary(max_size=9) | st.lists(plain.map(encode), max_size=3))
 )
-def test_whatever_a_codec_makes_comes_out_again(requests: list[Any]) -> None:
+def test_arbitrary_codec_payload_round_trips_through_json(requests: list[Any]) -> None:
     group = Group(3, 1, 2, len(requests), encode(requests))
     messages: list[Message] = [Submit(9, group), accept(EntryKind.CHANGES, encode([group]))]
     packer = Packer()
@@ -126,7 +126,7 @@ def test_whatever_a_codec_makes_comes_out_again(requests: list[Any]) -> None:
     assert found == [b"".join(parts(message)) for message in messages]
 
 
-def test_the_path_says_what_a_message_is() -> None:
+def test_url_path_determines_message_type() -> None:
     """So that whoever writes one by hand need not say it again, nor what has a default."""
     body = (
         b'{"source_id": "x", "source_address": "127.0.0.1:9", "to_id": "a", "message": '
@@ -140,7 +140,7 @@ def test_the_path_says_what_a_message_is() -> None:
         reader()[0].read("prepare", body)
 
 
-def test_what_cannot_be_taken_is_dropped_alone() -> None:
+def test_invalid_message_is_dropped_without_rest_of_batch() -> None:
     packer = Packer()
     good = parts(EXAMPLES[0])
     _, body = written([packer.pack(good)] * 2)
@@ -155,13 +155,13 @@ def test_what_cannot_be_taken_is_dropped_alone() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", b"[", b"[1", b"\xff", b"[" * 100_000])
-def test_what_is_no_list_is_refused(body: bytes) -> None:
+def test_batch_body_that_is_not_a_json_list_is_rejected(body: bytes) -> None:
     with pytest.raises(FrameError, match="the body is no 'messages'"):
         reader()[0].read(SEVERAL, body)
 
 
 @pytest.mark.parametrize("item", [b"1", b"{}", b'{"message":1}', b"[]"])
-def test_millions_of_things_that_are_no_messages_are_refused_as_one(item: bytes) -> None:
+def test_huge_list_of_invalid_messages_is_rejected_quickly(item: bytes) -> None:
     held, counters = reader()
     body = b"[" + (item + b",") * 1_000_000 + item + b"]"
     begin = time.process_time()
@@ -172,6 +172,6 @@ def test_millions_of_things_that_are_no_messages_are_refused_as_one(item: bytes)
 
 
 @pytest.mark.parametrize("sent", [(b"",), (b"\x00\x01\xc0", b""), (envelope.packed(HEADER), b"?")])
-def test_what_is_no_message_is_not_written(sent: tuple[bytes, ...]) -> None:
+def test_packing_malformed_message_raises(sent: tuple[bytes, ...]) -> None:
     with pytest.raises(EnvelopeError):
         Packer().pack(sent)

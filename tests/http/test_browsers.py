@@ -1,4 +1,4 @@
-"""What a page in a browser may ask, on the paths for clients and on those for members."""
+"""Requests from web pages to the client and member endpoints."""
 
 from __future__ import annotations
 
@@ -51,9 +51,7 @@ async def statuses(address: str, headers: dict[str, str]) -> list[int]:
         ({"Origin": "null"}, [403, 403, 403, 200]),
     ],
 )
-def test_a_page_reads_the_status_and_does_nothing(
-    headers: dict[str, str], expected: list[int]
-) -> None:
+def test_browser_page_can_only_read_status(headers: dict[str, str], expected: list[int]) -> None:
     async def main() -> None:
         async with answering() as b:
             assert isinstance(b.transport, HttpTransport)
@@ -64,7 +62,7 @@ def test_a_page_reads_the_status_and_does_nothing(
     run(main())
 
 
-def test_a_mounted_application_has_whatever_name_it_likes() -> None:
+def test_mounted_app_accepts_any_host_header() -> None:
     async def main() -> None:
         own, recorder = member("b"), Recorder()
         transport = HttpTransport(own.address, listen=False)
@@ -82,14 +80,14 @@ def test_a_mounted_application_has_whatever_name_it_likes() -> None:
     run(main())
 
 
-def test_names_that_lead_to_this_host_everywhere() -> None:
+def test_is_loopback_accepts_only_loopback_hosts() -> None:
     for name in ("localhost", "LocalHost.", "a.localhost", "127.0.0.1", "127.8.8.8", "::1"):
         assert is_loopback(name), name
     for name in ("", "localhost.evil.example", "10.0.0.1", "evil.example", "0x7f.1"):
         assert not is_loopback(name), name
 
 
-def test_a_refusal_is_data() -> None:
+def test_invalid_host_header_gets_short_json_error() -> None:
     async def main() -> None:
         async with answering() as b, aiohttp.ClientSession() as http:
             url = f"http://{b.own.address}/_clusterc/shop/status"

@@ -1,4 +1,4 @@
-"""``Client`` finds a member that answers, raises what that one raised, and submits once."""
+"""``Client``: failover between members, error propagation and exactly-once submits."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def done(*values: Any) -> list[calls.Result]:
     return [calls.Result(value=value) for value in values]
 
 
-def test_submits_have_a_session_and_numbers() -> None:
+def test_submits_carry_session_and_request_numbers() -> None:
     async def main() -> None:
         failed = calls.Result(error=calls.failure(ApplyError("ValueError", "no apples")))
         desk = Scripted(7, done(3), [*done(2), failed], [failed])
@@ -64,7 +64,7 @@ def test_submits_have_a_session_and_numbers() -> None:
     run(main())
 
 
-def test_every_method_makes_its_call() -> None:
+def test_each_client_method_sends_matching_call() -> None:
     async def main() -> None:
         desk = Scripted(1, {"role": "master"}, *[1] * 10, {"sequence": 9})
         async with served(desk) as address, Client([address], "shop") as asked:
@@ -102,7 +102,7 @@ def test_every_method_makes_its_call() -> None:
     run(main())
 
 
-def test_odd_timeouts() -> None:
+def test_infinite_timeout_is_accepted_and_nan_rejected() -> None:
     async def main() -> None:
         async with served(Scripted(4)) as address, Client(address, "shop") as asked:
             assert await asked.read(1, timeout=math.inf) == 4
@@ -112,7 +112,7 @@ def test_odd_timeouts() -> None:
     run(main())
 
 
-def test_another_member_is_asked_when_one_cannot() -> None:
+def test_client_fails_over_to_next_member() -> None:
     async def main() -> None:
         dead = f"127.0.0.1:{free_port()}"
         closed = Scripted(ParticipantClosedError("closing"))
@@ -129,7 +129,7 @@ def test_another_member_is_asked_when_one_cannot() -> None:
     run(main())
 
 
-def test_a_submit_without_an_answer_is_repeated_under_its_number() -> None:
+def test_unanswered_submit_is_retried_with_same_request_number() -> None:
     async def main() -> None:
         async def die(call: calls.Call) -> object:
             raise RuntimeError("a defect")
@@ -148,7 +148,7 @@ def test_a_submit_without_an_answer_is_repeated_under_its_number() -> None:
     run(main())
 
 
-def test_a_refusal_says_nothing_of_what_was_lost_before() -> None:
+def test_rejection_after_lost_response_raises_outcome_unknown() -> None:
     async def main() -> None:
         async def die(call: calls.Call) -> object:
             raise RuntimeError("a defect")
@@ -166,7 +166,7 @@ def test_a_refusal_says_nothing_of_what_was_lost_before() -> None:
     run(main())
 
 
-def test_an_unknown_outcome_can_be_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_resolves_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failover, "PAUSE_SECONDS", 100.0)  # after the first round no time is left
 
     async def main() -> None:
@@ -193,7 +193,7 @@ def test_an_unknown_outcome_can_be_asked_for(monkeypatch: pytest.MonkeyPatch) ->
     run(main())
 
 
-def test_a_repeated_number_never_ends_as_not_applied(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refused_retry_keeps_outcome_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever is asked the second time does nothing; the first one may have."""
     monkeypatch.setattr(failover, "PAUSE_SECONDS", 100.0)  # after the first round no time is left
 
@@ -219,7 +219,7 @@ def test_a_repeated_number_never_ends_as_not_applied(monkeypatch: pytest.MonkeyP
     run(main())
 
 
-def test_nobody_answers_the_second_time() -> None:
+def test_retry_without_reachable_member_keeps_outcome_unknown() -> None:
     async def main() -> None:
         async def die(call: calls.Call) -> object:
             raise RuntimeError("a defect")
@@ -235,7 +235,7 @@ def test_nobody_answers_the_second_time() -> None:
 
 
 @pytest.mark.parametrize("known", [True, False])
-def test_a_submit_without_a_session_is_not_repeated_once_it_may_have_been_heard(
+def test_sessionless_submit_is_not_retried_if_possibly_applied(
     known: bool,
 ) -> None:
     """Whether its answer is lost, or says that the outcome is unknown."""
@@ -265,7 +265,7 @@ def ended() -> SessionExpiredError:
     return SessionExpiredError("it has ended", refusal=NotAppliedError("it has ended"))
 
 
-def test_what_was_sent_once_and_met_no_session_goes_again_in_another() -> None:
+def test_first_attempt_on_expired_session_is_resent_in_new_session() -> None:
     async def main() -> None:
         desk = Scripted(7, ended(), 8, done(3))
         async with served(desk) as address, Client(address, "shop") as asked:
@@ -276,7 +276,7 @@ def test_what_was_sent_once_and_met_no_session_goes_again_in_another() -> None:
     run(main())
 
 
-def test_what_was_sent_before_never_goes_again_in_another_session() -> None:
+def test_possibly_applied_submit_is_not_resent_in_new_session() -> None:
     async def main() -> None:
         async def die(call: calls.Call) -> object:
             raise RuntimeError("a defect")
@@ -297,7 +297,7 @@ def test_what_was_sent_before_never_goes_again_in_another_session() -> None:
     run(main())
 
 
-def test_an_unknown_outcome_is_asked_for_in_its_own_session_only(
+def test_retry_uses_only_the_original_session(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """X1: the session of a slow submit ends, and the next submit opens another one meanwhile."""
@@ -355,7 +355,7 @@ def test_a_client_that_closes_ends_its_session() -> None:
     run(main())
 
 
-def test_a_client_tells_which_answers_it_has(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_acknowledges_only_resolved_request_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
     """But never of a number that it may still ask for."""
     monkeypatch.setattr(failover, "PAUSE_SECONDS", 100.0)  # after the first round no time is left
 
@@ -377,7 +377,7 @@ def test_a_client_tells_which_answers_it_has(monkeypatch: pytest.MonkeyPatch) ->
     run(main())
 
 
-def test_so_many_submits_may_be_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_submits_in_flight_are_limited_to_window(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "WINDOW", 2)
 
     async def main() -> None:
@@ -399,7 +399,7 @@ def test_so_many_submits_may_be_under_way(monkeypatch: pytest.MonkeyPatch) -> No
     run(main())
 
 
-def test_an_idle_session_is_not_trusted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_session_is_replaced_before_next_submit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "SESSION_IDLE_SECONDS", 0.0)
 
     async def main() -> None:
@@ -410,7 +410,7 @@ def test_an_idle_session_is_not_trusted(monkeypatch: pytest.MonkeyPatch) -> None
     run(main())
 
 
-def test_what_may_pass_is_asked_again() -> None:
+def test_transient_errors_are_retried() -> None:
     async def main() -> None:
         desk = Scripted(NoMasterError("nobody leads"), errors.NotReadyError("not yet"), 1)
         async with served(desk) as address, Client(address, "shop") as asked:
@@ -419,7 +419,7 @@ def test_what_may_pass_is_asked_again() -> None:
     run(main())
 
 
-def test_what_is_final_is_raised_at_once() -> None:
+def test_permanent_errors_are_raised_immediately() -> None:
     async def main() -> None:
         refused = errors.MembershipError("'d' has no seat")
         lost = errors.ElectionError("'a' leads")
@@ -430,7 +430,9 @@ def test_what_is_final_is_raised_at_once() -> None:
     run(main())
 
 
-def test_when_nobody_can_the_reason_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_gives_reason_when_no_member_can_serve_request(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(failover, "PAUSE_SECONDS", 100.0)  # after the first round no time is left
 
     async def main() -> None:
@@ -478,7 +480,7 @@ class Stock:
         self.items = msgspec.json.decode(snapshot.read())
 
 
-def test_a_cluster_is_used_through_the_loss_of_its_master(tmp_path: Path) -> None:
+def test_client_submits_exactly_once_across_master_failover(tmp_path: Path) -> None:
     async def main() -> None:
         members = [member(name) for name in "abc"]
         running = {
@@ -511,14 +513,14 @@ def test_a_cluster_is_used_through_the_loss_of_its_master(tmp_path: Path) -> Non
     run(main())
 
 
-def test_bad_arguments_are_named() -> None:
+def test_invalid_addresses_raise_at_construction() -> None:
     with pytest.raises(SettingsError, match="at least one"):
         Client([], "shop")
     with pytest.raises(TransportError, match="no port"):
         Client(["10.0.0.1"], "shop")
 
 
-def test_what_is_too_large_is_an_invalid_change() -> None:
+def test_oversized_submit_raises_invalid_change_error() -> None:
     async def main() -> None:
         async with (
             served(Scripted(1), limit=10_000) as address,

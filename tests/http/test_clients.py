@@ -1,4 +1,4 @@
-"""What clients that are no members are answered over HTTP."""
+"""The HTTP endpoints for external clients."""
 
 from __future__ import annotations
 
@@ -46,11 +46,11 @@ async def ask(
         return response.status, response.headers, json.loads(await response.read())
 
 
-def test_every_call_has_a_verb() -> None:
+def test_every_call_type_has_an_endpoint() -> None:
     assert set(VERBS.values()) == set(calls.Call.__args__)
 
 
-def test_every_verb_is_asked_with_the_fields_of_its_call() -> None:
+def test_each_endpoint_builds_its_call_from_json_fields() -> None:
     async def main() -> None:
         desk = Scripted(*range(len(VERBS)))
         async with served(desk) as address:
@@ -64,7 +64,7 @@ def test_every_verb_is_asked_with_the_fields_of_its_call() -> None:
     run(main())
 
 
-def test_headers_may_tell_what_is_the_same_for_every_call() -> None:
+def test_headers_can_set_session_request_number_and_timeout() -> None:
     async def main() -> None:
         desk = Scripted([calls.Result(value=4)], None)
         async with served(desk) as address:
@@ -88,7 +88,7 @@ def test_headers_may_tell_what_is_the_same_for_every_call() -> None:
     run(main())
 
 
-def test_the_status_is_got_and_nothing_else() -> None:
+def test_get_is_allowed_only_for_status() -> None:
     async def main() -> None:
         async with served(Scripted({"role": "master"})) as address:
             _, _, answer = await ask(address, "status", method="GET")
@@ -113,7 +113,7 @@ def test_the_status_is_got_and_nothing_else() -> None:
         pytest.param("submit", b" " * 300_000, "more than 200000 bytes", id="large"),
     ],
 )
-def test_what_is_no_call_is_refused(verb: str, body: bytes, reason: str) -> None:
+def test_invalid_request_is_rejected_with_reason(verb: str, body: bytes, reason: str) -> None:
     async def main() -> None:
         desk = Scripted()
         async with served(desk, limit=200_000) as address:
@@ -126,7 +126,7 @@ def test_what_is_no_call_is_refused(verb: str, body: bytes, reason: str) -> None
     run(main())
 
 
-def test_a_cluster_that_is_not_here_may_be_soon() -> None:
+def test_unknown_cluster_returns_404_with_retry_after() -> None:
     async def main() -> None:
         async with served(Scripted()) as address:
             status, headers, said = await ask(address, "status", cluster="bank")
@@ -151,7 +151,9 @@ def test_a_cluster_that_is_not_here_may_be_soon() -> None:
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, Exception) else "",
 )
-def test_errors_are_told(error: ConsensusError, status: int, retry: bool) -> None:
+def test_errors_map_to_http_status_code_and_outcome(
+    error: ConsensusError, status: int, retry: bool
+) -> None:
     async def main() -> None:
         async with served(Scripted(error)) as address:
             found, headers, said = await ask(address, "ping")
@@ -163,7 +165,7 @@ def test_errors_are_told(error: ConsensusError, status: int, retry: bool) -> Non
     run(main())
 
 
-def test_a_page_in_a_browser_changes_nothing() -> None:
+def test_cross_origin_request_is_forbidden() -> None:
     async def main() -> None:
         desk = Scripted()
         async with served(desk) as address:
@@ -179,7 +181,7 @@ def test_a_page_in_a_browser_changes_nothing() -> None:
     run(main())
 
 
-def test_who_waits_while_the_listener_ends_is_no_defect(
+def test_stopping_listener_during_request_logs_no_error(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(listener, "GRACE_SECONDS", 0.1)
@@ -200,7 +202,7 @@ def test_who_waits_while_the_listener_ends_is_no_defect(
     assert not caplog.records
 
 
-def test_a_client_that_goes_while_it_waits_does_no_harm() -> None:
+def test_client_disconnect_during_request_does_not_affect_next_request() -> None:
     async def main() -> None:
         began, go = asyncio.Event(), asyncio.Event()
 
@@ -220,7 +222,7 @@ def test_a_client_that_goes_while_it_waits_does_no_harm() -> None:
     run(main())
 
 
-def test_permissions() -> None:
+def test_call_without_required_permission_is_denied() -> None:
     with pytest.raises(errors.DeniedError, match="'admin'; the caller has read, submit"):
         calls.demand(calls.Elect, frozenset({Permission.READ, Permission.SUBMIT}))
     calls.demand(calls.Ping(), frozenset({Permission.READ}))

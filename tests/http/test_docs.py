@@ -1,4 +1,4 @@
-"""``docs/http.md`` is true: its programs run, and its commands answer what it says."""
+"""The programs in ``docs/http.md`` run, and its commands give the documented responses."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def running(directory: Path, port: int, *arguments: str) -> Iterator[None]:
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl")
-def test_the_page_is_true(tmp_path: Path) -> None:
+def test_documented_programs_and_commands_work(tmp_path: Path) -> None:
     port = free_port()
     address = f"127.0.0.1:{port}"
     program = next(block for block in blocks("python") if "asyncio.run" in block)

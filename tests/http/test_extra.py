@@ -1,4 +1,4 @@
-"""The packages of the extra are asked for by those who use them, and by nobody else."""
+"""The packages of the ``http`` extra are imported only by the modules that need them."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ import clusterconsensus.admin  # it needs aiohttp, which is slow to import, when
 """
 
 
-def test_a_missing_package_is_named_with_its_extra() -> None:
+def test_missing_package_error_names_the_http_extra() -> None:
     run = subprocess.run(
         [sys.executable, "-c", PROGRAM],
         capture_output=True,

@@ -1,4 +1,4 @@
-"""A listener serves any application, and bears whoever connects."""
+"""The HTTP listener: serving ASGI applications, limits, timeouts and admission control."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def post(body: bytes, length: int | None = None) -> bytes:
     return b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % size + body
 
 
-def test_an_application_is_served_and_signals_and_logging_stay_as_they_are() -> None:
+def test_listener_serves_app_without_changing_signals_or_logging() -> None:
     async def main() -> None:
         before = signal.getsignal(signal.SIGINT), logging.getLogger("uvicorn.access").propagate
         async with listening(echo) as held, raw(held.address) as client:
@@ -68,7 +68,7 @@ def test_an_application_is_served_and_signals_and_logging_stay_as_they_are() -> 
     run(main())
 
 
-def test_a_lifespan_is_run() -> None:
+def test_listener_runs_asgi_lifespan() -> None:
     told: list[str] = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -86,7 +86,7 @@ def test_a_lifespan_is_run() -> None:
     run(main())
 
 
-def test_an_address_that_is_taken_is_named() -> None:
+def test_address_in_use_error_names_the_address() -> None:
     async def main() -> None:
         async with listening(echo) as held:
             second = Listener(echo, held.address)
@@ -117,7 +117,7 @@ def test_an_address_that_is_taken_is_named() -> None:
         ),
     ],
 )
-def test_what_is_too_much_is_refused(said: bytes, status: int) -> None:
+def test_malformed_or_oversized_request_is_rejected(said: bytes, status: int) -> None:
     async def main() -> None:
         async with listening(echo, max_body_bytes=1000) as held, raw(held.address) as client:
             await client.say(said)
@@ -142,7 +142,7 @@ def test_what_is_too_much_is_refused(said: bytes, status: int) -> None:
         pytest.param(post(b"x", length=2), id="half a body"),
     ],
 )
-def test_who_falls_silent_is_dropped(said: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_client_is_disconnected(said: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "HEAD_SECONDS", 0.1)
     monkeypatch.setattr(connection, "LINGER_SECONDS", 0.1)
     monkeypatch.setattr(listener, "IDLE_SECONDS", 0.1)
@@ -156,7 +156,9 @@ def test_who_falls_silent_is_dropped(said: bytes, monkeypatch: pytest.MonkeyPatc
     run(main())
 
 
-def test_who_does_not_take_his_answer_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_that_does_not_read_response_is_disconnected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(connection, "UNREAD_SECONDS", 0.1)
     monkeypatch.setattr(listener, "TICK_SECONDS", 0.05)
     ended = asyncio.Event()
@@ -179,7 +181,7 @@ def test_who_does_not_take_his_answer_is_dropped(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="the system has none")
 @pytest.mark.parametrize("is_encrypted", [False, True])
-def test_who_does_not_take_the_end_of_an_answer_is_dropped(
+def test_client_that_does_not_read_buffered_response_is_disconnected(
     is_encrypted: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The application has long ended then, and with TLS nothing tells it of what waits."""
@@ -202,7 +204,7 @@ def test_who_does_not_take_the_end_of_an_answer_is_dropped(
     run(main())
 
 
-def test_idle_clients_make_room_for_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_listener_evicts_longest_idle_client(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "REST_SECONDS", 0.0)
 
     async def main() -> None:
@@ -225,7 +227,7 @@ def test_idle_clients_make_room_for_new_ones(monkeypatch: pytest.MonkeyPatch) ->
     run(main())
 
 
-def test_requests_that_arrive_slowly_make_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_listener_evicts_client_with_slow_request(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "REST_SECONDS", 0.0)
 
     async def main() -> None:
@@ -247,7 +249,7 @@ def test_requests_that_arrive_slowly_make_room(monkeypatch: pytest.MonkeyPatch) 
     run(main())
 
 
-def test_clients_at_work_make_no_room_and_who_comes_is_told(
+def test_full_listener_keeps_active_clients_and_returns_503(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(admission, "LOOK_SECONDS", 0.0)
@@ -284,7 +286,7 @@ def test_clients_at_work_make_no_room_and_who_comes_is_told(
     run(main())
 
 
-def test_the_setting_tells_how_many_clients_a_member_serves() -> None:
+def test_max_connections_limits_client_count() -> None:
     async def main() -> None:
         places_for = {8: 7, 16: 14}
         for most, clients in places_for.items():
@@ -327,7 +329,7 @@ def test_hundreds_of_clients_stay_connected() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_who_has_just_sent_a_request_makes_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unread_request_is_detected_on_idle_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "REST_SECONDS", 0.0)
 
     async def main() -> None:
@@ -346,7 +348,7 @@ def test_who_has_just_sent_a_request_makes_no_room(monkeypatch: pytest.MonkeyPat
     run(main())
 
 
-def test_clients_that_wait_leave_places_to_members() -> None:
+def test_busy_clients_cannot_use_connections_reserved_for_members() -> None:
     async def main() -> None:
         go = asyncio.Event()
 
@@ -381,7 +383,7 @@ def test_clients_that_wait_leave_places_to_members() -> None:
     run(main())
 
 
-def test_a_body_has_an_end_whatever_its_pace(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slowly_sent_body_times_out_with_408(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "BODY_SECONDS", 0.2)
     monkeypatch.setattr(listener, "TICK_SECONDS", 0.05)
 
@@ -403,7 +405,7 @@ def test_a_body_has_an_end_whatever_its_pace(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("before", [b"", GET], ids=["alone", "behind another"])
-def test_an_answer_that_came_early_is_the_only_one(before: bytes) -> None:
+def test_early_response_is_not_followed_by_second_error_response(before: bytes) -> None:
     async def hasty(scope: Any, receive: Any, send: Any) -> None:
         length = (b"content-length", b"0")
         await send({"type": "http.response.start", "status": 403, "headers": [length]})
@@ -424,7 +426,7 @@ def test_an_answer_that_came_early_is_the_only_one(before: bytes) -> None:
     run(main())
 
 
-def test_connections_fit_the_files_that_may_be_open() -> None:
+def test_connection_limit_is_capped_by_open_file_limit() -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (400, before[1]))
     try:
@@ -434,7 +436,7 @@ def test_connections_fit_the_files_that_may_be_open() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_requests_are_finished_when_it_stops() -> None:
+def test_stop_lets_requests_in_flight_finish() -> None:
     async def main() -> None:
         began, go = asyncio.Event(), asyncio.Event()
 
@@ -459,7 +461,7 @@ def test_requests_are_finished_when_it_stops() -> None:
     run(main())
 
 
-def test_requests_without_end_are_ended_when_it_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stop_aborts_requests_after_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "GRACE_SECONDS", 0.05)
     told: list[str] = []
 

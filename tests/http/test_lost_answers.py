@@ -1,5 +1,6 @@
-"""Clients whose answers are lost on the way, at a real member: no change is applied twice, whatever
-became of the session meanwhile (X6)."""
+"""Lost responses from a real member never cause a change to be applied twice, even if the session
+ends in the meantime (X6).
+"""
 
 from __future__ import annotations
 
@@ -58,7 +59,7 @@ async def line(address: Any, lost: bytes) -> AsyncIterator[Line]:
         yield made
 
 
-def test_a_lost_answer_is_asked_for_again(tmp_path: Path) -> None:
+def test_retry_after_lost_response_returns_original_result(tmp_path: Path) -> None:
     async def main() -> None:
         async with (
             cluster(tmp_path, "a") as held,

@@ -1,4 +1,4 @@
-"""Members in web applications: other servers than ours run the transport's application, too."""
+"""The transport's ASGI application, mounted in web applications on other servers."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def mounted(name: str, directory: Path) -> AsyncIterator[Participant[Stock
         await serving
 
 
-def test_a_cluster_lives_in_web_applications(tmp_path: Path) -> None:
+def test_cluster_replicates_through_mounted_asgi_apps(tmp_path: Path) -> None:
     async def main() -> None:
         async with AsyncExitStack() as stack:
             a, b, c = [await stack.enter_async_context(mounted(name, tmp_path)) for name in "abc"]

@@ -1,4 +1,4 @@
-"""Members that speak JSON over HTTP: the contract, and what is special about it."""
+"""The HTTP transport between members: the conformance suite and HTTP-specific behaviour."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class Https(TestHttp):
         "test_nobody_speaks_for_another",
     ],
 )
-def test_with_certificates(check: str) -> None:
+def test_https_transport_passes_conformance_check(check: str) -> None:
     found = examine(Https, only=check)
     assert found.ok, found.describe()
 
@@ -155,7 +155,7 @@ ACCEPT_BY_HAND = msgspec.json.decode(
 )
 
 
-def test_the_answer_is_in_the_response() -> None:
+def test_protocol_reply_is_returned_in_http_response() -> None:
     async def main() -> None:
         async with answering(ACCEPTED, ReadAsk(1)) as b:
             status, text = await post(b.own.address, "accept", body_of(ACCEPT_BY_HAND))
@@ -170,7 +170,7 @@ def test_the_answer_is_in_the_response() -> None:
     run(main())
 
 
-def test_what_needs_no_answer_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_way_message_gets_204_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(incoming, "ANSWER_SECONDS", 3600.0)
 
     async def main() -> None:
@@ -181,7 +181,7 @@ def test_what_needs_no_answer_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> 
     run(main())
 
 
-def test_a_late_answer_comes_by_a_request_of_its_own() -> None:
+def test_late_reply_is_sent_as_separate_request() -> None:
     async def main() -> None:
         async with answering() as b:
             recorder, own = Recorder(), member("a")
@@ -198,7 +198,7 @@ def test_a_late_answer_comes_by_a_request_of_its_own() -> None:
     run(main())
 
 
-def test_a_request_that_waits_makes_room_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pipelined_request_ends_wait_for_previous_reply(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(incoming, "ANSWER_SECONDS", 3600.0)
 
     async def main() -> None:
@@ -229,7 +229,7 @@ def test_a_request_that_waits_makes_room_for_the_next(monkeypatch: pytest.Monkey
     ],
     ids=["body", "no checksum", "checksum", "cluster", "large"],
 )
-def test_what_is_refused(
+def test_invalid_member_request_is_rejected_with_reason(
     word: str, body: bytes, proof: str | None, cluster: str, status: int, reason: str
 ) -> None:
     async def main() -> None:
@@ -243,7 +243,7 @@ def test_what_is_refused(
     run(main())
 
 
-def test_a_client_is_no_member_whatever_it_sends(tmp_path: Path) -> None:
+def test_client_certificate_is_forbidden_on_member_endpoint(tmp_path: Path) -> None:
     """Its request is refused before the body has come, and the next one is answered."""
 
     async def main() -> None:
@@ -268,7 +268,7 @@ def test_a_client_is_no_member_whatever_it_sends(tmp_path: Path) -> None:
     run(main())
 
 
-def test_clients_ask_on_the_same_port() -> None:
+def test_clients_are_served_on_member_port() -> None:
     async def main() -> None:
         async with answering() as b:
             assert isinstance(b.transport, HttpTransport)
@@ -279,7 +279,7 @@ def test_clients_ask_on_the_same_port() -> None:
     run(main())
 
 
-def test_requests_can_be_read_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_requests_and_responses_are_logged_at_debug_level(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with answering(ACCEPTED) as b:
             with caplog.at_level(logging.DEBUG, "clusterconsensus.http"):
@@ -294,7 +294,7 @@ def test_requests_can_be_read_in_the_log(caplog: pytest.LogCaptureFixture) -> No
 # -- news
 
 
-def test_a_server_that_closes_idle_connections_is_not_gone() -> None:
+def test_peer_closing_idle_connection_is_not_reported_lost() -> None:
     async def main() -> None:
         own, recorder = member("a"), Recorder()
         transport = HttpTransport(own.address)
@@ -314,7 +314,7 @@ def test_a_server_that_closes_idle_connections_is_not_gone() -> None:
     run(main())
 
 
-def test_connections_with_tls_are_made_anew(
+def test_tls_connection_renewal_does_not_report_peer_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Here after each response, which is also what a server without keep-alive does."""
@@ -335,7 +335,7 @@ def test_connections_with_tls_are_made_anew(
     run(main())
 
 
-def test_another_program_is_told_apart() -> None:
+def test_foreign_server_at_peer_address_reports_peer_lost() -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         assert scope["type"] == "http"
         await send({"type": "http.response.start", "status": 200, "headers": []})
@@ -355,7 +355,7 @@ def test_another_program_is_told_apart() -> None:
     run(main())
 
 
-def test_what_was_sent_before_the_end_still_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detach_flushes_queued_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "LINGER_SECONDS", 20.0)
 
     async def main() -> None:
@@ -372,7 +372,7 @@ def test_what_was_sent_before_the_end_still_leaves(monkeypatch: pytest.MonkeyPat
     run(main())
 
 
-def test_messages_of_no_form_are_not_sent() -> None:
+def test_malformed_outgoing_message_is_dropped() -> None:
     async def main() -> None:
         async with answering() as b:
             b.transport.send("shop", A, [b"?"])
