@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import grpc
 import pytest
 
-from clusterconsensus.etcd import listener
+from clusterconsensus.etcd import dispatch, listener
 from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
@@ -207,5 +207,19 @@ def test_calls_continue_while_old_tls_connections_are_replaced(tmp_path, monkeyp
             while len(seen) < 3:
                 await caller(channel, PUT)(messages.PutRequest(key=b"a"))
                 seen |= made._listener._detectors
+
+    run(main())
+
+
+def test_large_previous_values_wait_for_memory_instead_of_failing(tmp_path, monkeypatch):
+    monkeypatch.setattr(dispatch, "BACKLOG_BYTES_PER_CONNECTION", 100_000)
+    keys, value = [b"%d" % number for number in range(8)], bytes(200_000)
+
+    async def main():
+        async with ours(tmp_path) as here, channel_to(here.address) as channel:
+            await asyncio.gather(*(here.store.put(key, value) for key in keys))
+            puts = [messages.PutRequest(key=key, prev_kv=True) for key in keys]
+            for response in await asyncio.gather(*map(caller(channel, PUT), puts)):
+                assert response.prev_kv.value == value
 
     run(main())

@@ -36,11 +36,11 @@ MAX_MESSAGE_BYTES = 2**31 - 1
 
 
 class Sliced(NamedTuple):
-    """A response with one long list.
+    """A response with one long list, or one large entry.
 
     Attributes:
         head: The message without the list.
-        field: The name of the list.
+        field: The name of the list; empty for an entry, which is a single slice.
         slices: Yields the list as messages of the type of ``head``. For a transaction, it yields
             the field name in ``ResponseOp`` and the response of each operation.
         buffer_bytes: An estimate of the memory needed to encode it.
@@ -104,10 +104,23 @@ def with_list(
     return Sliced(head, field, slices, size, retained_per_item * len(items))
 
 
+def with_entry(head: Message, size: int, make: Callable[[], Message]) -> Response:
+    """Return ``head`` merged with the message of about ``size`` bytes that ``make`` returns."""
+    if size <= SMALL_BYTES:
+        head.MergeFrom(make())
+        return head
+    return Sliced(head, "", lambda: iter([make()]), size, REFERENCE_BYTES)
+
+
 def json_chunks(response: Response) -> Iterator[bytes]:
     """Yield the JSON document of a response in chunks."""
     if not isinstance(response, Sliced):
         yield json_codec.encode(response)
+        return
+    if not response.field:
+        [entry] = response.slices()
+        assert isinstance(entry, Message)
+        yield json_codec.encode(response.head)[:-1] + b"," + json_codec.encode(entry)[1:]
         return
     opening = b'"%s":[' % response.field.encode()
     yield json_codec.encode(response.head)[:-1] + b"," + opening  # every head has a header

@@ -20,6 +20,7 @@ from clusterconsensus.etcd.responses import (
     Response,
     Sliced,
     buffer_bytes,
+    with_entry,
     with_list,
 )
 from clusterconsensus.etcd.schema import messages
@@ -204,9 +205,12 @@ def add_events(want_previous: bool, field: Any, events: Iterable[Event]) -> None
 def response(result: OperationResult, header: messages.ResponseHeader) -> Response:
     """Convert the result of a KV request."""
     if isinstance(result, PutResult):
-        if result.previous is None:
-            return messages.PutResponse(header=header)
-        return messages.PutResponse(header=header, prev_kv=key_value(result.previous))
+        put, previous = messages.PutResponse(header=header), result.previous
+        if previous is None:
+            return put
+        return with_entry(
+            put, key_value_size(previous), lambda: messages.PutResponse(prev_kv=key_value(previous))
+        )
     if isinstance(result, RangeResult):
         head = messages.RangeResponse(header=header, more=result.more, count=result.count)
         retained = _retained_per_entry(result.kvs)
