@@ -15,6 +15,7 @@ from typing import Any, Generic, TypeVar
 from clusterconsensus.store.background import is_background
 from clusterconsensus.store.keys import Text
 from clusterconsensus.store.recipes import barrier, counter, election, group, map, queue
+from clusterconsensus.store.recipes.jobs import call_job
 from clusterconsensus.store.recipes.queue import Entry
 from clusterconsensus.sync.block import Block
 from clusterconsensus.sync.bridge import described_by
@@ -128,7 +129,7 @@ class Queue(BlockingWrapper[queue.Queue]):
             try:
                 with QueueClaim(self._begin, take) as entry:
                     pause = 0.0
-                    job(entry)
+                    call_job(job, entry)
             except Exception as error:
                 if not bridge.is_closing:
                     time.sleep(pause := self._async._on_run_error(error, entry, pause))

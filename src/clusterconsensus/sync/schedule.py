@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store.errors import LeaseLostError
 from clusterconsensus.store.recipes import schedule
+from clusterconsensus.store.recipes.jobs import call_job
 from clusterconsensus.store.recipes.tick_claimer import Tick
 from clusterconsensus.sync.block import Hold
 from clusterconsensus.sync.wrapper import BlockingWrapper
@@ -41,7 +42,7 @@ class Schedule(BlockingWrapper[schedule.Schedule]):
         with contextlib.closing(self._holds()) as holds:
             for hold in holds:
                 try:
-                    job(hold.value)
+                    call_job(job, hold.value)
                 except Exception as error:
                     self._async._report_failure(hold.value)
                     with contextlib.suppress(ParticipantClosedError):

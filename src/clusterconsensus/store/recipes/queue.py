@@ -7,7 +7,6 @@ entry becomes available again if the consumer dies. ``atomic.layout.QueueKeys`` 
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 from collections.abc import Callable
 from types import TracebackType
@@ -30,6 +29,7 @@ from clusterconsensus.store.operations import (
     Range,
 )
 from clusterconsensus.store.recipes.consumer import Consumer
+from clusterconsensus.store.recipes.jobs import await_job
 from clusterconsensus.store.recipes.lease_guard import LeaseGuard, close_notice, monitor_key, obtain
 from clusterconsensus.store.recipes.waiting import OUTAGE_RETRY_SECONDS, Deadline, may_pass
 
@@ -127,8 +127,7 @@ class Queue:
                         async with self.take() as entry:
                             pause = 0.0
                             with background(False):
-                                if inspect.isawaitable(result := job(entry)):
-                                    await result
+                                await await_job(job, entry)
                 except Exception as error:
                     if not notice.was_lost:
                         await asyncio.sleep(pause := self._on_run_error(error, entry, pause))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import logging
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
@@ -19,6 +18,7 @@ from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import WaitTimeoutError
 from clusterconsensus.store.keeper import CLOSED
 from clusterconsensus.store.keys import Text, encoded
+from clusterconsensus.store.recipes.jobs import await_job
 from clusterconsensus.store.recipes.lease_guard import LeaseGuard, close_notice
 from clusterconsensus.store.recipes.tick_claimer import Tick, TickClaimer
 from clusterconsensus.store.recipes.timetable import timetable
@@ -105,8 +105,7 @@ class Schedule:
             async for tick in ticks:
                 try:
                     async with self._holding(tick):
-                        if inspect.isawaitable(result := job(tick)):
-                            await result
+                        await await_job(job, tick)
                 except Exception:
                     self._report_failure(tick)
 
