@@ -5,6 +5,7 @@ import contextlib
 import inspect
 import os
 import signal
+import socket
 import stat
 import subprocess
 import sys
@@ -15,12 +16,14 @@ from clusterconsensus import (
     ConsensusError,
     ParticipantClosedError,
     SettingsError,
+    StorageError,
     TcpTransport,
     WrongDirectoryError,
     sync,
 )
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.store import Store
+from clusterconsensus.transport.address import parse_address
 from tests.participant.helpers import FaultyFiles, Ports
 from tests.patience import PATIENCE
 from tests.sync.helpers import Background, until
@@ -138,3 +141,41 @@ def test_invalid_arguments_fail_in_the_constructor(options):
         sync.Store("z", **options)
     assert not options["directory"].exists()
     assert next(iter(inspect.signature(Store).parameters)) == "member"
+
+
+ASYNC_FORKING = """
+import asyncio, os, sys
+from clusterconsensus.store import Store
+async def main():
+    async with Store("a", members={"a": sys.argv[1]}, directory=sys.argv[2], shared=True):
+        print(flush=True)
+        await asyncio.to_thread(os.read, 0, 1)
+        if not os.fork():  # like the worker of a process pool
+            os.read(0, 1)
+        os._exit(0)
+asyncio.run(main())
+"""
+
+
+def test_orphan_of_an_async_member_keeps_neither_its_port_nor_its_connections(options):
+    address = options["members"]["a"]
+    arguments = [sys.executable, "-c", ASYNC_FORKING, address, options["directory"]]
+    with subprocess.Popen(arguments, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        with sync.Store("a", **options) as store:
+            assert store.counter("n").add() == 1
+            with socket.create_connection(parse_address(address), PATIENCE) as peer:
+                assert peer.recv(1000)
+                process.stdin.write(b"\n")
+                process.wait()
+                assert store.counter("n").add() == 2
+                while peer.recv(1000):
+                    pass
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can enter another user's folder")
+def test_root_does_not_take_over_the_member_of_another_user(options):
+    sync.Store("a", **options).close()
+    os.chown(options["directory"] / "workers", 4321, -1)
+    with pytest.raises(StorageError, match="belongs to user 4321"):
+        sync.Store("a", **options).close()

@@ -1,10 +1,9 @@
 """An event loop in a background thread, and its cleanup in a forked child.
 
-``os.fork`` copies the loop and every descriptor, but not the thread. A child that outlives its
-parent would keep the port listening, and keep open the connections whose end shows the other
-members that the parent is gone (E13). The epoll instance is even shared: the parent would miss
-events for any descriptor that the child unregisters. The child therefore drops them before anything
-else runs. (``storage/files`` does the same for locks and journals.)
+``os.fork`` copies the loop and every descriptor, but not the thread. The epoll instance is even
+shared: the parent would miss events for any descriptor that the child unregisters. The child
+therefore drops the loop's descriptors before anything else runs. (``transport/forking`` does the
+same for a member's sockets, and ``storage/files`` for locks and journals.)
 
 The loop pauses between two callbacks while the process forks, so that the child does not inherit a
 lock that the loop's thread holds, such as that of ``sys.stderr`` or of an import.
@@ -17,7 +16,6 @@ import asyncio
 import contextlib
 import os
 import selectors
-import socket
 import threading
 import weakref
 from collections.abc import Callable
@@ -33,6 +31,7 @@ from clusterconsensus.sync.threads import (
     unlocks_on_error,
     uses_gevent,
 )
+from clusterconsensus.transport.forking import drop_inherited
 
 ArgumentsT = TypeVarTuple("ArgumentsT")
 ResultT = TypeVar("ResultT")
@@ -46,14 +45,8 @@ class _Loop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         self._polled = selectors.DefaultSelector()
-        self._listeners: weakref.WeakSet[socket.socket] = weakref.WeakSet()
-        """Tracked separately, because the selector does not know them between two accepts."""
         self._is_inherited = False
         super().__init__(self._polled)
-
-    async def sock_accept(self, sock: socket.socket) -> tuple[socket.socket, Any]:
-        self._listeners.add(sock)
-        return await super().sock_accept(sock)
 
     def run_in_executor(
         self, executor: Any, func: Callable[[*ArgumentsT], ResultT], *args: *ArgumentsT
@@ -83,15 +76,9 @@ class _Loop(asyncio.SelectorEventLoop):
         if not registered:
             return  # the loop is closed
         inherited = [key.fd for key in registered.values()]
-        inherited += [each.fileno() for each in self._listeners if each.fileno() >= 0]
         if hasattr(self._polled, "fileno"):  # epoll and kqueue have a descriptor of their own
             inherited.append(self._polled.fileno())
-        # The objects that own these numbers still exist and may close them at any time. If the
-        # numbers were free by then, they would close a file that was opened since.
-        null = os.open(os.devnull, os.O_RDWR)
-        for descriptor in inherited:
-            os.dup2(null, descriptor, inheritable=False)
-        os.close(null)
+        drop_inherited(inherited)
 
 
 class LoopThread:

@@ -12,6 +12,7 @@ from typing import Any, cast
 
 from clusterconsensus.consensus.types import objection_to_address
 from clusterconsensus.errors import TransportError
+from clusterconsensus.transport.forking import drop_at_fork
 
 SocketAddress = tuple[str, int] | tuple[str, int, int, int]
 
@@ -121,6 +122,7 @@ async def listen(
 def _bound(family: socket.AddressFamily, sockaddr: tuple[Any, ...]) -> socket.socket:
     # asyncio sets TCP_NODELAY only on sockets created with IPPROTO_TCP.
     sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    drop_at_fork(sock)
     try:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -222,6 +224,7 @@ async def _dial(
     loop: asyncio.AbstractEventLoop, family: socket.AddressFamily, address: SocketAddress
 ) -> socket.socket:
     sock = socket.socket(family, socket.SOCK_STREAM)
+    drop_at_fork(sock)
     try:
         sock.setblocking(False)
         if (option := getattr(socket, "TCP_USER_TIMEOUT", None)) is not None:

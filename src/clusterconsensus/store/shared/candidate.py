@@ -102,6 +102,7 @@ class Candidate:
 
     async def _acquire(self, first: asyncio.Future[None]) -> Store:
         """Wait until the directory is free; return the started member."""
+        self._endpoint.check_user()
         store = self._make()
         while True:
             try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+import tempfile
 import weakref
 
 from clusterconsensus.errors import SettingsError, StorageError
@@ -63,6 +64,24 @@ class Endpoint:
                 f"failed to open {self._folder}: {error.strerror}; all processes that share a "
                 "member must run as the user who owns its directory"
             ) from error
+
+    def check_user(self) -> None:
+        """Refuse root in another user's directory: that user could not read the files it writes.
+
+        Raises:
+            StorageError: new files would not belong to the folder's owner.
+        """
+        with contextlib.suppress(OSError):  # the folder is new, or ``prepare`` reports the error
+            owner = os.stat(self._folder).st_uid
+            if owner == os.geteuid():
+                return
+            with tempfile.TemporaryFile(dir=self._folder) as probe:  # some mounts map user ids
+                if os.fstat(probe.fileno()).st_uid == owner:
+                    return
+            raise StorageError(
+                f"{self._folder} belongs to user {owner}, but this process runs as user "
+                f"{os.geteuid()}; all processes that share a member must run as that owner"
+            )
 
     def is_directory_locked(self) -> bool:
         """Return whether a member runs. This costs less than an attempt to start one."""

@@ -31,6 +31,7 @@ from clusterconsensus.transport.address import (
 from clusterconsensus.transport.asgi.admission import Admission
 from clusterconsensus.transport.asgi.connection import HttpConnection
 from clusterconsensus.transport.extras import needs_extra
+from clusterconsensus.transport.forking import drop_at_fork
 from clusterconsensus.transport.http.paths import UNIX_PREFIX
 from clusterconsensus.transport.tls import CONNECTION_SECONDS, Tls
 
@@ -213,6 +214,7 @@ class Listener:
                 self._admission.log.warn(self.address, "accept", f"cannot accept: {error}")
                 await asyncio.sleep(PAUSE_SECONDS)
                 continue
+            drop_at_fork(accepted)
             if len(self._handshakes) >= MAX_HANDSHAKES:
                 oldest = next((held for held in self._handshakes if not held.cancelling()), None)
                 if oldest is not None:
@@ -269,6 +271,7 @@ class Listener:
 def _listen_unix(address: str) -> socket.socket:
     path = address.removeprefix(UNIX_PREFIX)
     sock = socket.socket(socket.AF_UNIX)
+    drop_at_fork(sock)
     try:
         sock.setblocking(False)
         sock.bind(path)

@@ -29,6 +29,7 @@ from clusterconsensus.transport.address import (
     within_file_limit,
 )
 from clusterconsensus.transport.endpoint import Attachment, Endpoint, logger
+from clusterconsensus.transport.forking import drop_at_fork
 from clusterconsensus.transport.frames import (
     MAX_CONTROL_BYTES,
     MAX_NAME_BYTES,
@@ -213,8 +214,14 @@ class IncomingConnection(asyncio.BufferedProtocol):
         self._timer: asyncio.TimerHandle | None = None
         self._dropped = False
 
+    def fileno(self) -> int:
+        """Return the socket's descriptor, or -1 once it is closing."""
+        raw = self._raw_transport
+        return -1 if raw.is_closing() else int(raw.get_extra_info("socket").fileno())
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast(asyncio.Transport, transport)
+        self.transport = self._raw_transport = cast(asyncio.Transport, transport)
+        drop_at_fork(self)
         sock = self.transport.get_extra_info("socket")
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         # This side rarely sends, so only TCP keepalive can detect a dead host.
