@@ -57,7 +57,7 @@ def test_one_seed_is_one_trace_with_or_without_a_recorder() -> None:
     assert {"master", "start"} <= {mark.kind for mark in again.recording.marks}
 
 
-@pytest.mark.parametrize("seed", [3, 8])
+@pytest.mark.parametrize("seed", [0, 8])
 def test_a_master_at_rest_would_have_done_nothing(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -104,7 +104,7 @@ def test_a_plan_is_drawn_before_anything_happens() -> None:
     assert named.faults == ("kill", "cut")
     assert {action.fault for action in named.actions} == {"kill", "cut"}
     assert (named.members, named.seconds) == (4, 3.0)
-    with pytest.raises(ValueError, match=r"no fault 'kil'.*kill-master"):
+    with pytest.raises(ValueError, match=r"unknown fault 'kil'.*kill-master"):
         draw(1, faults=("kil",))
 
 
@@ -307,5 +307,5 @@ def test_orders_that_contradict_the_log_are_found() -> None:
 
 
 def test_unknown_workloads_are_refused_by_name() -> None:
-    with pytest.raises(ValueError, match="no workload 'heap'; there are map"):
+    with pytest.raises(ValueError, match="unknown workload 'heap'; choose from map"):
         built_in("heap")

@@ -172,10 +172,13 @@ def hunk(function: str, *lines: str) -> Hunk:
 @pytest.mark.parametrize(
     ("stale", "words"),
     [
-        (hunk("Log.truncate", "-this stands nowhere"), "Log.truncate: 0 places read\nthis stands"),
-        (hunk("well_formed", "-return False", "+pass"), "2 places"),
+        (
+            hunk("Log.truncate", "-this stands nowhere"),
+            "Log.truncate: expected one match, found 0, for\nthis stands",
+        ),
+        (hunk("well_formed", "-return False", "+pass"), "found 2"),
         (hunk("Log.nothing", "-pass"), "consensus/log.py has no function Log.nothing"),
-        (Hunk("consensus/gone.py", "gone", ("-pass",)), "there is no consensus/gone.py"),
+        (Hunk("consensus/gone.py", "gone", ("-pass",)), "consensus/gone.py does not exist"),
     ],
 )
 def test_a_mutant_of_changed_source_is_refused(stale: Hunk, words: str) -> None:
