@@ -1,8 +1,8 @@
-"""Tries the lowest versions that ``pyproject.toml`` allows, in an environment of their own.
+"""Test against the lowest dependency versions that ``pyproject.toml`` allows.
 
-``python tests/lowest.py ENVIRONMENT``, which is made if it is missing or of other versions. It runs
-the tests that lead through other people's packages. Where the packages cannot be fetched, it says
-so and tries nothing: that is no fault of the library.
+Usage: ``python tests/lowest.py ENVIRONMENT``. The virtual environment is created if it is missing
+or has other versions. Only tests that exercise third-party packages run. If the packages cannot be
+downloaded, the script reports that and skips the tests, since the library is not at fault.
 """
 
 from __future__ import annotations

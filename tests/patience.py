@@ -1,4 +1,4 @@
-"""How long tests wait for what must come."""
+"""Timeouts for conditions that tests wait for."""
 
 from __future__ import annotations
 

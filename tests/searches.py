@@ -1,8 +1,7 @@
-"""How far those tests look that could look for ever.
+"""Limits for open-ended search tests, which have the marker ``search``.
 
-They bear the mark ``search``. ``make test`` gives each a fixed part with every kind in it;
-``make search`` runs them and no others, in full; of combinations it takes those that ``make test``
-leaves out.
+``make test`` runs a fixed subset of each that covers every kind of case. ``make search`` runs only
+these tests, in full; for combinations, it runs those that ``make test`` omits.
 """
 
 from __future__ import annotations

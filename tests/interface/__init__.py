@@ -1,1 +1,1 @@
-"""Tests that what users were once given stays."""
+"""Backward compatibility tests for the released interface."""

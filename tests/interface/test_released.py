@@ -1,4 +1,4 @@
-"""What the last release offered is still there, and is called as it was."""
+"""The interface of the last release still exists, with compatible signatures."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ FORWARDED_OPTIONS = {
 """The arguments that ``**options`` of these classes accepted in the release."""
 
 
-def test_what_was_released_is_still_offered() -> None:
+def test_released_interface_is_still_available() -> None:
     now = asyncio.run(offered(re.findall(r"^[\w.]+", RELEASED.read_text(), re.MULTILINE)))
     parts = RELEASED.read_text().strip().split("\n\n")
     assert len(parts) == len(now)
@@ -123,17 +123,17 @@ def unnamed(arguments: dict[str, str]) -> set[str]:
         ("f(a, *, b=...)", "f(a, **options)", ""),
     ],
 )
-def test_what_breaks_a_call_is_found(was: str, now: str, fault: str) -> None:
+def test_incompatible_signature_change_is_detected(was: str, now: str, fault: str) -> None:
     assert broken([was], [now]) == ([fault] if fault else [])
 
 
-def test_what_a_class_inherits_is_not_gone() -> None:
+def test_inherited_method_is_not_reported_as_removed() -> None:
     now = ["Child is Parent", "Parent.call(name)"]
     assert not broken(["Child.call(name)"], now)
     assert broken(["Child.call(name, age)"], now) == ["Child.call: age is gone"]
 
 
-def test_a_protocol_gets_nothing_new() -> None:
+def test_new_protocol_method_is_reported_as_breaking() -> None:
     was = ["State is Protocol", "State.apply(change)"]
     assert broken(was, [*was, "State.undo()"]) == ["State.undo: new in a protocol"]
     assert not broken(was, [*was, "States.undo()"])

@@ -1,4 +1,4 @@
-"""A plain class as a state machine: what travels, what is saved, and what is refused."""
+"""``Machine``, a plain class as a state machine: call encoding, snapshots and validation."""
 
 import io
 from collections import Counter, deque
@@ -114,7 +114,7 @@ def test_call_requires_a_machine():
         call(object(), Till.sell, (), {})
 
 
-def test_an_attribute_that_would_be_lost_is_refused():
+def test_assigning_unannotated_attribute_raises_type_error():
     till = Till()
     with pytest.raises(TypeError, match="extra is not annotated"):
         through(till, Till.forget)
@@ -183,7 +183,7 @@ def result(machine, function, *args):
     return MsgpackCodec().encode_canonical_result(made)
 
 
-def test_a_restart_changes_no_result():
+def test_results_are_identical_after_restart():
     hall = Hall()
     result(hall, Hall.take, Seat(1), "x")
     for _ in range(2):
@@ -315,7 +315,7 @@ class Made(Machine):
         (Made, "items needs an initial value"),
     ],
 )
-def test_a_class_that_cannot_work_is_refused_before_anything_starts(kind, told, tmp_path):
+def test_invalid_machine_class_is_rejected_at_construction(kind, told, tmp_path):
     with pytest.raises((SettingsError, TypeError), match=told):
         Participant(cluster="c", member=Member("a", "h:1"), state=kind(), directory=tmp_path)
 

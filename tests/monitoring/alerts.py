@@ -1,8 +1,7 @@
-"""What the rules of ``docs/alerts.yml`` make of metrics that members really serve.
+"""Evaluate the rules of ``docs/alerts.yml`` against metrics scraped from real members.
 
-Only what they use of PromQL is known here: a number of now that is compared with a limit, alone or
-the most or the sum of each cluster, and ``or``. Rules about the past (``rate``, ``increase``) are
-left out.
+Only the PromQL that the rules need is supported: ``or``, and a threshold on a current value or on
+its per-cluster maximum or sum. Rules over a time range (``rate``, ``increase``) are skipped.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a status means, in words."""
+"""Health findings, liveness and readiness, derived from a member's status."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def told(status: Status, **changes: Any) -> list[tuple[str, str]]:
     return [(found.level, found.text) for found in findings(replace(status, **changes))]
 
 
-def test_nothing_is_said_of_a_healthy_cluster(master: Status) -> None:
+def test_healthy_cluster_has_no_findings(master: Status) -> None:
     assert told(master) == []
     assert why_not_alive(master) == why_not_ready(master) == ""
 
 
-def test_only_what_a_new_start_ends_is_death(master: Status) -> None:
+def test_liveness_fails_only_if_restart_is_required(master: Status) -> None:
     name = master.member.id
     assert "the disk is broken" in why_not_alive(replace(master, stopped="the disk is broken"))
     assert why_not_alive(replace(master, diverged=True))
@@ -49,7 +49,7 @@ def test_only_what_a_new_start_ends_is_death(master: Status) -> None:
     assert told(blank) == [("warning", f"{name}: it belongs to no cluster yet")]
 
 
-def test_a_master_tells_who_is_away_and_what_that_means(master: Status) -> None:
+def test_master_reports_unresponsive_and_lagging_followers(master: Status) -> None:
     first, second = master.followers_seconds
     silent = {first: 12.0, second: 0.1}
     assert told(master, followers_seconds=silent) == [
@@ -66,7 +66,7 @@ def test_a_master_tells_who_is_away_and_what_that_means(master: Status) -> None:
     assert told(follower, followers_seconds=silent) == []
 
 
-def test_the_disk_is_heard(master: Status) -> None:
+def test_full_slow_or_corrupt_disk_is_reported(master: Status) -> None:
     name = master.member.id
     assert told(master, disk_full=True, sync_seconds=2.5, damage=("a file",)) == [
         ("error", f"{name}: its disk is full"),
@@ -77,7 +77,7 @@ def test_the_disk_is_heard(master: Status) -> None:
     assert found[-1] == ("warning", f"{name}: data corruption: a file")
 
 
-def test_a_log_that_grows_is_heard(master: Status) -> None:
+def test_failing_snapshots_are_reported_as_error(master: Status) -> None:
     text = f"{master.member.id}: no snapshot can be taken, and its log grows: no space"
     assert told(master, snapshot_trouble="no space") == [("error", text)]
 
@@ -92,7 +92,7 @@ def test_a_log_that_grows_is_heard(master: Status) -> None:
         (-1, 365, [("error", "its certificate expired 1 d ago: replace the files")]),
     ],
 )
-def test_a_certificate_that_ends_is_heard(
+def test_expiring_certificate_is_reported(
     master: Status, left_days: float, whole_days: int, expected: list[tuple[str, str]]
 ) -> None:
     days = {"now_certificate_seconds": left_days, "now_certificate_whole_seconds": whole_days}
@@ -112,5 +112,5 @@ def test_a_certificate_that_ends_is_heard(
         (90_000.0, "1 d 1 h"),
     ],
 )
-def test_times_read_well(seconds: float, text: str) -> None:
+def test_durations_are_formatted_with_suitable_units(seconds: float, text: str) -> None:
     assert duration(seconds) == text

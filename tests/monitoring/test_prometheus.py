@@ -1,4 +1,4 @@
-"""What a Prometheus server gets, and that every word of it is documented."""
+"""Prometheus metrics, and the documentation of every metric and alert."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def samples(text: str) -> dict[str, float]:
     return found
 
 
-def test_a_scrape_tells_what_happened(tmp_path: Path) -> None:
+def test_metrics_count_elections_submits_and_syncs(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
             registry = CollectorRegistry()
@@ -60,7 +60,7 @@ def test_a_scrape_tells_what_happened(tmp_path: Path) -> None:
     run(main())
 
 
-def test_what_went_wrong_is_counted(tmp_path: Path) -> None:
+def test_metrics_show_failed_submits_and_missing_master(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             alone = await held.start("a")
@@ -78,7 +78,7 @@ def test_what_went_wrong_is_counted(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_blocking_participant_is_collected_anywhere(tmp_path: Path) -> None:
+def test_blocking_participant_can_be_scraped_without_event_loop(tmp_path: Path) -> None:
     with founded(tmp_path) as participant:
         registry = CollectorRegistry()
         registry.register(ParticipantCollector(participant))
@@ -86,7 +86,7 @@ def test_a_blocking_participant_is_collected_anywhere(tmp_path: Path) -> None:
         assert re.search(r"^clusterconsensus_server_is_leader\{.*\} 1.0$", text, re.MULTILINE)
 
 
-def test_another_one_is_collected_from_its_event_loop(tmp_path: Path) -> None:
+def test_collector_for_async_participant_requires_its_event_loop(tmp_path: Path) -> None:
     async def make() -> Participant[object]:
         async with cluster(tmp_path) as held:
             return held.make("a")
@@ -107,7 +107,7 @@ def test_a_registry_refuses_the_same_metrics_twice(tmp_path: Path) -> None:
     run(main())
 
 
-def test_every_alert_is_documented_and_knows_its_metrics() -> None:
+def test_every_alert_is_documented_and_uses_existing_metrics() -> None:
     rules = (PAGE.parent / "alerts.yml").read_text("utf-8")
     section = PAGE.read_text("utf-8").partition("\n### Alerts")[2].partition("\n#")[0]
     table = re.findall(r"^\| (`.+?) \|", section, re.MULTILINE)

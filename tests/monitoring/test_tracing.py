@@ -1,4 +1,4 @@
-"""Spans: where a request is traced, and nowhere else."""
+"""OpenTelemetry spans are created only within traced requests."""
 
 from __future__ import annotations
 
@@ -85,9 +85,7 @@ def test_a_traced_request_has_a_span_for_each_call(
     assert told(read)["consistency"] == "linearizable"
 
 
-def test_a_request_that_is_not_recorded_makes_no_span(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unsampled_request_creates_no_span(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[str] = []
 
     class Sampler(StaticSampler):

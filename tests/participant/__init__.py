@@ -1,1 +1,1 @@
-"""Tests of the public face: whole participants, real TCP, real directories."""
+"""Tests of the public ``Participant`` API, with real TCP and real directories."""

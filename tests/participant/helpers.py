@@ -1,7 +1,7 @@
-"""What the participant tests share: a cluster in one process, with a network that can be cut.
+"""Shared helpers: a cluster in one process, with a network that can be partitioned.
 
-Nothing here depends on how fast the machine is: times are short so that tests are quick, but what
-a test waits for is always a condition, and the patience is large.
+Nothing here depends on the machine's speed. Intervals are short to keep the tests fast, but a test
+always waits for a condition, with a generous timeout.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Addresses that lead nowhere, to the wrong one, or back: what people are told."""
+"""Errors for addresses that are invalid, unreachable, or belong to the wrong member."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def make(
 
 
 @pytest.mark.parametrize("address", NO_ADDRESSES, ids=lambda address: repr(address[:20]))
-def test_every_way_in_refuses_what_is_no_address(tmp_path: Path, address: str) -> None:
+def test_every_entry_point_rejects_invalid_address(tmp_path: Path, address: str) -> None:
     async def main() -> None:
         with closing(Ports()) as ports:
             own = ports.take()
@@ -79,7 +79,7 @@ def test_every_way_in_refuses_what_is_no_address(tmp_path: Path, address: str) -
 
 
 @pytest.mark.parametrize("member", [Member(1, "127.0.0.1:7001"), "a", None])  # type: ignore[arg-type]
-def test_what_is_no_member_is_named(tmp_path: Path, member: Any) -> None:
+def test_invalid_member_argument_raises_settings_error(tmp_path: Path, member: Any) -> None:
     with pytest.raises(SettingsError, match="member"):
         Participant(
             cluster="shop",
@@ -90,7 +90,7 @@ def test_what_is_no_member_is_named(tmp_path: Path, member: Any) -> None:
         )
 
 
-def test_nobody_is_added_at_an_address_that_is_taken(tmp_path: Path) -> None:
+def test_adding_member_at_another_members_address_is_refused(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
             for name in "ab":
@@ -104,7 +104,7 @@ def test_nobody_is_added_at_an_address_that_is_taken(tmp_path: Path) -> None:
     run(main())
 
 
-def test_oneself_is_recognised_under_another_name(tmp_path: Path) -> None:
+def test_member_recognizes_itself_under_different_host_name(tmp_path: Path) -> None:
     async def main() -> None:
         with closing(Ports()) as ports:
             own = ports.take()
@@ -137,7 +137,7 @@ async def until_told(b: Participant[Book], address: str, reason: str) -> None:
     raise AssertionError(f"{reason!r} is not in {found!r}")
 
 
-def test_who_does_not_answer_is_told_apart(tmp_path: Path) -> None:
+def test_join_error_distinguishes_causes_of_connection_failure(tmp_path: Path) -> None:
     """Nobody, another cluster's name, another protocol, one that is elsewhere."""
 
     async def main() -> None:
@@ -158,7 +158,7 @@ def test_who_does_not_answer_is_told_apart(tmp_path: Path) -> None:
     run(main())
 
 
-def test_plain_text_and_tls_do_not_understand_each_other(tmp_path: Path) -> None:
+def test_tls_member_joining_plain_text_peer_reports_mismatch(tmp_path: Path) -> None:
     async def main() -> None:
         with closing(Ports()) as ports:
             there, here = ports.take(), ports.take()

@@ -1,4 +1,4 @@
-"""Changes: their results, their limits, and what is said where the outcome is not known."""
+"""Submitting changes: results, limits, unknown outcomes and retries."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from tests.participant.helpers import (
 )
 
 
-def test_every_member_takes_changes_and_gets_their_results(tmp_path: Path) -> None:
+def test_submit_on_any_member_returns_result(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
             assert await held["a"].submit(["x", 1]) == 1
@@ -65,7 +65,7 @@ class Slow(Book):
         return super().apply(change, context)
 
 
-def test_changes_that_wait_for_long_travel_once(tmp_path: Path) -> None:
+def test_slowly_applied_changes_are_not_resent(tmp_path: Path) -> None:
     """All of them take several times ``retry_seconds``; but there are answers all the time."""
 
     async def main() -> None:
@@ -87,7 +87,7 @@ def test_changes_that_wait_for_long_travel_once(tmp_path: Path) -> None:
     run(main())
 
 
-def test_many_submitters_at_once(tmp_path: Path) -> None:
+def test_concurrent_submits_are_each_applied_once(tmp_path: Path) -> None:
     """Each change has one place and one result."""
 
     async def main() -> None:
@@ -111,7 +111,7 @@ def test_many_submitters_at_once(tmp_path: Path) -> None:
     run(main())
 
 
-def test_the_last_change_reaches_everybody_while_nothing_else_happens(tmp_path: Path) -> None:
+def test_last_change_reaches_all_members_of_idle_cluster(tmp_path: Path) -> None:
 
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -121,7 +121,7 @@ def test_the_last_change_reaches_everybody_while_nothing_else_happens(tmp_path: 
     run(main())
 
 
-def test_what_apply_is_told_grows_along_the_log_and_is_the_same_everywhere(tmp_path: Path) -> None:
+def test_apply_context_is_monotonic_and_equal_on_all_members(tmp_path: Path) -> None:
     """R10."""
 
     async def main() -> None:
@@ -145,7 +145,7 @@ def test_what_apply_is_told_grows_along_the_log_and_is_the_same_everywhere(tmp_p
 # -- answers of the state machine
 
 
-def test_an_exception_is_the_answer_of_the_change_on_every_member(tmp_path: Path) -> None:
+def test_exception_in_apply_raises_apply_error_on_any_member(tmp_path: Path) -> None:
     """R8."""
 
     async def main() -> None:
@@ -174,7 +174,7 @@ class Mute(Book):
         raise ValueError("a file named \udcff")
 
 
-def test_even_an_odd_exception_is_an_answer(tmp_path: Path) -> None:
+def test_unusual_exception_in_apply_raises_apply_error(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             await held.start("a", state=Mute())
@@ -190,7 +190,7 @@ def test_even_an_odd_exception_is_an_answer(tmp_path: Path) -> None:
 # -- changes that are refused before anything happens
 
 
-def test_what_cannot_be_encoded_is_refused(tmp_path: Path) -> None:
+def test_unencodable_change_is_rejected(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
             before = held["a"].status().last_sequence
@@ -215,7 +215,7 @@ class Key(msgspec.Struct, frozen=True):
     name: str
 
 
-def test_a_change_that_cannot_be_decoded_again_is_refused(tmp_path: Path) -> None:
+def test_undecodable_change_is_rejected_before_replication(tmp_path: Path) -> None:
     """In the log it would stop every member for good."""
 
     async def main() -> None:
@@ -274,7 +274,7 @@ def test_the_largest_change_passes_and_a_larger_one_is_refused(tmp_path: Path) -
     run(main())
 
 
-def test_the_limit_counts_what_tells_changes_apart(tmp_path: Path) -> None:
+def test_size_limit_includes_per_change_overhead(tmp_path: Path) -> None:
     """Very many very small changes would make a message that is too large to send."""
 
     async def main() -> None:
@@ -312,7 +312,7 @@ class Bank(Book):
         return super().apply([change.account, change.amount], context)
 
 
-def test_changes_that_are_dataclasses(tmp_path: Path) -> None:
+def test_dataclass_changes_are_replicated_with_typed_codec(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             codec = MsgpackCodec(change_type=Deposit, result_type=int)
@@ -345,7 +345,7 @@ class Words:
         return f"result {data.decode()}"
 
 
-def test_a_codec_of_the_users_own(tmp_path: Path) -> None:
+def test_custom_codec_encodes_changes_and_results(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab", codec=Words()) as held:
             assert await held["a"].submit(["x", 3]) == "result 3"
@@ -381,7 +381,7 @@ def test_cancelling_the_wait_does_not_cancel_the_change(tmp_path: Path) -> None:
     run(main())
 
 
-def test_without_a_master_nothing_is_applied(tmp_path: Path) -> None:
+def test_submit_without_master_times_out_as_not_applied(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             participant = await held.start("a")
@@ -410,7 +410,7 @@ def test_a_change_waits_for_a_master(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("batch", [False, True])
-def test_an_unknown_outcome_is_learned_by_retry(tmp_path: Path, batch: bool) -> None:
+def test_retry_resolves_unknown_outcome_without_applying_twice(tmp_path: Path, batch: bool) -> None:
     """C-59: the answer is lost; asking again does not apply it again."""
 
     async def main() -> None:
@@ -442,7 +442,7 @@ def test_an_unknown_outcome_is_learned_by_retry(tmp_path: Path, batch: bool) -> 
     run(main())
 
 
-def test_a_retry_applies_what_was_not_applied_before(tmp_path: Path) -> None:
+def test_retry_applies_change_whose_request_was_lost(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
             b = held["b"]
@@ -457,7 +457,7 @@ def test_a_retry_applies_what_was_not_applied_before(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_retry_finds_the_outcome_at_another_master(tmp_path: Path) -> None:
+def test_retry_resolves_outcome_after_failover(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
             master = await held.has_master()
@@ -479,7 +479,7 @@ def test_a_retry_finds_the_outcome_at_another_master(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_retry_at_a_closed_participant_is_no_refusal(tmp_path: Path) -> None:
+def test_retry_on_closed_participant_keeps_outcome_unknown(tmp_path: Path) -> None:
     """What was sent before may have been applied: that it is not sent again says nothing (X4)."""
 
     async def main() -> None:
@@ -500,7 +500,7 @@ def test_a_retry_at_a_closed_participant_is_no_refusal(tmp_path: Path) -> None:
     run(main())
 
 
-def test_an_error_of_another_call_cannot_be_retried(tmp_path: Path) -> None:
+def test_retry_of_unrelated_error_keeps_outcome_unknown(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
             for error in (OutcomeUnknownError("x", 77), OutcomeUnknownError("x")):
@@ -509,7 +509,7 @@ def test_an_error_of_another_call_cannot_be_retried(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_change_whose_submitter_gave_up_is_applied_by_the_master_too(tmp_path: Path) -> None:
+def test_timed_out_change_is_still_applied_on_master(tmp_path: Path) -> None:
     """C-60."""
 
     async def main() -> None:
@@ -527,7 +527,7 @@ def test_a_change_whose_submitter_gave_up_is_applied_by_the_master_too(tmp_path:
     run(main())
 
 
-def test_closing_tells_those_who_wait(tmp_path: Path) -> None:
+def test_close_fails_pending_calls(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
             a = held["a"]
@@ -548,7 +548,7 @@ def test_closing_tells_those_who_wait(tmp_path: Path) -> None:
 # -- limits on what waits
 
 
-def test_so_many_changes_wait_at_one_participant(tmp_path: Path) -> None:
+def test_submits_beyond_max_pending_changes_are_rejected(tmp_path: Path) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(STEADY, max_pending_changes=10)
         async with cluster(tmp_path, "a", settings=settings) as held:
@@ -564,7 +564,7 @@ def test_so_many_changes_wait_at_one_participant(tmp_path: Path) -> None:
     run(main())
 
 
-def test_so_much_may_be_staged_at_the_master(tmp_path: Path) -> None:
+def test_submits_beyond_max_staged_bytes_are_rejected(tmp_path: Path) -> None:
     """X5: while its disk hangs."""
 
     async def main() -> None:
@@ -597,7 +597,7 @@ def test_so_much_may_be_staged_at_the_master(tmp_path: Path) -> None:
     run(main())
 
 
-def test_settings_that_contradict_themselves_are_refused_at_once(tmp_path: Path) -> None:
+def test_inconsistent_settings_are_rejected_at_construction(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             with pytest.raises(SettingsError):

@@ -1,4 +1,4 @@
-"""Sessions of clients that are no members, on real participants."""
+"""Sessions of external clients, on real participants."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from clusterconsensus.storage.files import RealFiles
 from tests.participant.helpers import FAST, STEADY, cluster, error_of, run, until
 
 
-def test_a_repetition_gets_the_first_answer_anywhere(tmp_path: Path) -> None:
+def test_repeated_request_returns_original_result_on_any_member(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
             session = await held["b"].open_session("till-7")
@@ -45,7 +45,7 @@ def test_a_repetition_gets_the_first_answer_anywhere(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_request_goes_to_the_next_master(tmp_path: Path) -> None:
+def test_request_repeated_after_failover_is_applied_once(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
             master = await held.has_master()
@@ -61,7 +61,7 @@ def test_a_request_goes_to_the_next_master(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_repetition_is_never_called_not_applied(tmp_path: Path) -> None:
+def test_repeated_request_is_never_reported_as_not_applied(tmp_path: Path) -> None:
     """Who is asked again has no master, so this call does nothing; the one before did."""
 
     async def main() -> None:
@@ -86,7 +86,7 @@ def test_a_repetition_is_never_called_not_applied(tmp_path: Path) -> None:
     run(main())
 
 
-def test_what_clients_have_an_answer_to_makes_room(tmp_path: Path) -> None:
+def test_completed_client_requests_free_pending_bytes(tmp_path: Path) -> None:
     """What is carried for them is limited, and what they submit in all is not."""
 
     async def main() -> None:
@@ -101,7 +101,7 @@ def test_what_clients_have_an_answer_to_makes_room(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_session_is_its_clients(tmp_path: Path) -> None:
+def test_session_cannot_be_used_by_different_client_identity(tmp_path: Path) -> None:
     """X6: whoever a certificate proves to be somebody else cannot go on in it, nor end it, nor open
     one in its place."""
 
@@ -125,7 +125,7 @@ def test_a_session_is_its_clients(tmp_path: Path) -> None:
     run(main())
 
 
-def test_the_sessions_of_members_are_no_clients(tmp_path: Path) -> None:
+def test_client_cannot_use_a_members_session(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             alone = await held.start("a")
@@ -139,7 +139,7 @@ def test_the_sessions_of_members_are_no_clients(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_session_that_is_closed_gives_its_room_back(tmp_path: Path) -> None:
+def test_closed_session_is_removed_and_rejects_submits(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
             master = await held.has_master()
@@ -156,7 +156,7 @@ def test_a_session_that_is_closed_gives_its_room_back(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_session_is_of_one_cluster(tmp_path: Path) -> None:
+def test_session_from_before_restore_is_rejected_by_new_cluster(tmp_path: Path) -> None:
     """X6: one that was restored from a backup with the session in it does not know its number, and
     gives it to nobody else."""
 
@@ -193,7 +193,7 @@ def test_a_session_is_of_one_cluster(tmp_path: Path) -> None:
     run(main())
 
 
-def test_what_is_wrong_is_named(tmp_path: Path) -> None:
+def test_invalid_session_arguments_raise_descriptive_errors(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             alone = await held.start("a")

@@ -1,4 +1,4 @@
-"""Damage on a member's disk: found, told, and made good from the others (W3 to W8)."""
+"""Disk corruption is detected, reported and repaired from the other members (W3 to W8)."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def write(held: Cluster, by: str, count: int, size: int = 2_000) -> None:
         await held[by].submit("y" * size)
 
 
-def test_a_damaged_journal_is_made_good_by_the_others(tmp_path: Path) -> None:
+def test_corrupt_journal_is_repaired_from_other_members(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=STEADY) as held:
             await write(held, "a", 30)
@@ -72,7 +72,7 @@ def used_bytes(path: str) -> int:
     return len(Path(path).read_bytes().rstrip(b"\0"))
 
 
-def test_of_three_the_whole_one_leads_with_the_help_of_a_damaged_one(tmp_path: Path) -> None:
+def test_intact_member_is_elected_with_help_of_corrupt_member(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=STEADY) as held:
             await write(held, "a", 30)
@@ -89,7 +89,7 @@ def test_of_three_the_whole_one_leads_with_the_help_of_a_damaged_one(tmp_path: P
     run(main())
 
 
-def test_it_helps_nobody_to_lead_who_lacks_what_it_has_lost(tmp_path: Path) -> None:
+def test_corrupt_member_does_not_elect_candidate_missing_its_lost_entries(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=STEADY) as held:
             await write(held, "a", 30)
@@ -113,7 +113,7 @@ def test_it_helps_nobody_to_lead_who_lacks_what_it_has_lost(tmp_path: Path) -> N
     run(main())
 
 
-def test_a_lone_member_is_refused_and_told_what_to_do(tmp_path: Path) -> None:
+def test_corrupt_single_member_fails_to_start_and_suggests_recover(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a", settings=STEADY) as held:
             await write(held, "a", 20)
@@ -127,7 +127,7 @@ def test_a_lone_member_is_refused_and_told_what_to_do(tmp_path: Path) -> None:
     run(main())
 
 
-def test_repair_can_be_switched_off(tmp_path: Path) -> None:
+def test_corrupt_member_fails_to_start_if_repair_is_disabled(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=STEADY) as held:
             await write(held, "a", 20)
@@ -142,7 +142,7 @@ def test_repair_can_be_switched_off(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_damaged_snapshot_costs_nothing_as_there_is_an_older_one(tmp_path: Path) -> None:
+def test_corrupt_snapshot_falls_back_to_older_one(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a", settings=SMALL) as held:
             await write(held, "a", 150)
@@ -157,7 +157,7 @@ def test_a_damaged_snapshot_costs_nothing_as_there_is_an_older_one(tmp_path: Pat
     run(main())
 
 
-def test_both_snapshots_damaged_is_made_good_by_the_others(tmp_path: Path) -> None:
+def test_member_with_both_snapshots_corrupt_is_repaired_from_others(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=SMALL) as held:
             await write(held, "a", 150)
@@ -175,7 +175,7 @@ def test_both_snapshots_damaged_is_made_good_by_the_others(tmp_path: Path) -> No
     run(main())
 
 
-def test_damage_that_is_found_while_the_member_runs_is_gone_with_a_snapshot(tmp_path: Path) -> None:
+def test_journal_corruption_found_at_runtime_is_removed_by_snapshot(tmp_path: Path) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(
             SMALL, snapshot_entries=1_000_000, scrub_bytes_per_second=1 << 30
@@ -202,7 +202,7 @@ def test_damage_that_is_found_while_the_member_runs_is_gone_with_a_snapshot(tmp_
     run(main())
 
 
-def test_a_snapshot_found_damaged_is_replaced_and_still_sent(tmp_path: Path) -> None:
+def test_follower_catches_up_although_masters_snapshot_is_corrupt(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=SMALL) as held:
             await held.stop("c")
@@ -217,7 +217,7 @@ def test_a_snapshot_found_damaged_is_replaced_and_still_sent(tmp_path: Path) -> 
     run(main())
 
 
-def test_an_old_image_of_a_disk_is_noticed_by_the_master_it_acknowledged_to(tmp_path: Path) -> None:
+def test_disk_rolled_back_to_old_image_is_detected_and_repaired(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=STEADY) as held:
             await write(held, "a", 10)

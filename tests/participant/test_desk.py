@@ -1,4 +1,4 @@
-"""What clients that are no members are answered."""
+"""The client handler, which serves the calls of external clients."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def desk(participant: Participant[Any]) -> ClientHandler:
     return ParticipantClientHandler(participant)
 
 
-def test_submits_are_answered_change_by_change(tmp_path: Path) -> None:
+def test_submit_returns_result_or_error_per_change(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a", state=Asked()) as held:
             found = await desk(held["a"]).answer(
@@ -59,7 +59,7 @@ def test_submits_are_answered_change_by_change(tmp_path: Path) -> None:
     run(main())
 
 
-def test_the_state_is_asked_by_its_query(tmp_path: Path) -> None:
+def test_read_calls_query_method_of_state(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
             await held.start("b", state=Asked())
@@ -83,7 +83,7 @@ def test_the_state_is_asked_by_its_query(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_state_without_query_says_so(tmp_path: Path) -> None:
+def test_read_fails_if_state_has_no_query_method(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
             error = await error_of(desk(held["a"]).answer(calls.Read(question=1)))
@@ -93,7 +93,7 @@ def test_a_state_without_query_says_so(tmp_path: Path) -> None:
     run(main())
 
 
-def test_members_are_changed_and_the_status_is_plain(tmp_path: Path) -> None:
+def test_admin_calls_work_and_status_is_plain_data(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
             asked = desk(held["b"])
@@ -117,7 +117,7 @@ def test_members_are_changed_and_the_status_is_plain(tmp_path: Path) -> None:
     run(main())
 
 
-def test_plain_data() -> None:
+def test_plain_copies_values_into_json_compatible_data() -> None:
     assert plain({1: (b"\0", {"a": 1.5})}) == {"1": ["AA==", {"a": 1.5}]}
     live = [1, "x", None]
     assert plain([live]) == [live]

@@ -1,4 +1,4 @@
-"""What an application is told, and what becomes of one that cannot bear it."""
+"""Event streams and handlers, including slow readers and handlers that raise."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def reader_of(participant: Participant[Book], *, commits: bool = False) ->
     return reader
 
 
-def test_every_member_is_told_of_every_commit(tmp_path: Path) -> None:
+def test_handler_on_every_member_receives_every_commit(tmp_path: Path) -> None:
     """The sequence, the changes and the results, once each, on all members."""
 
     async def main() -> None:
@@ -92,7 +92,7 @@ def test_every_member_is_told_of_every_commit(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_result_of_another_type_stops_nobody(tmp_path: Path) -> None:
+def test_result_of_wrong_type_stops_no_member(tmp_path: Path) -> None:
     """The change was applied; only its result cannot be told."""
 
     async def main() -> None:
@@ -113,7 +113,7 @@ def test_a_result_of_another_type_stops_nobody(tmp_path: Path) -> None:
     run(main())
 
 
-def test_events_tell_of_masters_and_members(tmp_path: Path) -> None:
+def test_events_report_mastership_and_membership_changes(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, settings=FAST) as held:
             readers = {}
@@ -151,7 +151,7 @@ def test_events_tell_of_masters_and_members(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_reader_that_leaves_is_forgotten(tmp_path: Path) -> None:
+def test_closed_event_stream_is_unsubscribed(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
             a = held["a"]
@@ -169,7 +169,7 @@ def test_a_reader_that_leaves_is_forgotten(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_reader_that_breaks_off_is_forgotten(tmp_path: Path) -> None:
+def test_abandoned_event_stream_is_unsubscribed(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
             a = held["a"]
@@ -202,7 +202,7 @@ def test_a_reader_that_breaks_off_is_forgotten(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_reader_whose_task_nobody_holds_goes_on(tmp_path: Path) -> None:
+def test_unreferenced_reader_task_survives_garbage_collection(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
             heard: list[ParticipantEvent] = []
@@ -221,7 +221,7 @@ def test_a_reader_whose_task_nobody_holds_goes_on(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_slow_reader_loses_the_oldest(tmp_path: Path) -> None:
+def test_slow_reader_loses_oldest_events(tmp_path: Path) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(STEADY, max_events=10)
         async with cluster(tmp_path, "a", settings=settings) as held:
@@ -266,7 +266,7 @@ class Fragile(EventHandler):
             raise RuntimeError("cannot commit")
 
 
-def test_an_application_that_cannot_be_master_does_not_keep_it_from_others(tmp_path: Path) -> None:
+def test_another_member_leads_if_handler_raises_on_becoming_master(tmp_path: Path) -> None:
     """C-66."""
 
     async def main() -> None:
@@ -292,7 +292,7 @@ def test_an_application_that_cannot_be_master_does_not_keep_it_from_others(tmp_p
     run(main())
 
 
-def test_a_handler_that_fails_at_the_founding(tmp_path: Path) -> None:
+def test_handler_error_during_bootstrap_closes_participant(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             a = await held.start("a", handler=Fragile("become"))
@@ -303,7 +303,7 @@ def test_a_handler_that_fails_at_the_founding(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("news", ["lose", "commit"])
-def test_other_news_that_cannot_be_borne_closes_the_participant_too(
+def test_handler_error_on_commit_or_lost_mastership_closes_participant(
     tmp_path: Path, news: str
 ) -> None:
     async def main() -> None:
@@ -342,7 +342,7 @@ def test_a_handler_that_fails_while_closing_is_only_logged(
     assert "cannot lose" in caplog.text
 
 
-def test_the_trouble_of_a_participant_leaves_its_block(tmp_path: Path) -> None:
+def test_participant_failure_propagates_from_async_with(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
 

@@ -1,4 +1,4 @@
-"""Losing and finding masters."""
+"""Failover and elections with real participants."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_another_master_takes_over_when_one_leaves(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_master_that_is_cut_off_is_replaced_and_comes_back_as_a_follower(tmp_path: Path) -> None:
+def test_partitioned_master_is_replaced_and_rejoins_as_follower(tmp_path: Path) -> None:
     """E9: it steps down by itself, and what it could not commit is not lost on the way."""
 
     async def main() -> None:
@@ -56,7 +56,7 @@ def test_a_master_that_is_cut_off_is_replaced_and_comes_back_as_a_follower(tmp_p
     run(main())
 
 
-def test_what_a_cut_off_master_had_staged_is_applied_once(tmp_path: Path) -> None:
+def test_changes_staged_on_partitioned_master_are_applied_once(tmp_path: Path) -> None:
     """Over and over."""
 
     async def main() -> None:
@@ -82,7 +82,7 @@ def test_what_a_cut_off_master_had_staged_is_applied_once(tmp_path: Path) -> Non
     run(main())
 
 
-def test_no_majority_no_master(tmp_path: Path) -> None:
+def test_even_split_elects_no_master(tmp_path: Path) -> None:
     """Half is not a majority."""
 
     async def main() -> None:
@@ -103,7 +103,7 @@ def test_no_majority_no_master(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_voter_that_cannot_hear_does_not_disturb_the_others(tmp_path: Path) -> None:
+def test_voter_that_receives_nothing_does_not_disrupt_cluster(tmp_path: Path) -> None:
     """C-55: probes raise nothing, and a master that is heard is kept."""
 
     async def main() -> None:
@@ -128,7 +128,7 @@ def test_a_voter_that_cannot_hear_does_not_disturb_the_others(tmp_path: Path) ->
     run(main())
 
 
-def test_chained_connections_suffice(tmp_path: Path) -> None:
+def test_cluster_works_when_only_one_member_reaches_both_others(tmp_path: Path) -> None:
     """E12: the one in the middle is connected to a majority."""
 
     async def main() -> None:
@@ -144,7 +144,7 @@ def test_chained_connections_suffice(tmp_path: Path) -> None:
     run(main())
 
 
-def test_waiting_for_a_master(tmp_path: Path) -> None:
+def test_wait_for_master_returns_master_or_times_out(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
             for name in "abc":
@@ -202,7 +202,7 @@ def test_an_election_may_be_started_when_the_master_is_gone(tmp_path: Path) -> N
     run(main())
 
 
-def test_an_election_without_a_majority_ends_in_time(tmp_path: Path) -> None:
+def test_election_without_majority_times_out(tmp_path: Path) -> None:
     async def main() -> None:
         alone = msgspec.structs.replace(FAST, hand_over_on_close=False)
         async with cluster(tmp_path, "abc", settings=alone) as held:
@@ -215,7 +215,7 @@ def test_an_election_without_a_majority_ends_in_time(tmp_path: Path) -> None:
     run(main())
 
 
-def test_the_loss_of_the_mastership_is_always_told(tmp_path: Path) -> None:
+def test_handler_is_always_notified_of_lost_mastership(tmp_path: Path) -> None:
     """By a cut, by another's higher ballot, by closing."""
 
     async def main() -> None:
@@ -244,7 +244,7 @@ def test_the_loss_of_the_mastership_is_always_told(tmp_path: Path) -> None:
     run(main())
 
 
-def test_the_role_is_told_as_it_is(tmp_path: Path) -> None:
+def test_status_reports_current_role_master_and_followers(tmp_path: Path) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(FAST, election_timeout_seconds=1.0)
         async with cluster(tmp_path, "ab", settings=settings) as held:

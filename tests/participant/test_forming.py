@@ -1,4 +1,4 @@
-"""Members that are given the same list form a cluster; others find out why they do not."""
+"""Bootstrapping a cluster from a member list, and the diagnostics when that fails."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def cluster_ids(*participants: Participant[Book]) -> set[str]:
 
 
 @pytest.mark.parametrize("order", ["abc", "cab", "bca"])
-def test_the_last_one_to_start_completes_the_cluster(
+def test_cluster_forms_when_last_listed_member_starts(
     tmp_path: Path, members: Members, order: str
 ) -> None:
     async def main() -> None:
@@ -83,7 +83,7 @@ def obstacle(participant: Participant[Book]) -> str:
     return driver.roster.obstacle
 
 
-def test_a_list_of_one_is_a_cluster(tmp_path: Path, members: Members) -> None:
+def test_single_member_list_forms_cluster(tmp_path: Path, members: Members) -> None:
     async def main() -> None:
         async with make(tmp_path, "a", {"a": members["a"]}) as a:
             assert await a.submit(["x", 1]) == 1
@@ -93,7 +93,7 @@ def test_a_list_of_one_is_a_cluster(tmp_path: Path, members: Members) -> None:
     run(main())
 
 
-def test_different_lists_found_nothing(tmp_path: Path, members: Members) -> None:
+def test_different_member_lists_prevent_bootstrap(tmp_path: Path, members: Members) -> None:
     async def main() -> None:
         short = {name: members[name] for name in "ab"}
         async with make(tmp_path, "a", members) as a, make(tmp_path, "c", members) as c:
@@ -112,7 +112,7 @@ def test_different_lists_found_nothing(tmp_path: Path, members: Members) -> None
     run(main())
 
 
-def test_how_lists_differ_is_told() -> None:
+def test_member_list_difference_is_described_briefly() -> None:
     """And not all of both, however long they are."""
     ours = tuple(Member(name, f"{name}:1") for name in "abc")
     theirs = (Member("a", "a:1"), Member("b", "b:2"), Member("d\x1b[31m", "d:1"))
@@ -124,7 +124,7 @@ def test_how_lists_differ_is_told() -> None:
     assert difference(many, ()).endswith("'m004', at h:5; and 95 more")
 
 
-def test_who_is_missing_is_told_with_the_reason(tmp_path: Path, members: Members) -> None:
+def test_missing_member_is_reported_with_reason(tmp_path: Path, members: Members) -> None:
     """Nobody is there, one listens elsewhere than the list says, one has another cluster's name."""
 
     async def main() -> None:
@@ -145,7 +145,7 @@ def test_who_is_missing_is_told_with_the_reason(tmp_path: Path, members: Members
     run(main())
 
 
-def test_an_address_that_leads_to_another_member(tmp_path: Path, members: Members) -> None:
+def test_address_of_wrong_member_is_reported(tmp_path: Path, members: Members) -> None:
     async def main() -> None:
         mixed = members | {"b": members["c"], "c": members["b"]}
         async with make(tmp_path, "a", mixed) as a, make(tmp_path, "b", members):
@@ -154,9 +154,7 @@ def test_an_address_that_leads_to_another_member(tmp_path: Path, members: Member
     run(main())
 
 
-def test_a_member_that_was_started_with_the_name_of_another(
-    tmp_path: Path, members: Members
-) -> None:
+def test_member_started_with_duplicate_name_is_reported(tmp_path: Path, members: Members) -> None:
     """By a command line that was copied: what should be b listens there, and calls itself a."""
 
     async def main() -> None:
@@ -171,7 +169,7 @@ def test_a_member_that_was_started_with_the_name_of_another(
     run(main())
 
 
-def test_a_founding_that_was_begun_goes_on(tmp_path: Path, members: Members) -> None:
+def test_bootstrap_resumes_after_crash(tmp_path: Path, members: Members) -> None:
     """A crash came between the id of the cluster and its first entry."""
 
     async def main() -> None:
@@ -189,7 +187,9 @@ def test_a_founding_that_was_begun_goes_on(tmp_path: Path, members: Members) -> 
     run(main())
 
 
-def test_a_founder_that_is_lost_before_the_beginning(tmp_path: Path, members: Members) -> None:
+def test_losing_bootstrapping_member_early_requires_empty_directories(
+    tmp_path: Path, members: Members
+) -> None:
     """It had told b of the cluster, and nothing else: nobody can go on with it."""
 
     async def main() -> None:
@@ -210,9 +210,7 @@ def test_a_founder_that_is_lost_before_the_beginning(tmp_path: Path, members: Me
     run(main())
 
 
-def test_whoever_knows_a_cluster_keeps_the_others_from_founding(
-    tmp_path: Path, members: Members
-) -> None:
+def test_surviving_member_prevents_second_bootstrap(tmp_path: Path, members: Members) -> None:
     """Of a cluster of three two have lost their disks: nobody may found another."""
 
     async def main() -> None:
@@ -238,7 +236,9 @@ def test_whoever_knows_a_cluster_keeps_the_others_from_founding(
     run(main())
 
 
-def test_a_newcomer_is_told_how_to_come_in(tmp_path: Path, members: Members) -> None:
+def test_new_member_of_existing_cluster_is_advised_to_join(
+    tmp_path: Path, members: Members
+) -> None:
     async def main() -> None:
         two = {name: members[name] for name in "ab"}
         async with AsyncExitStack() as stack:
@@ -272,14 +272,16 @@ def test_a_newcomer_is_told_how_to_come_in(tmp_path: Path, members: Members) -> 
         (Member("a", "127.0.0.1:2"), {"a": "127.0.0.1:1"}, "has the address 127.0.0.1:1 on the"),
     ],
 )
-def test_lists_that_are_none(tmp_path: Path, member: Any, members: Any, complaint: str) -> None:
+def test_invalid_member_list_is_rejected(
+    tmp_path: Path, member: Any, members: Any, complaint: str
+) -> None:
     with pytest.raises(SettingsError) as caught:
         make(tmp_path, "x", members, member=member)
     assert complaint in str(caught.value)
     assert len(str(caught.value)) < 400
 
 
-def test_founding_by_hand_is_refused_with_a_list(tmp_path: Path, members: Members) -> None:
+def test_init_master_is_refused_when_member_list_is_given(tmp_path: Path, members: Members) -> None:
     async def main() -> None:
         async with make(tmp_path, "a", members) as a:
             assert "form their cluster by themselves" in str(await error_of(a.init_master()))
@@ -288,7 +290,7 @@ def test_founding_by_hand_is_refused_with_a_list(tmp_path: Path, members: Member
 
 
 @pytest.mark.parametrize("waits", [True, False])
-def test_a_founder_without_its_disk_founds_no_second_cluster(
+def test_wiped_first_member_does_not_bootstrap_second_cluster(
     tmp_path: Path, members: Members, waits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Started by the same command line, and without a list."""
@@ -320,7 +322,7 @@ def test_a_founder_without_its_disk_founds_no_second_cluster(
     run(main())
 
 
-def test_where_most_disks_are_lost_the_way_out_is_told(
+def test_losing_most_disks_suggests_recover_command(
     tmp_path: Path, members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quorum_monitor, "SILENT_SECONDS", 0.3)
@@ -345,7 +347,7 @@ def test_where_most_disks_are_lost_the_way_out_is_told(
     run(main())
 
 
-def test_a_new_cluster_waits_only_so_long_for_an_old_one(
+def test_bootstrap_proceeds_after_search_for_existing_cluster_times_out(
     tmp_path: Path, members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bootstrap, "is_local", lambda address: False)
@@ -359,7 +361,7 @@ def test_a_new_cluster_waits_only_so_long_for_an_old_one(
     run(main())
 
 
-def test_two_processes_of_one_member_are_told(
+def test_second_process_with_copied_directory_is_reported(
     tmp_path: Path, members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Somebody has copied a directory, and started the copy at another address."""

@@ -33,7 +33,7 @@ def test_members_join_through_the_master_or_a_follower(tmp_path: Path) -> None:
     run(main())
 
 
-def test_several_join_at_once(tmp_path: Path) -> None:
+def test_several_members_join_concurrently(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
             for name in "cde":
@@ -46,7 +46,7 @@ def test_several_join_at_once(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_learner_joins_and_becomes_a_voter_when_it_joins_as_one(tmp_path: Path) -> None:
+def test_learner_is_promoted_when_it_joins_again_as_voter(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
             await held.start("c")
@@ -62,7 +62,7 @@ def test_a_learner_joins_and_becomes_a_voter_when_it_joins_as_one(tmp_path: Path
     run(main())
 
 
-def test_where_nobody_is_or_no_cluster_it_waits(tmp_path: Path) -> None:
+def test_join_waits_while_target_is_unreachable_or_has_no_cluster(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, settings=FAST) as held:
             a, b = await held.start("a"), await held.start("b")
@@ -84,7 +84,7 @@ def test_where_nobody_is_or_no_cluster_it_waits(tmp_path: Path) -> None:
     run(main())
 
 
-def test_who_is_refused_is_told_why(tmp_path: Path) -> None:
+def test_join_of_wiped_member_is_refused_and_suggests_replace(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
             await held.stop("c")
@@ -99,7 +99,7 @@ def test_who_is_refused_is_told_why(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_member_of_another_cluster_is_not_let_in(tmp_path: Path) -> None:
+def test_member_of_another_cluster_cannot_join(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path / "one", "a") as one, cluster(tmp_path / "two", "c") as two:
             error = await error_of(two["c"].join(one.member("a").address, timeout=0.3))
@@ -114,7 +114,7 @@ def test_a_member_of_another_cluster_is_not_let_in(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_join_that_waits_ends_with_the_participant(tmp_path: Path) -> None:
+def test_close_fails_pending_join(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             b = await held.start("b")

@@ -1,4 +1,4 @@
-"""Beginning and ending: names, directories, founding, restarts."""
+"""The participant's lifecycle: argument validation, start, close, bootstrap and restart."""
 
 from __future__ import annotations
 
@@ -52,24 +52,24 @@ def made(**changed: Any) -> Participant[Book]:
 
 
 @pytest.mark.parametrize("name", ["", "a b", "x" * 65, "a/b", "a@b", "\u00e4", "a\n"])
-def test_names_are_checked(name: str) -> None:
+def test_invalid_cluster_or_member_name_is_rejected(name: str) -> None:
     with pytest.raises(SettingsError, match="is not 1 to 64"):
         made(cluster=name)
     with pytest.raises(SettingsError, match="is not 1 to 64"):
         made(member=Member(name, "127.0.0.1:7001"))
 
 
-def test_an_editor_finds_every_call_within_async_with() -> None:
+def test_participant_defines_its_own_aenter_for_type_inference() -> None:
     """Some take ``Self`` for the class in which it stands."""
     assert "__aenter__" in vars(Participant)
 
 
-def test_good_names_pass() -> None:
+def test_valid_names_are_accepted() -> None:
     assert made(cluster="A.b_c-9" + "x" * 57, member=Member("0", "127.0.0.1:1")).member.id == "0"
 
 
 @pytest.mark.parametrize("method", ["apply", "snapshot", "install"])
-def test_a_state_has_its_three_methods(method: str) -> None:
+def test_state_missing_required_method_is_rejected(method: str) -> None:
     class Odd:
         pass
 
@@ -84,7 +84,7 @@ def test_a_state_has_its_three_methods(method: str) -> None:
     ("argument", "given"),
     [("state", Book), ("codec", MsgpackCodec), ("settings", Settings), ("transport", TcpTransport)],
 )
-def test_a_class_in_the_place_of_an_instance_is_refused(argument: str, given: Any) -> None:
+def test_class_passed_instead_of_instance_is_rejected(argument: str, given: Any) -> None:
     with pytest.raises(SettingsError, match=rf"is the class \w+ and .*{argument}=\w+\(\)"):
         made(**{argument: given})
 
@@ -98,12 +98,12 @@ def test_a_class_in_the_place_of_an_instance_is_refused(argument: str, given: An
         ({"directory": None}, "the path of the member's directory must be a string or a Path"),
     ],
 )
-def test_what_is_something_else_is_named(changed: dict[str, Any], told: str) -> None:
+def test_argument_of_wrong_type_is_named_in_error(changed: dict[str, Any], told: str) -> None:
     with pytest.raises(SettingsError, match=re.escape(told)):
         made(**changed)
 
 
-def test_a_state_whose_methods_take_something_else_is_refused() -> None:
+def test_state_method_with_wrong_signature_is_rejected() -> None:
     class Forgetful(Book):
         def install(self) -> None:  # type: ignore[override]
             ...
@@ -112,7 +112,7 @@ def test_a_state_whose_methods_take_something_else_is_refused() -> None:
         made(state=Forgetful())
 
 
-def test_a_class_may_be_a_state_by_itself() -> None:
+def test_class_with_classmethods_is_accepted_as_state() -> None:
     class Single:
         @classmethod
         def apply(cls, change: Any, context: Any) -> None: ...
@@ -127,7 +127,7 @@ def test_a_class_may_be_a_state_by_itself() -> None:
     assert made(state=Single).state is Single
 
 
-def test_nobody_would_await_a_state() -> None:
+def test_state_with_async_apply_is_rejected() -> None:
     class Waits(Book):
         async def apply(self, change: Any, context: Any) -> Any: ...
 
@@ -135,12 +135,12 @@ def test_nobody_would_await_a_state() -> None:
         made(state=Waits())
 
 
-def test_settings_are_checked() -> None:
+def test_invalid_settings_are_rejected_at_construction() -> None:
     with pytest.raises(SettingsError, match="heartbeat_seconds"):
         made(settings=Settings(heartbeat_seconds=9))
 
 
-def test_a_transport_that_carries_less_is_refused_at_once() -> None:
+def test_transport_with_smaller_message_limit_is_rejected() -> None:
     settings = Settings(max_message_bytes=8 * MIB + 1, peer_queue_bytes=64 * MIB)
     with pytest.raises(
         SettingsError, match=rf"{8 * MIB} bytes; max_message_bytes is {8 * MIB + 1}"
@@ -149,7 +149,7 @@ def test_a_transport_that_carries_less_is_refused_at_once() -> None:
     made(settings=settings, transport=TcpTransport("127.0.0.1:7001", settings=settings))
 
 
-def test_nothing_happens_before_the_start(tmp_path: Path) -> None:
+def test_calls_before_start_raise_participant_closed(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             participant = held.make("a")
@@ -182,7 +182,7 @@ def test_nothing_happens_before_the_start(tmp_path: Path) -> None:
     run(main())
 
 
-def test_nothing_happens_after_the_end(tmp_path: Path) -> None:
+def test_calls_after_close_raise_participant_closed(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
             participant = held["a"]
@@ -203,7 +203,7 @@ def test_nothing_happens_after_the_end(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_participant_is_started_once(tmp_path: Path) -> None:
+def test_second_start_is_rejected(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
             error = await error_of(held["a"].start())
@@ -214,7 +214,7 @@ def test_a_participant_is_started_once(tmp_path: Path) -> None:
     run(main())
 
 
-def test_starting_twice_at_once(tmp_path: Path) -> None:
+def test_only_one_concurrent_start_succeeds(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             participant = held.running["a"] = held.make("a")
@@ -238,7 +238,7 @@ def test_async_with_starts_and_stops(tmp_path: Path) -> None:
     run(main())
 
 
-def test_founding_makes_a_master_of_one(tmp_path: Path) -> None:
+def test_init_master_creates_single_member_cluster(tmp_path: Path) -> None:
     """Alone, it commits as quickly as it can sync."""
 
     async def main() -> None:
@@ -261,7 +261,7 @@ def test_founding_makes_a_master_of_one(tmp_path: Path) -> None:
     run(main())
 
 
-def test_founding_on_a_directory_that_belongs_to_a_cluster_is_refused(tmp_path: Path) -> None:
+def test_init_master_on_existing_cluster_directory_is_refused(tmp_path: Path) -> None:
     """I1."""
 
     async def main() -> None:
@@ -282,7 +282,7 @@ def test_founding_on_a_directory_that_belongs_to_a_cluster_is_refused(tmp_path: 
     run(main())
 
 
-def test_founding_twice_at_once(tmp_path: Path) -> None:
+def test_only_one_concurrent_init_master_succeeds(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             participant = await held.start("a")
@@ -298,7 +298,7 @@ def test_founding_twice_at_once(tmp_path: Path) -> None:
     run(main())
 
 
-def test_founding_that_was_cut_short_can_be_finished(tmp_path: Path) -> None:
+def test_init_master_completes_interrupted_bootstrap(tmp_path: Path) -> None:
     """The identity says founder, the journal is empty: a crash came in between."""
 
     async def main() -> None:
@@ -318,7 +318,7 @@ def test_founding_that_was_cut_short_can_be_finished(tmp_path: Path) -> None:
     run(main())
 
 
-def test_the_state_to_begin_with_reaches_everybody_also_after_a_restart(tmp_path: Path) -> None:
+def test_initial_state_reaches_all_members_and_survives_restart(tmp_path: Path) -> None:
     async def main() -> None:
         begun = msgspec.msgpack.encode({"x": 40})
         async with cluster(tmp_path, settings=FAST) as held:
@@ -340,7 +340,7 @@ def test_the_state_to_begin_with_reaches_everybody_also_after_a_restart(tmp_path
     run(main())
 
 
-def test_a_state_to_begin_with_that_is_too_large(tmp_path: Path) -> None:
+def test_oversized_initial_state_is_rejected(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             participant = await held.start("a")
@@ -390,7 +390,7 @@ def test_a_directory_of_another_member_or_cluster_is_refused(tmp_path: Path) -> 
     run(main())
 
 
-def test_a_start_that_failed_leaves_nothing_behind_and_is_not_repeated(tmp_path: Path) -> None:
+def test_failed_start_releases_resources_and_cannot_be_repeated(tmp_path: Path) -> None:
     """The state may hold a part of the log; the log again on top of it would be wrong."""
 
     async def main() -> None:
@@ -425,7 +425,7 @@ class SlowLock(RealFiles):
         return super().lock(path)
 
 
-def test_a_start_that_was_cancelled_gives_the_directory_back(tmp_path: Path) -> None:
+def test_cancelled_start_releases_directory_lock(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             files = SlowLock()
@@ -441,7 +441,7 @@ def test_a_start_that_was_cancelled_gives_the_directory_back(tmp_path: Path) -> 
     run(main())
 
 
-def test_closing_while_it_starts(tmp_path: Path) -> None:
+def test_close_during_start_aborts_it_and_releases_directory(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             files = SlowLock()
@@ -471,7 +471,7 @@ def test_cancelling_the_close_does_not_stop_it(tmp_path: Path) -> None:
     run(main())
 
 
-def test_each_member_comes_back_with_what_it_had(tmp_path: Path) -> None:
+def test_state_survives_rolling_restart(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
             expected = 0
@@ -490,7 +490,7 @@ def test_each_member_comes_back_with_what_it_had(tmp_path: Path) -> None:
     run(main())
 
 
-def test_all_members_come_back_with_what_they_had(tmp_path: Path) -> None:
+def test_state_survives_full_cluster_restart(tmp_path: Path) -> None:
 
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -510,7 +510,7 @@ def test_all_members_come_back_with_what_they_had(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_member_alone_has_applied_everything_before_its_first_read(tmp_path: Path) -> None:
+def test_restarted_single_member_applies_whole_log_before_first_read(tmp_path: Path) -> None:
     """C-54."""
 
     async def main() -> None:
@@ -524,7 +524,7 @@ def test_a_member_alone_has_applied_everything_before_its_first_read(tmp_path: P
     run(main())
 
 
-def test_ports_are_ours() -> None:
+def test_reserved_test_port_can_be_bound_repeatedly() -> None:
     """The helper keeps a port for us, and lets us listen on it."""
 
     async def main() -> None:
@@ -539,7 +539,7 @@ def test_ports_are_ours() -> None:
     run(main())
 
 
-def test_a_member_that_comes_back_speaks_first(tmp_path: Path) -> None:
+def test_restarted_member_contacts_its_peers_first(tmp_path: Path) -> None:
     """Whoever tried to reach it while it was away may wait for a while before trying again."""
 
     class Deaf(TcpTransport):

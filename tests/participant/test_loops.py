@@ -1,4 +1,4 @@
-"""Calls from another event loop or thread than the participant's own."""
+"""Calls from an event loop, thread or process other than the participant's own."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def elsewhere(call: Callable[[], Coroutine[Any, Any, Any]]) -> Coroutine[Any, An
     return asyncio.to_thread(lambda: asyncio.run(awaited()))
 
 
-def test_a_call_from_another_loop_does_nothing(tmp_path: Path) -> None:
+def test_call_from_another_loop_raises_and_has_no_effect(tmp_path: Path) -> None:
     async def main() -> None:
         async with make(tmp_path) as a:
             await a.init_master()
@@ -72,7 +72,7 @@ def test_a_call_from_another_loop_does_nothing(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_a_loop_that_has_ended_is_named(tmp_path: Path) -> None:
+def test_call_from_new_loop_raises_while_original_loop_is_stopped(tmp_path: Path) -> None:
     a = make(tmp_path)
     with asyncio.Runner() as runner:
         runner.run(a.start())
@@ -87,7 +87,7 @@ def test_a_loop_that_has_ended_is_named(tmp_path: Path) -> None:
     asyncio.run(a.aclose())
 
 
-def test_a_participant_outlives_no_loop(tmp_path: Path) -> None:
+def test_participant_starts_and_closes_on_manually_run_loop(tmp_path: Path) -> None:
     a = make(tmp_path)
     loop = asyncio.new_event_loop()
     loop.run_until_complete(a.start())
@@ -95,7 +95,7 @@ def test_a_participant_outlives_no_loop(tmp_path: Path) -> None:
     loop.close()
 
 
-def test_a_client_belongs_to_its_loop() -> None:
+def test_client_call_from_another_loop_raises() -> None:
     async def main() -> None:
         async with Client("127.0.0.1:1", "shop") as client:
             with pytest.raises(WrongLoopError, match="this client runs in another event loop"):
@@ -106,7 +106,7 @@ def test_a_client_belongs_to_its_loop() -> None:
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
-def test_a_forked_child_is_told_where_it_lives(tmp_path: Path) -> None:
+def test_call_in_forked_child_raises_descriptive_error(tmp_path: Path) -> None:
     async def main() -> None:
         async with make(tmp_path) as a:
             read, write = os.pipe()

@@ -35,7 +35,7 @@ from tests.participant.helpers import (
 )
 
 
-def test_members_are_added_through_any_member_and_repeating_it_is_harmless(tmp_path: Path) -> None:
+def test_add_works_through_any_member_and_is_idempotent(tmp_path: Path) -> None:
     """M6."""
 
     async def main() -> None:
@@ -60,7 +60,7 @@ def test_members_are_added_through_any_member_and_repeating_it_is_harmless(tmp_p
     run(main())
 
 
-def test_several_members_are_asked_for_at_once(tmp_path: Path) -> None:
+def test_several_members_are_added_concurrently(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
             for name in "bcde":
@@ -97,7 +97,7 @@ def test_a_member_is_added_under_constant_load(tmp_path: Path) -> None:
     run(main())
 
 
-def test_an_address_that_nobody_answers(tmp_path: Path) -> None:
+def test_add_stays_pending_until_unreachable_member_starts(tmp_path: Path) -> None:
     """It harms nobody, and the member may come later."""
 
     async def main() -> None:
@@ -118,7 +118,7 @@ def test_an_address_that_nobody_answers(tmp_path: Path) -> None:
     run(main())
 
 
-def test_without_a_master_nobody_is_added(tmp_path: Path) -> None:
+def test_add_without_master_fails(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             participant = await held.start("a")
@@ -130,7 +130,7 @@ def test_without_a_master_nobody_is_added(tmp_path: Path) -> None:
     run(main())
 
 
-def test_another_member_at_the_address_is_named(tmp_path: Path) -> None:
+def test_add_fails_if_different_member_is_at_address(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
             await held.start("c")
@@ -162,7 +162,7 @@ def test_a_member_of_another_cluster_is_refused(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_member_of_another_cluster_on_a_known_address_is_not_listened_to(tmp_path: Path) -> None:
+def test_foreign_cluster_at_a_members_address_is_ignored(tmp_path: Path) -> None:
     """C-45: it founded a cluster of the same name, and answers at a member's address."""
 
     async def main() -> None:
@@ -201,7 +201,7 @@ def test_adding_a_member_again_that_lost_its_disk_is_refused(tmp_path: Path) -> 
     run(main())
 
 
-def test_adding_a_member_again_that_is_gone_is_harmless(tmp_path: Path) -> None:
+def test_adding_existing_stopped_member_succeeds(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
             await held.stop("c")
@@ -214,7 +214,7 @@ def test_adding_a_member_again_that_is_gone_is_harmless(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_member_that_lost_its_disk_is_another_member(tmp_path: Path) -> None:
+def test_wiped_member_does_not_count_toward_majority(tmp_path: Path) -> None:
     """C-42, I2, W6: it counts for nothing, however often it asks."""
 
     async def main() -> None:
@@ -236,7 +236,7 @@ def test_a_member_that_lost_its_disk_is_another_member(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_late_member_gets_from_the_disk_what_the_memory_has_not(tmp_path: Path) -> None:
+def test_lagging_member_gets_evicted_entries_from_journal(tmp_path: Path) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(STEADY, log_cache_bytes=16 * KIB, segment_bytes=64 * KIB)
         async with cluster(tmp_path, "ab", settings=settings) as held:
@@ -311,7 +311,7 @@ def seats(held: Cluster, name: str) -> dict[str, str]:
     return {seat.id: str(seat.standing) for seat in held[name].status().members}
 
 
-def test_a_follower_is_removed_and_told_so(tmp_path: Path) -> None:
+def test_removed_follower_learns_of_its_removal(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
             events = held["c"].events()
@@ -347,7 +347,7 @@ def test_a_follower_is_removed_and_told_so(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_removed_member_stays_removed_and_comes_back_empty(tmp_path: Path) -> None:
+def test_removed_member_can_return_only_with_empty_directory(tmp_path: Path) -> None:
     """I3, M8."""
 
     async def main() -> None:
@@ -409,7 +409,7 @@ def test_the_master_is_removed_under_load_and_no_change_fails(tmp_path: Path) ->
     run(main())
 
 
-def test_a_cut_off_member_is_removed_and_hears_of_it_when_it_is_back(tmp_path: Path) -> None:
+def test_partitioned_member_learns_of_removal_after_reconnecting(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
             master = (await held.has_master()).member.id
@@ -430,7 +430,7 @@ async def is_removed(participant: Participant[Book]) -> None:
     await until(lambda: participant.status().role is Role.REMOVED)
 
 
-def test_who_never_stands_learns_that_it_was_removed_while_it_was_away(tmp_path: Path) -> None:
+def test_non_electable_member_learns_of_removal_after_restart(tmp_path: Path) -> None:
     """M8: c has the priority 0, d is a learner, and the journal of e is damaged meanwhile."""
 
     async def main() -> None:
@@ -460,7 +460,7 @@ def test_who_never_stands_learns_that_it_was_removed_while_it_was_away(tmp_path:
     run(main())
 
 
-def test_what_would_leave_too_few_is_refused_and_done_by_force(tmp_path: Path) -> None:
+def test_change_leaving_too_few_live_voters_is_refused(tmp_path: Path) -> None:
     """M9."""
 
     async def main() -> None:
@@ -484,7 +484,7 @@ def test_what_would_leave_too_few_is_refused_and_done_by_force(tmp_path: Path) -
     run(main())
 
 
-def test_force_removes_although_it_must_wait_for_another(tmp_path: Path) -> None:
+def test_forced_removal_completes_when_stopped_voter_returns(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
             assert held["a"].is_master
@@ -500,7 +500,7 @@ def test_force_removes_although_it_must_wait_for_another(tmp_path: Path) -> None
     run(main())
 
 
-def test_unknown_members_are_named(tmp_path: Path) -> None:
+def test_error_names_unknown_member_id(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
             a = held["a"]
@@ -573,7 +573,7 @@ def test_a_living_member_is_not_replaced_by_another_process_of_its_name(tmp_path
     run(main())
 
 
-def test_a_vote_is_taken_and_given_back(tmp_path: Path) -> None:
+def test_member_is_demoted_and_promoted_again(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
             await held["b"].demote_participant("c")
@@ -593,7 +593,7 @@ def test_a_vote_is_taken_and_given_back(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_learner_counts_for_nothing(tmp_path: Path) -> None:
+def test_learner_cannot_lead_or_count_toward_majority(tmp_path: Path) -> None:
     """M4."""
 
     async def main() -> None:
@@ -641,7 +641,7 @@ def test_a_member_moves_to_another_address(tmp_path: Path) -> None:
     run(main())
 
 
-def test_the_master_tells_how_far_a_newcomer_is(tmp_path: Path) -> None:
+def test_master_emits_catch_up_progress_of_new_member(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
             for _ in range(5):

@@ -1,4 +1,4 @@
-"""Clusters that share processes and transports: the trouble of one is nobody else's."""
+"""Fault isolation between clusters that share processes and transports."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ async def works(bank: Cluster) -> None:
     assert bank["a"].is_master
 
 
-def test_a_disk_that_hangs_or_breaks_is_the_trouble_of_its_cluster(tmp_path: Path) -> None:
+def test_disk_failure_in_one_cluster_does_not_affect_another(tmp_path: Path) -> None:
     async def main() -> None:
         files = FaultyFiles()
         async with neighbours(tmp_path, files) as (shop, bank):
@@ -86,7 +86,7 @@ def test_a_disk_that_hangs_or_breaks_is_the_trouble_of_its_cluster(tmp_path: Pat
     run(main())
 
 
-def test_a_member_that_is_removed_or_fails_leaves_the_others_alone(tmp_path: Path) -> None:
+def test_member_removal_or_failure_does_not_affect_another_cluster(tmp_path: Path) -> None:
     async def main() -> None:
         async with neighbours(tmp_path, FaultyFiles()) as (shop, bank):
             await shop["a"].remove_participant("c")
@@ -103,7 +103,7 @@ def test_a_member_that_is_removed_or_fails_leaves_the_others_alone(tmp_path: Pat
     run(main())
 
 
-def test_a_flood_does_not_keep_others_from_speaking(tmp_path: Path) -> None:
+def test_heavy_load_in_one_cluster_does_not_starve_another(tmp_path: Path) -> None:
     async def main() -> None:
         async with neighbours(tmp_path, FaultyFiles(), PATIENT) as (shop, bank):
             text = "x" * 200_000

@@ -1,4 +1,4 @@
-"""A client that may only submit cannot stop a member by how it nests a change."""
+"""A client cannot crash a member by submitting a deeply nested change."""
 
 from __future__ import annotations
 
@@ -63,7 +63,9 @@ async def check(member: Participant[Book], submit: Submit) -> None:
 
 
 @pytest.mark.parametrize("kind", ["admin", "http", "grpc"])
-def test_nested_changes_are_refused_and_the_member_goes_on(tmp_path: Path, kind: str) -> None:
+def test_deeply_nested_change_is_rejected_and_member_keeps_running(
+    tmp_path: Path, kind: str
+) -> None:
     async def main() -> None:
         ports = Ports()
         address = ports.take()

@@ -1,4 +1,4 @@
-"""Members that come back at other addresses find each other by their list, and go on."""
+"""Members that restart at new addresses find each other through the member list."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def start(
 
 
 @pytest.mark.parametrize("rotated", [False, True])
-def test_all_come_back_elsewhere(tmp_path: Path, rotated: bool) -> None:
+def test_cluster_recovers_when_all_addresses_change(tmp_path: Path, rotated: bool) -> None:
     """Or each where another one was."""
 
     async def main() -> None:
@@ -59,7 +59,7 @@ def test_all_come_back_elsewhere(tmp_path: Path, rotated: bool) -> None:
 
 @pytest.mark.parametrize("listed", [True, False])
 @pytest.mark.parametrize("mover", "ac")
-def test_one_comes_back_elsewhere(tmp_path: Path, mover: str, listed: bool) -> None:
+def test_member_restarted_at_new_address_rejoins(tmp_path: Path, mover: str, listed: bool) -> None:
     """Only its own list says so; the others run on, with an older list or none."""
 
     async def main() -> None:
@@ -84,7 +84,7 @@ def test_one_comes_back_elsewhere(tmp_path: Path, mover: str, listed: bool) -> N
     run(main())
 
 
-def test_one_comes_back_elsewhere_before_it_got_anything(tmp_path: Path) -> None:
+def test_member_with_empty_log_rejoins_from_new_address(tmp_path: Path) -> None:
     """It knows its cluster, and no member of it but by its list."""
 
     async def main() -> None:
@@ -107,7 +107,7 @@ def test_one_comes_back_elsewhere_before_it_got_anything(tmp_path: Path) -> None
     run(main())
 
 
-def test_an_old_list_moves_nobody_who_answers(tmp_path: Path) -> None:
+def test_outdated_member_list_does_not_move_reachable_member(tmp_path: Path) -> None:
     """Whoever runs, and whatever was restarted."""
 
     async def main() -> None:

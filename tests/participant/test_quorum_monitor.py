@@ -1,4 +1,4 @@
-"""What the log and the status say while nobody leads, somebody is away, or the loop is blocked."""
+"""Log and status diagnostics for a missing master, unreachable members and a blocked loop."""
 
 import asyncio
 import logging
@@ -54,7 +54,7 @@ def log(caplog):
     ]
 
 
-def test_a_newcomer_reads_how_a_cluster_begins(tmp_path, log):
+def test_member_without_cluster_suggests_init_master(tmp_path, log):
     async def main():
         async with cluster(tmp_path) as held:
             a = await held.start("a")
@@ -77,7 +77,7 @@ def test_a_newcomer_reads_how_a_cluster_begins(tmp_path, log):
     run(main())
 
 
-def test_who_waits_to_join_says_for_whom(tmp_path, log):
+def test_pending_join_logs_unreachable_address(tmp_path, log):
     async def main():
         async with cluster(tmp_path) as held:
             a = await held.start("a")
@@ -91,7 +91,7 @@ def test_who_waits_to_join_says_for_whom(tmp_path, log):
     run(main())
 
 
-def test_a_lost_majority_is_counted_and_named(tmp_path, log):
+def test_quorum_loss_reports_unreachable_members(tmp_path, log):
     async def main():
         async with cluster(tmp_path, "abc", settings=FAST) as held:
             c, b = held["c"], held.member("b")
@@ -114,7 +114,7 @@ def test_a_lost_majority_is_counted_and_named(tmp_path, log):
     run(main())
 
 
-def test_who_is_away_is_named_and_so_is_its_return(tmp_path, log):
+def test_member_absence_and_return_are_logged(tmp_path, log):
     async def main():
         async with cluster(tmp_path, "abc") as held:
             master = await held.has_master()
@@ -130,7 +130,7 @@ def test_who_is_away_is_named_and_so_is_its_return(tmp_path, log):
     run(main())
 
 
-def test_an_orderly_start_and_stop_is_no_warning(tmp_path, log):
+def test_clean_start_and_stop_log_no_warning(tmp_path, log):
     async def main():
         async with cluster(tmp_path, "abc") as held:
             for name in "abc":
@@ -142,7 +142,7 @@ def test_an_orderly_start_and_stop_is_no_warning(tmp_path, log):
     assert len(log(logging.INFO)) < 40
 
 
-def test_a_replaced_member_does_not_hide_its_successor(tmp_path):
+def test_status_shows_progress_of_replacement_member(tmp_path):
     async def main():
         async with cluster(tmp_path, "abc") as held:
             master = await held.has_master()
@@ -164,7 +164,7 @@ class Sleepy(Book):
         return super().apply(change, context)
 
 
-def test_what_blocks_the_loop_is_named(tmp_path, log):
+def test_blocked_event_loop_is_logged_with_cause(tmp_path, log):
     async def main():
         async with cluster(tmp_path, settings=STEADY) as held:
             a = await held.start("a", state=Sleepy())
@@ -178,7 +178,7 @@ def test_what_blocks_the_loop_is_named(tmp_path, log):
     run(main())
 
 
-def test_a_newcomer_that_was_forgotten_is_to_be_added_again(tmp_path):
+def test_partially_added_member_reports_interrupted_add(tmp_path):
     """Its cluster's master was lost while it added this member."""
 
     async def main():
@@ -191,7 +191,7 @@ def test_a_newcomer_that_was_forgotten_is_to_be_added_again(tmp_path):
     run(main())
 
 
-def test_strangers_fill_no_table(tmp_path):
+def test_unknown_peers_are_not_tracked(tmp_path):
     async def main():
         async with cluster(tmp_path) as held:
             a = await held.start("a")
@@ -203,7 +203,7 @@ def test_strangers_fill_no_table(tmp_path):
     run(main())
 
 
-def test_two_clusters_of_one_name_are_an_error(tmp_path, log):
+def test_second_cluster_with_same_name_is_reported(tmp_path, log):
     """As after ``recover``, when old members are started again on their old directories."""
 
     async def main():
@@ -230,7 +230,7 @@ def test_two_clusters_of_one_name_are_an_error(tmp_path, log):
     run(main())
 
 
-def test_an_expired_certificate_is_the_first_reason(tmp_path, log):
+def test_expired_certificate_is_logged_as_error(tmp_path, log):
     class Expired(TcpTransport):
         def statistics(self):
             return {**super().statistics(), "now_certificate_seconds": -90}
@@ -247,7 +247,7 @@ def test_an_expired_certificate_is_the_first_reason(tmp_path, log):
     run(main())
 
 
-def test_a_member_that_lost_its_disk_is_told_so_without_a_list(tmp_path, log):
+def test_wiped_member_without_member_list_suggests_replace(tmp_path, log):
     async def main():
         async with cluster(tmp_path, "abc", settings=FAST) as held:
             await held.stop("c")
@@ -260,7 +260,7 @@ def test_a_member_that_lost_its_disk_is_told_so_without_a_list(tmp_path, log):
     run(main())
 
 
-def test_a_full_disk_and_new_addresses_are_the_reason_where_they_are(tmp_path, log):
+def test_status_names_full_disk_or_changed_address_as_obstacle(tmp_path, log):
     async def main():
         async with cluster(tmp_path, "abc", settings=FAST) as held:
             c = held["c"]
@@ -280,7 +280,7 @@ def test_a_full_disk_and_new_addresses_are_the_reason_where_they_are(tmp_path, l
     run(main())
 
 
-def test_members_that_are_clusters_of_their_own_find_out(tmp_path):
+def test_listed_members_in_separate_clusters_report_conflict(tmp_path):
     """As where a backup was restored on every host. Who comes in after all is no rival any more."""
 
     def member(name, members):

@@ -1,4 +1,4 @@
-"""Reads: current or refused, never stale without having been asked for."""
+"""Reads return current data or fail, unless the caller allows stale data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def x_of(book: Book) -> int:
     return book.items.get("x", 0)
 
 
-def test_every_member_reads_what_was_acknowledged_anywhere(tmp_path: Path) -> None:
+def test_read_on_any_member_sees_acknowledged_writes(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
             for number in range(1, 31):
@@ -33,7 +33,7 @@ def test_every_member_reads_what_was_acknowledged_anywhere(tmp_path: Path) -> No
     run(main())
 
 
-def test_a_cut_off_master_serves_nothing_stale(tmp_path: Path) -> None:
+def test_partitioned_master_serves_no_stale_read(tmp_path: Path) -> None:
     """C-21."""
 
     async def main() -> None:
@@ -63,7 +63,7 @@ def test_a_cut_off_master_serves_nothing_stale(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_read_that_began_before_the_cut_is_served_after_it(tmp_path: Path) -> None:
+def test_read_started_during_partition_returns_current_value_after_healing(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
             await held["a"].submit(["x", 1])
@@ -76,7 +76,7 @@ def test_a_read_that_began_before_the_cut_is_served_after_it(tmp_path: Path) -> 
     run(main())
 
 
-def test_pinging_is_a_round_trip_to_a_quorum(tmp_path: Path) -> None:
+def test_ping_master_requires_quorum(tmp_path: Path) -> None:
 
     async def main() -> None:
         settings = msgspec.structs.replace(FAST, election_timeout_seconds=1.0)
@@ -97,7 +97,7 @@ def test_pinging_is_a_round_trip_to_a_quorum(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_local_read_needs_a_master_to_have_been_heard(tmp_path: Path) -> None:
+def test_local_read_requires_prior_contact_with_master(tmp_path: Path) -> None:
     """C-24."""
 
     async def main() -> None:
@@ -121,7 +121,7 @@ def test_a_local_read_needs_a_master_to_have_been_heard(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_read_on_a_member_that_lags_waits_for_it(tmp_path: Path) -> None:
+def test_read_on_lagging_member_waits_for_catch_up(tmp_path: Path) -> None:
     """L3: what the follower lacks is what it waits for."""
 
     async def main() -> None:
@@ -135,7 +135,7 @@ def test_a_read_on_a_member_that_lags_waits_for_it(tmp_path: Path) -> None:
     run(main())
 
 
-def test_what_a_query_raises_is_the_callers(tmp_path: Path) -> None:
+def test_query_exception_propagates_to_caller(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
             assert isinstance(await error_of(held["a"].read(lambda book: book.items[""])), KeyError)
@@ -155,7 +155,7 @@ def test_an_unknown_consistency_is_refused(tmp_path: Path) -> None:
     run(main())
 
 
-def test_so_many_reads_wait_at_one_participant(tmp_path: Path) -> None:
+def test_reads_beyond_max_pending_reads_are_rejected(tmp_path: Path) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(STEADY, max_pending_reads=10)
         async with cluster(tmp_path, "a", settings=settings) as held:
@@ -168,7 +168,7 @@ def test_so_many_reads_wait_at_one_participant(tmp_path: Path) -> None:
     run(main())
 
 
-def test_cancelled_reads_make_room(tmp_path: Path) -> None:
+def test_cancelled_reads_do_not_count_toward_pending_limit(tmp_path: Path) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(STEADY, max_pending_reads=10)
         async with cluster(tmp_path, settings=settings) as held:

@@ -1,4 +1,4 @@
-"""What apply returns must be the same everywhere, also where Python's answer is left to chance."""
+"""Results of ``apply`` are equal on all members, even where Python is nondeterministic."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ async def write(held: Cluster, by: str, count: int, size: int = 2_000) -> None:
         await held[by].submit("y" * size if size else ["x", number])
 
 
-def test_the_log_is_compacted_and_a_start_needs_no_more_than_is_left(tmp_path: Path) -> None:
+def test_cluster_restarts_from_snapshot_and_compacted_log(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=SMALL) as held:
             await write(held, "b", 160)
@@ -72,7 +72,7 @@ def test_the_log_is_compacted_and_a_start_needs_no_more_than_is_left(tmp_path: P
     run(main())
 
 
-def test_a_member_that_was_away_too_long_gets_a_snapshot_in_pieces(tmp_path: Path) -> None:
+def test_member_behind_compacted_log_installs_snapshot(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=SMALL) as held:
             await write(held, "a", 10)
@@ -95,7 +95,7 @@ def test_a_member_that_was_away_too_long_gets_a_snapshot_in_pieces(tmp_path: Pat
     run(main())
 
 
-def test_a_transfer_goes_on_where_the_connection_broke(tmp_path: Path) -> None:
+def test_snapshot_transfer_resumes_after_disconnect(tmp_path: Path) -> None:
     slow = msgspec.structs.replace(SMALL, catch_up_bytes_per_second=150_000)
 
     async def main() -> None:
@@ -117,7 +117,7 @@ def test_a_transfer_goes_on_where_the_connection_broke(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_new_member_gets_a_snapshot_and_a_vote(tmp_path: Path) -> None:
+def test_new_member_catches_up_by_snapshot_and_becomes_voter(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab", settings=SMALL) as held:
             await write(held, "a", 150)
@@ -132,7 +132,7 @@ def test_a_new_member_gets_a_snapshot_and_a_vote(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_session_outlives_the_log_that_opened_it(tmp_path: Path) -> None:
+def test_session_survives_log_compaction_and_restart(tmp_path: Path) -> None:
     """X1: what was applied once is not applied again, though only the snapshot knows of it."""
 
     async def main() -> None:
@@ -154,7 +154,7 @@ def test_a_session_outlives_the_log_that_opened_it(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_snapshot_by_call_and_on_close(tmp_path: Path) -> None:
+def test_snapshot_is_taken_on_request_and_on_close(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a", settings=FAST) as held:
             await held["a"].submit(["x", 1])
@@ -186,7 +186,7 @@ class Broken(Book):
         raise RuntimeError("not today")
 
 
-def test_a_snapshot_is_of_one_instant_though_changes_go_on(tmp_path: Path) -> None:
+def test_snapshot_is_consistent_under_concurrent_changes(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, settings=STEADY) as held:
             await held.start("a", state=Slow())
@@ -207,7 +207,7 @@ def test_a_snapshot_is_of_one_instant_though_changes_go_on(tmp_path: Path) -> No
     run(main())
 
 
-def test_a_state_that_gives_no_snapshot_is_told_and_does_not_stop(tmp_path: Path) -> None:
+def test_snapshot_failure_is_reported_and_member_keeps_running(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, settings=SMALL) as held:
             await held.start("a", state=Broken())
@@ -240,7 +240,7 @@ class PiecesOfText(Book):
 
 
 @pytest.mark.parametrize("state", [Text, PiecesOfText])
-def test_a_snapshot_of_text_is_told_at_the_first_change(
+def test_snapshot_returning_str_is_reported_at_first_change(
     tmp_path: Path, state: type[Book], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -261,7 +261,7 @@ def test_a_snapshot_of_text_is_told_at_the_first_change(
     run(main())
 
 
-def test_settings_of_snapshots_are_checked_together() -> None:
+def test_invalid_log_retention_and_clock_drift_settings_are_rejected() -> None:
     with pytest.raises(ValueError, match="max_kept_log_entries"):
         Settings(keep_log_entries=10, max_kept_log_entries=5).validate()
     with pytest.raises(ValueError, match="max_clock_drift"):

@@ -1,4 +1,4 @@
-"""Handing the mastership over: asked for, by priority, and before an orderly end."""
+"""Mastership transfer: on request, by priority, and before a clean shutdown."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def leads(held: Cluster, name: str) -> None:
     await until(lambda: held[name].is_master)
 
 
-def test_the_mastership_is_handed_to_a_member_by_any_member(tmp_path: Path) -> None:
+def test_any_member_can_transfer_mastership_to_named_member(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
             assert held["a"].is_master
@@ -36,7 +36,7 @@ def test_the_mastership_is_handed_to_a_member_by_any_member(tmp_path: Path) -> N
     run(main())
 
 
-def test_the_mastership_is_handed_to_anybody_once(tmp_path: Path) -> None:
+def test_transfer_without_target_changes_master_exactly_once(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
             for name in "abc":
@@ -77,7 +77,7 @@ def test_no_change_fails_while_the_mastership_moves_under_load(tmp_path: Path) -
     run(main())
 
 
-def test_a_handover_takes_no_election_timeout(tmp_path: Path) -> None:
+def test_handover_does_not_wait_for_election_timeout(tmp_path: Path) -> None:
     """E is far longer than the test may take."""
 
     async def main() -> None:
@@ -91,7 +91,7 @@ def test_a_handover_takes_no_election_timeout(tmp_path: Path) -> None:
     run(main())
 
 
-def test_who_cannot_take_over_is_named(tmp_path: Path) -> None:
+def test_transfer_to_ineligible_member_fails_with_reason(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab", settings=FAST) as held:
             await held.start("c")
@@ -113,7 +113,7 @@ def test_who_cannot_take_over_is_named(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_target_that_is_cut_off_costs_a_moment_and_no_change(tmp_path: Path) -> None:
+def test_transfer_to_partitioned_member_fails_without_losing_changes(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
             master = await held.has_master()
@@ -154,7 +154,7 @@ def test_a_master_that_closes_hands_over_first(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_master_that_shall_not_hand_over_does_not(tmp_path: Path) -> None:
+def test_no_handover_on_close_if_disabled(tmp_path: Path) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(
             STEADY,
@@ -171,7 +171,7 @@ def test_a_master_that_shall_not_hand_over_does_not(tmp_path: Path) -> None:
     run(main())
 
 
-def test_whoever_asks_waits_until_somebody_else_leads(tmp_path: Path) -> None:
+def test_transfer_returns_only_after_new_master_is_elected(tmp_path: Path) -> None:
     """Also where the master chooses to whom, and another member asks."""
 
     async def main() -> None:
@@ -189,7 +189,7 @@ def test_whoever_asks_waits_until_somebody_else_leads(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_preferred_member_gets_the_mastership_by_itself(tmp_path: Path) -> None:
+def test_member_with_highest_priority_becomes_master_automatically(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=QUICK) as held:
             await held["b"].set_priority("c", 5)
@@ -224,7 +224,7 @@ def test_a_member_with_priority_0_follows_and_never_leads(tmp_path: Path) -> Non
     run(main())
 
 
-def test_the_new_master_is_told_that_it_leads(tmp_path: Path) -> None:
+def test_transfer_target_receives_became_master_event(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
             stream = held["b"].events()

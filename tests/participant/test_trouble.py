@@ -42,7 +42,7 @@ SMALL = msgspec.structs.replace(
 TEXT = "x" * 10_000
 
 
-def test_a_full_disk_is_survived_alone(tmp_path: Path) -> None:
+def test_single_member_resumes_after_full_disk(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, settings=SMALL) as held:
             files = FaultyFiles()
@@ -77,7 +77,7 @@ def test_a_full_disk_is_survived_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("place", ["master", "follower"])
-def test_a_full_disk_of_one_does_not_stop_the_others(tmp_path: Path, place: str) -> None:
+def test_full_disk_on_one_member_does_not_stop_cluster(tmp_path: Path, place: str) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(
             SMALL, disk_timeout_seconds=0.3, election_timeout_seconds=0.6
@@ -105,7 +105,7 @@ def test_a_full_disk_of_one_does_not_stop_the_others(tmp_path: Path, place: str)
     run(main())
 
 
-def test_a_disk_that_is_full_while_joining(tmp_path: Path) -> None:
+def test_member_with_full_disk_can_be_added_once_space_is_freed(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a", settings=SMALL) as held:
             files = FaultyFiles()
@@ -150,7 +150,7 @@ def test_a_failed_sync_stops_the_participant_and_loses_nothing_acknowledged(tmp_
     run(main())
 
 
-def test_a_failed_sync_leaves_the_block_that_did_not_look(tmp_path: Path) -> None:
+def test_sync_failure_propagates_from_async_with(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             files = FaultyFiles()
@@ -167,7 +167,7 @@ def test_a_failed_sync_leaves_the_block_that_did_not_look(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("place", ["master", "follower"])
-def test_a_failed_sync_of_one_does_not_stop_the_others(tmp_path: Path, place: str) -> None:
+def test_sync_failure_on_one_member_does_not_stop_cluster(tmp_path: Path, place: str) -> None:
     async def main() -> None:
         async with cluster(tmp_path, settings=FAST) as held:
             files = FaultyFiles()
@@ -274,7 +274,7 @@ def test_a_follower_whose_state_differs_stops_serving(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_master_whose_state_differs_from_the_majoritys_stops(tmp_path: Path) -> None:
+def test_master_that_diverges_from_majority_stops(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as held:
             readers = await formed(held, "a")
@@ -306,7 +306,7 @@ class Tired(Book):
         return super().apply(change, context)
 
 
-def test_what_is_no_answer_stops_one_member_and_is_applied_after_its_restart(
+def test_memory_error_stops_member_and_change_is_applied_after_restart(
     tmp_path: Path,
 ) -> None:
     """R8: it never skips."""

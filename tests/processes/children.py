@@ -1,7 +1,7 @@
-"""Starts, kills and stops member processes, and keeps what they acknowledged.
+"""Start, kill and pause member processes, and record the writes that they acknowledge.
 
-Each child is known by its own process object; nothing else is ever signalled. A child dies with
-this process: its standard input closes, and the kernel is asked to kill it.
+Signals are sent only through the children's own process objects. A child exits with this process:
+its standard input closes, and the kernel sends it a parent-death signal.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""The clients of one member process: they use a replicated map and write down what comes of it.
+"""Clients inside a member process, which use a replicated map and log their operations.
 
-A client writes a line into a file before each call and another one after it, with the time of the
-machine's one monotonic clock, which all processes share. What is written outlives ``kill -9``: the
-kernel has it. ``operations`` makes a history of the lines.
+A client appends a line to a file before and after each call, with a timestamp from the monotonic
+clock that all processes share. Written lines survive ``kill -9`` because the kernel holds them.
+``operations`` builds a history from the lines.
 
-Members import this module at each of their many starts, so it does not import the simulator.
+This module does not import the simulator, because members import it at each of their many starts.
 """
 
 from __future__ import annotations

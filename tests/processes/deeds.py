@@ -1,7 +1,7 @@
-"""What the soak does to its members: troubles that last, and deeds that begin and end.
+"""Faults that the soak test injects: lasting faults (*troubles*) and one-off actions (*deeds*).
 
-A *trouble* holds one member while something else is done to another one, so two of five are in
-trouble at once. Whoever is well must go on meanwhile, and changes of the membership must succeed.
+A lasting fault affects one member while an action targets another, so two of five members are
+impaired at once. The healthy members must make progress, and membership changes must succeed.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Small disks for members: file systems in memory that can be filled, one for each.
+"""A small in-memory file system for each member, which tests can fill.
 
-They are mounted in a namespace of their own, which exists as long as a process in it that reads its
-standard input, and that ends with this process, however this one ends. Everybody else reaches them
-through that process. It takes no root where the system lets users have namespaces.
+The file systems are mounted in a private namespace. It is kept alive by a process that reads its
+standard input, and therefore exits with this process in every case. Other processes access the
+mounts through that process. Root is not needed if user namespaces are allowed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""A small member that runs on this version of the library and on the one before.
+"""A minimal member process that runs on both the current and the previous library version.
 
-It obeys lines of JSON like ``member``, and knows no more than an upgrade needs.
+Like ``member``, it reads JSON commands, but supports only those that upgrade tests need.
 """
 
 from __future__ import annotations

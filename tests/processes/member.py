@@ -1,11 +1,11 @@
-"""A member in a process of its own, which the tests start, kill and stop.
+"""A member process that tests start, kill and pause.
 
-It obeys lines of JSON on its standard input and answers on its standard output. Of its own accord
-it writes: each of its *lanes* submits one change after the other and prints every acknowledgement,
-with the place in the history that ``apply`` returned. What was printed was acknowledged, whatever
-becomes of the process afterwards. And it has clients of a replicated map (``clients``).
+It reads JSON commands from standard input and responds on standard output. It also generates load:
+each *lane* submits changes one at a time and prints every acknowledgement, with the history index
+that ``apply`` returned. A printed change was acknowledged, regardless of what happens to the
+process later. The process also runs clients of a replicated map (``clients``).
 
-It ends when its standard input closes, and the kernel kills it when its parent dies.
+It exits when its standard input closes, and the kernel kills it when its parent dies.
 """
 
 from __future__ import annotations

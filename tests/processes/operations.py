@@ -1,13 +1,12 @@
-"""What clients of real processes did and were told, judged as the simulator judges its own (I-16).
+"""Build client histories of real processes for the simulator's linearizability checker (I-16).
 
-``gathered`` merges what the clients (``clients``) of all lives of all members have written down
-into one history. Which of two things in different processes was first, the clock says; at equal
-times a call counts as made before the other one returned, so they are concurrent: that forbids
-less, and never wrongs the library. A call without its second line is one of unknown outcome: its
-process was killed, or stands still.
+``gathered`` merges the client logs (``clients``) of all runs of all members into one history,
+ordered by timestamp. With equal timestamps, an invocation is ordered before a return, so the two
+calls count as concurrent. That is more permissive and causes no false failure. A call without its
+second line has an unknown outcome: its process was killed or is paused.
 
-Every value is written by one call only, so the log can be searched for it: ``placed`` gives each
-change the place that it has in the members' common history, also where no client was told.
+Each value is written by only one call, so ``placed`` can find the index of each change in the
+members' common history, even if the client got no response.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Members as people run them, ``clusterconsensus serve``, and what they tell those who watch."""
+"""Run members with ``clusterconsensus serve``, and observe their status and metrics."""
 
 from __future__ import annotations
 

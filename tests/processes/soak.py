@@ -1,19 +1,18 @@
-"""``python -m tests.processes.soak``: a cluster of real processes that is never left in peace.
+"""``python -m tests.processes.soak``: a cluster of real processes under continuous faults.
 
-Five members write all the time. In each *step* one of them is in trouble (killed, frozen, its disk
-full) while another one is killed, restarted, removed and added again, replaced, demoted and
-promoted, handed the mastership, or has a bit of its journal or of a snapshot flipped (``deeds``).
-Then all must go on, and have their votes. Snapshots are taken every few hundred entries, so that
-compaction, transfers of snapshots and recovery happen all the time.
+Five members write constantly. In each *step*, one has a lasting fault (killed, frozen, disk full)
+while another is killed, restarted, removed and added again, replaced, demoted and promoted, made
+master, or has a bit flipped in its journal or a snapshot (``deeds``). Afterwards all members must
+make progress and be able to vote. Snapshots are taken every few hundred entries, so that
+compaction, snapshot transfers and recovery are frequent.
 
-Once in a *round*, and at the end, the writers rest and everything is judged: all copies are
-equal, nothing that was acknowledged is lost or applied twice, and what the clients were told makes
-sense in some order. Then the members forget it, so that a soak may take as long as one likes. What
-they take of the disk and of the memory is bounded.
+After each *round*, and at the end, the writers pause for a check: all replicas are equal, no
+acknowledged write is lost or applied twice, and the client history is linearizable. The members
+then discard the history, so disk and memory use stay bounded in a run of any length.
 
-Everything ends by itself: a step or a judgement that takes too long is a failure that tells what
-each member was doing; and should this very process hang, it ends with a traceback. ``--seed``
-repeats the choices. Where nothing can be mounted full disks are left out, and the report says so.
+The run always terminates. A step or check that times out fails and reports what each member was
+doing; if this process hangs, it exits with a traceback. ``--seed`` repeats the random choices. If
+mounting is not possible, full-disk faults are skipped and the report says so.
 """
 
 from __future__ import annotations

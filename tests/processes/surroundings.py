@@ -1,4 +1,4 @@
-"""One small program with one member, for the tests of what programs find around them."""
+"""A small single-member program for tests of unusual process environments."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ async def form_in_trouble(group: Group) -> None:
     await asyncio.gather(*map(live, group.names))
 
 
-def test_a_list_of_members_is_all_they_need(tmp_path: Path) -> None:
+def test_cluster_forms_from_member_list_despite_kills_and_disk_loss(tmp_path: Path) -> None:
     """They form a cluster, whatever happens meanwhile. One that loses its disk founds nothing, and
     acknowledges nothing. Then all come back at other addresses."""
     seed = random.randrange(1, 1_000_000)

@@ -1,7 +1,7 @@
-"""``kill -9``, ``SIGSTOP`` and restarts of real processes, with writers at work all the time.
+"""``kill -9``, ``SIGSTOP`` and restarts of real processes under constant writes.
 
-What clients of a replicated map do and are told meanwhile is written down by each process and
-judged in the end by the judge of the simulator (``simulation.judges.linearizability``).
+Each process logs the operations of its replicated-map clients. At the end, the simulator's
+linearizability checker verifies the history.
 
 ``CLUSTERCONSENSUS_KILL_CYCLES`` sets the number of cycles, ``CLUSTERCONSENSUS_KILL_SEED`` the seed.
 """
@@ -157,7 +157,7 @@ CYCLES = how_many(3, 20, "CLUSTERCONSENSUS_KILL_CYCLES")
 
 @pytest.mark.search
 @pytest.mark.timeout((2 + CYCLES / 2) * PATIENCE)
-def test_nothing_acknowledged_is_lost_whatever_is_killed(tmp_path: Path) -> None:
+def test_no_acknowledged_write_is_lost_when_members_are_killed(tmp_path: Path) -> None:
     """C-35."""
 
     async def story(group: Group) -> None:
@@ -168,7 +168,7 @@ def test_nothing_acknowledged_is_lost_whatever_is_killed(tmp_path: Path) -> None
     run(tmp_path, "abc", story, (1 + CYCLES / 2) * PATIENCE)
 
 
-def test_one_alone_loses_nothing(tmp_path: Path) -> None:
+def test_single_member_loses_no_writes_when_killed(tmp_path: Path) -> None:
     """C-4. And were there a stale read in its history, it would be rejected."""
 
     async def story(group: Group) -> None:
@@ -185,7 +185,7 @@ def test_one_alone_loses_nothing(tmp_path: Path) -> None:
     run(tmp_path, "a", story)
 
 
-def test_a_process_dies_with_its_parent(tmp_path: Path) -> None:
+def test_member_process_exits_cleanly_when_stdin_closes(tmp_path: Path) -> None:
     """Here: when its standard input closes; and it leaves in good order."""
 
     async def main() -> None:
@@ -202,7 +202,7 @@ def test_a_process_dies_with_its_parent(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_members_that_break_a_promise_are_found_out(tmp_path: Path) -> None:
+def test_linearizability_check_detects_stale_reads(tmp_path: Path) -> None:
     """They serve the copy that they have as if it had been proven current (L1)."""
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""Members in containers: process ids there mean nothing elsewhere. Takes Linux and root."""
+"""Members in containers, whose process ids are meaningless outside. Requires Linux and root."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def held_in_a_container(path: str) -> Iterator[None]:
         assert holder.wait(20) == 0
 
 
-def test_a_member_in_another_container_is_alive(
+def test_directory_lock_held_in_another_container_is_respected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = str(tmp_path / "a")

@@ -1,5 +1,6 @@
-"""Real processes that come back at other addresses, as in containers that are made anew: the list
-of members has the new ones, and everything that was acknowledged is still there."""
+"""Real processes restart at new addresses, as recreated containers do. With an updated member list,
+they keep every acknowledged write.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +49,9 @@ PART = ((one_at_a_time, "tls"),)
 @pytest.mark.parametrize(
     ("move", "protection"), combined(product((all_at_once, one_at_a_time), ("plain", "tls")), PART)
 )
-def test_members_find_each_other(move: Move, protection: str, tmp_path: Path) -> None:
+def test_members_restarted_at_new_addresses_keep_all_writes(
+    move: Move, protection: str, tmp_path: Path
+) -> None:
     seed = random.randrange(1, 1_000_000)
     options: dict[str, dict[str, object]] = {name: {} for name in "abc"}
     if protection == "tls":

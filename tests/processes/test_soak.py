@@ -20,7 +20,7 @@ MINUTES = os.environ.get("CLUSTERCONSENSUS_SOAK_MINUTES", "0.2" if IS_FULL else 
 @pytest.mark.search
 @pytest.mark.skipif(not MINUTES, reason="`make search` has a soak")
 @pytest.mark.timeout(60 * float(MINUTES or 0) + 6 * PATIENCE)
-def test_a_cluster_that_is_never_left_in_peace_loses_nothing() -> None:
+def test_cluster_under_continuous_faults_loses_no_writes() -> None:
     """In a process of its own, which ends by itself: its disks are gone with it."""
     found = subprocess.run(
         [sys.executable, "-m", "tests.processes.soak", "--minutes", MINUTES, "--seed", str(SEED)],

@@ -1,4 +1,4 @@
-"""Real programs in surroundings that change under them, or are not what they seem."""
+"""Real programs in unusual or changing process environments."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.processes.surroundings import BEGINNING, run
 from tests.storage.test_system import has_namespaces
 
 
-def test_a_process_may_change_its_working_directory(tmp_path: Path) -> None:
+def test_relative_data_directory_survives_chdir(tmp_path: Path) -> None:
     """A daemon goes to ``/``; what is called as before there is somebody else's."""
     for name in ("home", "other"):
         (tmp_path / name / "data").mkdir(parents=True)
@@ -34,7 +34,7 @@ asyncio.run(main())
     assert os.listdir(other / "data") == []
 
 
-def test_a_moment_without_open_files_is_waited_for(tmp_path: Path) -> None:
+def test_member_recovers_from_temporary_file_descriptor_exhaustion(tmp_path: Path) -> None:
     program = """
 import resource
 logging.disable()
@@ -64,7 +64,7 @@ asyncio.run(main())
 
 
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="needs another user")
-def test_a_parent_directory_that_may_only_be_passed_through() -> None:
+def test_member_starts_under_execute_only_parent_directory() -> None:
     """As of a service whose data directory alone is its own."""
     program = """
 import encodings.idna  # the other user may not read where Python is
@@ -84,7 +84,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("kind", ["Participant", "sync.Participant"])
-def test_threads_that_are_none_are_refused(tmp_path: Path, kind: str) -> None:
+def test_gevent_patched_threads_are_rejected(tmp_path: Path, kind: str) -> None:
     """What ``gunicorn -k gevent`` does before it loads an application."""
     pytest.importorskip("gevent")
     program = """
@@ -102,7 +102,7 @@ except UnsupportedError as error:
     assert "gunicorn -k gthread" in said
 
 
-def test_a_cell_that_runs_twice_is_told_so(tmp_path: Path) -> None:
+def test_directory_in_use_by_same_process_suggests_notebook_rerun(tmp_path: Path) -> None:
     program = """
 async def main():
     async with make():
@@ -120,9 +120,7 @@ asyncio.run(main())
 
 @pytest.mark.skipif(not has_namespaces(), reason="needs Linux and root")
 @pytest.mark.parametrize("handles", [False, True])
-def test_the_first_process_of_a_container_is_told_that_it_is_deaf(
-    tmp_path: Path, handles: bool
-) -> None:
+def test_pid_1_without_sigterm_handler_logs_warning(tmp_path: Path, handles: bool) -> None:
     program = """
 import signal
 from clusterconsensus.runtime.monitors import signal_monitor
@@ -144,7 +142,7 @@ asyncio.run(main())
 
 
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="needs another user")
-def test_a_backup_by_another_user_says_whose_it_is() -> None:
+def test_backup_without_permission_suggests_running_as_owner() -> None:
     program = """
 import shutil  # which argparse needs, and the other user may not read where Python is
 from clusterconsensus.cli import main

@@ -1,5 +1,6 @@
-"""What ``status``, the page and the alerts say of real processes: the truth, in each of the
-situations that an operator meets."""
+"""``status``, the admin page and the alerts describe real processes correctly in common operational
+incidents.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +64,7 @@ def status_until(served: Served, text: str, code: int = 1) -> dict[str, Any]:
     raise AssertionError("unreachable")
 
 
-def test_strangers_and_missing_members(tmp_path: Path) -> None:
+def test_status_reports_duplicate_foreign_and_missing_members(tmp_path: Path) -> None:
     with Served(tmp_path, "abc") as served:
         served.until("a", is_well)
         told = served.command("status")
@@ -103,7 +104,7 @@ def start_the_master_twice(served: Served, place: Path, *, has_a_copy: bool = Fa
     assert after["ballot"] == before["ballot"]
 
 
-def test_a_disk_without_space_for_snapshots(tmp_path: Path) -> None:
+def test_disk_too_full_for_snapshots_alerts_while_writes_continue(tmp_path: Path) -> None:
     """The member goes on in the space that its journal has."""
     try:
         disks = Disks(tmp_path / "disks", "c")
@@ -131,7 +132,7 @@ def test_a_disk_without_space_for_snapshots(tmp_path: Path) -> None:
         assert not alerts.pending
 
 
-def test_certificates_that_end(tmp_path: Path) -> None:
+def test_expiring_certificate_appears_in_status_and_alerts(tmp_path: Path) -> None:
     """Nobody reaches the listener of a member whose certificate has ended, so the others tell."""
 
     def write(name: str, days: float, names: Sequence[str] = ()) -> dict[str, object]:
@@ -185,7 +186,7 @@ class Scraper:
         return self.alerts
 
 
-def test_restarts_alarm_nobody_and_a_death_does_until_there_is_a_new_disk(tmp_path: Path) -> None:
+def test_restart_raises_no_alert_but_dead_member_does_until_replaced(tmp_path: Path) -> None:
     with Served(tmp_path, "abc") as served:
         master = served.until("a", is_well).master
         assert master is not None
@@ -218,7 +219,7 @@ def test_restarts_alarm_nobody_and_a_death_does_until_there_is_a_new_disk(tmp_pa
         assert (told.returncode, "store: all is well" in told.stdout) == (0, True)
 
 
-def test_the_way_out_where_only_members_are_left_that_never_lead(tmp_path: Path) -> None:
+def test_status_suggests_master_elect_if_only_priority_zero_members_remain(tmp_path: Path) -> None:
     """The one that did has lost its disk. It is asked first, and knows no more than its list."""
     with Served(tmp_path, "abc") as served:
         served.until("a", is_well)
@@ -247,7 +248,7 @@ def test_the_way_out_where_only_members_are_left_that_never_lead(tmp_path: Path)
         assert served.command("kv", "get", "color").stdout == "blue"
 
 
-def test_members_that_hang_are_told_by_the_others(tmp_path: Path) -> None:
+def test_status_shows_frozen_member_as_unreachable(tmp_path: Path) -> None:
     """They take connections, and say nothing."""
     with Served(tmp_path, "abc") as served:
         served.until("a", is_well)

@@ -1,6 +1,6 @@
-"""The same members live on every transport of this library, in plain text and with TLS.
+"""Real processes on every built-in transport, with and without TLS.
 
-A master is killed, the others go on, it comes back; what they have in the end is judged as in
+The master is killed and restarted while the others continue. The result is checked as in
 ``test_kill``.
 """
 
@@ -25,7 +25,9 @@ PART = (("grpc", "tls"),)
 @pytest.mark.parametrize(
     ("transport", "protection"), combined(product(OURS, ("plain", "tls")), PART)
 )
-def test_a_master_is_killed(transport: str, protection: str, tmp_path: Path) -> None:
+def test_cluster_survives_master_kill_on_each_transport(
+    transport: str, protection: str, tmp_path: Path
+) -> None:
     options: dict[str, dict[str, object]] = {name: {} for name in "abc"}
     if protection == "tls":
         for name in options:
@@ -35,5 +37,5 @@ def test_a_master_is_killed(transport: str, protection: str, tmp_path: Path) -> 
     run(tmp_path, "abc", kill_master, transport=transport, options=options)
 
 
-def test_all_transports_are_here() -> None:
+def test_all_built_in_transports_are_covered() -> None:
     assert OURS == ["grpc", "http", "tcp"]

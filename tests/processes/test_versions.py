@@ -1,7 +1,7 @@
-"""Members of this version and of the one before in one cluster: an upgrade, one member at a time.
+"""Rolling upgrades: members of the current and the previous version in one cluster.
 
-The earlier version is the code of a commit of this repository, run from its own source tree. Where
-the clone does not hold that commit (a shallow one), there is nothing to run.
+The previous version runs from the source tree of a commit of this repository. The tests are skipped
+if the clone lacks that commit, as a shallow clone does.
 """
 
 from __future__ import annotations
@@ -169,7 +169,7 @@ def test_an_old_cluster_is_upgraded_one_member_at_a_time(tmp_path: Path, release
 
 
 @pytest.mark.parametrize("old", ["a", "bc"])
-def test_either_version_takes_the_other_in_and_takes_over_from_it(
+def test_mixed_version_cluster_adds_members_and_fails_over(
     tmp_path: Path, released: Path, old: str
 ) -> None:
     """``a`` founds and leads; ``b`` and ``c``, of the other version, are added, and one of them
@@ -203,7 +203,7 @@ def test_either_version_takes_the_other_in_and_takes_over_from_it(
     run(tmp_path, "abc", released, story)
 
 
-def test_entries_of_the_released_version_and_of_this_one_are_applied_alike(
+def test_released_and_current_version_apply_entries_identically(
     tmp_path: Path, released: Path
 ) -> None:
     """The released version founds; it is upgraded; then one of its members is taken in again, and
@@ -243,7 +243,7 @@ def test_entries_of_the_released_version_and_of_this_one_are_applied_alike(
     run(tmp_path, "abcd", released, story)
 
 
-def test_sessions_of_clients_live_through_an_upgrade(tmp_path: Path, released: Path) -> None:
+def test_client_sessions_survive_upgrade(tmp_path: Path, released: Path) -> None:
     """X6: those that the released version opened, and those that both give out together."""
 
     async def story(group: Mixed) -> None:
@@ -278,7 +278,7 @@ def test_sessions_of_clients_live_through_an_upgrade(tmp_path: Path, released: P
     run(tmp_path, "ab", released, story)
 
 
-def test_what_the_released_version_wrote_is_read(tmp_path: Path, released: Path) -> None:
+def test_data_written_by_released_version_is_readable(tmp_path: Path, released: Path) -> None:
     """Off line, and by a member of this version: also what is nested too deeply. There it is
     accepted, and more of it ends a member for good. Here it is refused."""
 

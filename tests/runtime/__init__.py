@@ -1,1 +1,1 @@
-"""Unit tests of the runtime: everything between the core and the public face."""
+"""Unit tests of the runtime, the layer between the consensus core and the public API."""

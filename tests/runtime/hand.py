@@ -1,4 +1,4 @@
-"""What the tests of snapshots share: a worker that works when told to, and stores of real files."""
+"""Shared helpers for snapshot tests: a manually stepped worker and stores on real files."""
 
 from __future__ import annotations
 

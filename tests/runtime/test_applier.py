@@ -1,4 +1,4 @@
-"""Applying: sessions first, exactly once, in slices, and the same everywhere."""
+"""The applier: sessions, exactly-once execution, time slicing, checksums and snapshots."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_changes_reach_the_state_in_order_with_their_context() -> None:
     assert (member.applier.applied, member.applier.time) == (4, 5.0)
 
 
-def test_a_repeated_request_is_answered_from_the_table() -> None:
+def test_repeated_request_returns_cached_result() -> None:
     """X1, C-59: applied once, however often and however grouped it arrives."""
     member = Member()
     first = group(1, 1, request("x"), request("y"))
@@ -94,7 +94,7 @@ def test_a_repeated_request_is_answered_from_the_table() -> None:
     assert [results(found) for found in member.outcomes] == [[1, 2], [1, 2], [2, 3], [1]]
 
 
-def test_a_repeated_failure_is_answered_from_the_table_too() -> None:
+def test_repeated_failed_request_returns_cached_error() -> None:
     member = Member()
     once = group(1, 1, request("raise"), request("raise", "x"))
     member.feed(session(1), changes(2, once), changes(3, once))
@@ -110,21 +110,21 @@ def test_a_request_of_an_unknown_session_is_never_executed() -> None:
     assert member.outcomes == [[None, None]]
 
 
-def test_a_closed_session_is_unknown() -> None:
+def test_request_in_closed_session_is_not_executed() -> None:
     member = Member()
     member.feed(session(1), closing(2, (1, 5.0)), changes(3, group(1, 1, request("x"))))
     assert member.recorder.applied == []
     assert member.outcomes == [[None]]
 
 
-def test_a_session_that_was_used_since_is_not_closed() -> None:
+def test_close_is_ignored_if_session_was_used_in_the_meantime() -> None:
     member = Member()
     used = changes(2, group(1, 1, request("x")), time=6.0)
     member.feed(session(1), used, closing(3, (1, 5.0)), changes(4, group(1, 2, request("y"))))
     assert member.recorder.applied == ["x", "y"]
 
 
-def test_a_later_start_of_the_owner_replaces_its_session() -> None:
+def test_higher_nonce_replaces_session_of_same_owner() -> None:
     member = Member()
     member.feed(session(1, nonce=5), session(2, nonce=5), session(3, nonce=6), session(4, nonce=5))
     assert [number for *_, number in member.heard.sessions] == [1, 1, 3, 0]
@@ -132,7 +132,7 @@ def test_a_later_start_of_the_owner_replaces_its_session() -> None:
     assert member.recorder.applied == ["y"]
 
 
-def test_what_the_owner_acknowledged_is_forgotten_and_never_executed_again() -> None:
+def test_acknowledged_request_is_evicted_and_never_executed_again() -> None:
     member = Member()
     member.feed(session(1), changes(2, group(1, 1, request("x"), request("y"))))
     member.feed(changes(3, group(1, 3, request("z"), acked_below=3)))
@@ -145,7 +145,7 @@ def test_what_the_owner_acknowledged_is_forgotten_and_never_executed_again() -> 
     assert list(held.outcomes) == [3]
 
 
-def test_an_exception_is_an_answer_and_the_next_change_is_applied() -> None:
+def test_exception_becomes_result_and_next_change_is_applied() -> None:
     """R8."""
     member = Member()
     member.feed(session(1), changes(2, group(1, 1, request("raise"), request("x"))))
@@ -158,7 +158,7 @@ def test_a_result_that_cannot_be_encoded_is_an_error_result() -> None:
     assert results(member.outcomes[0]) == ["TypeError", 2]
 
 
-def test_a_batch_holds_the_failure_of_one_of_its_changes() -> None:
+def test_failed_change_does_not_abort_its_batch() -> None:
     member = Member()
     member.feed(session(1), changes(2, group(1, 1, request("x", "raise", "y"))))
     (found,) = results(member.outcomes[0])
@@ -166,7 +166,7 @@ def test_a_batch_holds_the_failure_of_one_of_its_changes() -> None:
     assert isinstance(found[1], ApplyError)
 
 
-def test_memory_error_is_no_answer_and_stops() -> None:
+def test_memory_error_in_apply_stops_applier() -> None:
     member = Member()
     member.feed(session(1))
     with pytest.raises(MemoryError):
@@ -174,7 +174,7 @@ def test_memory_error_is_no_answer_and_stops() -> None:
     assert member.applier.applied == 1
 
 
-def test_keyboard_interrupt_is_no_answer_and_stops() -> None:
+def test_keyboard_interrupt_in_apply_stops_applier() -> None:
     class Interrupted(Recorder):
         def apply(self, change: Any, context: Context) -> Any:
             raise KeyboardInterrupt
@@ -185,7 +185,7 @@ def test_keyboard_interrupt_is_no_answer_and_stops() -> None:
         member.feed(changes(2, group(1, 1, request("x"))))
 
 
-def test_a_change_that_does_not_decode_stops() -> None:
+def test_undecodable_change_stops_applier() -> None:
     class Refusing(MsgpackCodec):
         def __init__(self) -> None:
             super().__init__(int)
@@ -196,7 +196,7 @@ def test_a_change_that_does_not_decode_stops() -> None:
         member.feed(changes(2, group(1, 1, request(1), request("x"))))
 
 
-def test_a_change_that_an_earlier_version_wrote_is_applied_however_deep_it_is() -> None:
+def test_deeply_nested_change_from_earlier_version_is_applied() -> None:
     """No stack holds so many levels; the released version stopped, and again at each start."""
     member = Member()
     member.feed(session(1), changes(2, group(1, 1, b"\x91" * 20_000 + b"\x01", request("x"))))
@@ -215,7 +215,7 @@ def test_a_change_that_an_earlier_version_wrote_is_applied_however_deep_it_is() 
     ],
     ids=["good", "kind", "changes", "session", "config"],
 )
-def test_an_entry_that_is_not_understood_stops(entry: Entry, said: str) -> None:
+def test_malformed_entry_stops_applier(entry: Entry, said: str) -> None:
     """K4: never skipped."""
     member = Member()
     if not said:
@@ -226,14 +226,14 @@ def test_an_entry_that_is_not_understood_stops(entry: Entry, said: str) -> None:
     assert member.applier.applied == 0
 
 
-def test_a_group_that_lies_about_its_size_stops() -> None:
+def test_wrong_request_count_stops_applier() -> None:
     member = Member()
     good = group(1, 1, request("x"))
     with pytest.raises(BrokenInvariantError, match="declares 2 requests but holds 1"):
         member.feed(session(1), changes(2, msgspec.structs.replace(good, count=2)))
 
 
-def test_the_first_configuration_installs_the_state_to_begin_with() -> None:
+def test_first_configuration_installs_initial_state() -> None:
     member = Member()
     begun = Configuration((), 0, CODEC.encode_change(["old"]))
     later = Configuration((), 1)
@@ -291,14 +291,14 @@ def test_a_slow_apply_yields_after_each_request(seconds: float) -> None:
     assert state.applied == list(range(50))
 
 
-def test_a_quick_apply_is_not_cut_to_pieces() -> None:
+def test_fast_changes_are_applied_in_one_time_slice() -> None:
     member, state = slow(0.0)
     member.feed(session(1))
     assert member.feed(changes(2, group(1, 1, *(request(n) for n in range(500))))) == 1
     assert len(state.applied) == 500
 
 
-def test_a_slice_takes_about_as_long_as_it_may() -> None:
+def test_time_slice_duration_is_bounded() -> None:
     member, state = slow(0.0005)
     member.feed(session(1))
     member.log[2] = changes(2, group(1, 1, *(request(n) for n in range(400))))
@@ -312,7 +312,7 @@ def test_a_slice_takes_about_as_long_as_it_may() -> None:
     assert len(state.applied) == 400
 
 
-def test_slices_end_where_a_single_request_follows_batches() -> None:
+def test_mixed_batch_sizes_still_yield_between_time_slices() -> None:
     """Whatever the sizes of batches are, the clock is looked at."""
     member, _ = slow(0.001)
     member.feed(session(1))
@@ -320,7 +320,7 @@ def test_slices_end_where_a_single_request_follows_batches() -> None:
     assert member.feed(changes(2, group(1, 1, request("x"), *batches))) >= 20
 
 
-def test_a_slice_never_ends_inside_a_batch() -> None:
+def test_time_slice_never_ends_inside_batch() -> None:
     member, state = slow(0.5)
     member.feed(session(1))
     member.log[2] = changes(2, group(1, 1, request("x"), request("p", "q", "r"), request("y")))
@@ -333,7 +333,7 @@ def test_a_slice_never_ends_inside_a_batch() -> None:
     assert len(seen) >= 3
 
 
-def test_a_slice_ends_between_entries_too() -> None:
+def test_time_slice_can_end_between_entries() -> None:
     member, _ = slow(0.02)
     one = [changes(2 + n, group(1, 1 + n, request(n))) for n in range(10)]
     assert member.feed(session(1), *one) >= 10
@@ -376,14 +376,14 @@ def logs(draw: st.DrawFn) -> list[Entry]:
 @pytest.mark.search
 @settings(max_examples=how_many(20, 60), deadline=None)
 @given(logs())
-def test_members_that_slice_differently_agree(entries: list[Entry]) -> None:
+def test_time_slicing_does_not_affect_results_or_checksum(entries: list[Entry]) -> None:
     quick, slowly = fed(entries, 0.0), fed(entries, 0.02)
     assert quick.applier.checksum == slowly.applier.checksum
     assert quick.outcomes == slowly.outcomes
     assert quick.applier.applied == slowly.applier.applied == len(entries)
 
 
-def test_each_request_has_one_effect_at_most() -> None:
+def test_overlapping_request_groups_apply_each_request_once() -> None:
     """I-15, with groups that overlap in every way."""
     entries = [session(1)]
     for seq, (first, last) in enumerate([(1, 3), (2, 5), (1, 1), (4, 9), (1, 9), (10, 10)], 2):
@@ -413,13 +413,13 @@ def raising(error: Exception) -> Callable[[], Any]:
 @pytest.mark.parametrize(
     "other", [lambda: 2, lambda: None, raising(ValueError("x"))], ids=["value", "none", "error"]
 )
-def test_another_result_shows_in_the_checksum(other: Callable[[], Any]) -> None:
+def test_different_result_changes_checksum(other: Callable[[], Any]) -> None:
     entries = [session(1), changes(2, group(1, 1, request("x"))), noop(3)]
     one, two = fed(entries, 0, Differs(lambda: 1)), fed(entries, 0, Differs(other))
     assert one.applier.checksum != two.applier.checksum
 
 
-def test_another_text_of_the_same_error_does_not() -> None:
+def test_checksum_covers_error_type_but_not_message() -> None:
     entries = [session(1), changes(2, group(1, 1, request("x"), request("p", "q")))]
     one = fed(entries, 0, Differs(raising(ValueError("at 0x1"))))
     assert (
@@ -429,12 +429,12 @@ def test_another_text_of_the_same_error_does_not() -> None:
     assert one.applier.checksum != fed(entries, 0, Differs(raising(KeyError("k")))).applier.checksum
 
 
-def test_another_log_shows_in_the_checksum() -> None:
+def test_different_entry_changes_checksum() -> None:
     seen = {fed([noop(1), noop(2, time=when)], 0).applier.checksum for when in (5.0, 6.0)}
     assert len(seen) == 2
 
 
-def test_what_raises_in_a_listener_is_not_an_answer() -> None:
+def test_listener_exception_propagates() -> None:
     class Failing(Heard):
         def on_entry(self, seq: int, changes: list[Any], results: list[bytes]) -> None:
             raise ValueError("the handler's own")
@@ -445,7 +445,7 @@ def test_what_raises_in_a_listener_is_not_an_answer() -> None:
         member.feed(noop(1))
 
 
-def test_there_is_nothing_to_do_where_all_is_applied() -> None:
+def test_run_reads_no_entries_if_all_are_applied() -> None:
     def never(seq: int) -> Entry:
         raise AssertionError(seq)
 
@@ -475,7 +475,7 @@ def install(member: Member, taken: Capture) -> None:
 @pytest.mark.search
 @settings(max_examples=how_many(20, 60), deadline=None)
 @given(logs(), st.integers(0, 8), st.integers(0, 8))
-def test_a_member_that_begins_with_a_snapshot_is_like_one_that_applied_all(
+def test_installing_snapshot_is_equivalent_to_applying_log(
     entries: list[Entry], cut: int, behind: int
 ) -> None:
     """I-14, X1: wherever it is taken, and whatever was there before."""
@@ -494,7 +494,7 @@ def test_a_member_that_begins_with_a_snapshot_is_like_one_that_applied_all(
     assert other.applier.sessions.export() == whole_log.applier.sessions.export()
 
 
-def test_a_request_from_before_the_snapshot_is_not_executed_behind_it() -> None:
+def test_request_covered_by_snapshot_is_not_executed_again() -> None:
     """I-15 through a snapshot."""
     source, other = Member(), Member()
     once = group(1, 1, request("x"), request("y"))
@@ -505,7 +505,7 @@ def test_a_request_from_before_the_snapshot_is_not_executed_behind_it() -> None:
     assert [results(found) for found in other.outcomes] == [[1, 2], [3]]
 
 
-def test_a_capture_does_not_change_any_more() -> None:
+def test_captured_snapshot_is_unaffected_by_later_changes() -> None:
     member, other = Member(), Member()
     member.feed(session(1), changes(2, group(1, 1, request("x"))))
     taken = member.applier.capture()
@@ -529,7 +529,7 @@ def half_way() -> tuple[Member, Slow]:
     return member, state
 
 
-def test_nothing_is_captured_in_the_middle_of_an_entry() -> None:
+def test_snapshot_capture_in_middle_of_entry_is_rejected() -> None:
     """S5: a snapshot covers exactly what its sequence says."""
     member, state = half_way()
     with pytest.raises(SnapshotError, match="in the middle of entry 2"):
@@ -542,7 +542,7 @@ def test_nothing_is_captured_in_the_middle_of_an_entry() -> None:
     assert member.applier.applied == 3
 
 
-def test_an_install_drops_the_entry_that_is_applied_by_half() -> None:
+def test_install_discards_partially_applied_entry() -> None:
     source = Member()
     source.feed(session(1), changes(2, group(1, 1, *(request(n) for n in range(3)))), noop(3))
     member, state = half_way()
@@ -553,7 +553,7 @@ def test_an_install_drops_the_entry_that_is_applied_by_half() -> None:
     assert member.heard.entries[-1][1] == ["z"], "nothing of the dropped entry is told later"
 
 
-def test_an_install_shows_when_it_is_complete() -> None:
+def test_install_updates_applier_state_atomically() -> None:
     """S4: sequence, checksum, time and sessions change together; nothing is applied meanwhile."""
     source, member = Member(), Member()
     source.feed(session(1), changes(2, group(1, 1, request("x")), time=7.5))
@@ -573,7 +573,7 @@ def test_an_install_shows_when_it_is_complete() -> None:
     assert not applier.installing
 
 
-def test_an_older_snapshot_is_refused() -> None:
+def test_installing_snapshot_older_than_applied_state_fails() -> None:
     member = Member()
     member.feed(noop(1), noop(2))
     member.applier.begin_install()
@@ -613,7 +613,7 @@ class BadSnapshots(Recorder):
         (5, "returned a int"),
     ],
 )
-def test_a_snapshot_that_cannot_be_taken_changes_nothing(taken: Any, said: str) -> None:
+def test_failed_snapshot_capture_leaves_applier_usable(taken: Any, said: str) -> None:
     member = Member(BadSnapshots(taken))
     member.feed(noop(1))
     with pytest.raises(SnapshotError, match=said):
@@ -622,7 +622,7 @@ def test_a_snapshot_that_cannot_be_taken_changes_nothing(taken: Any, said: str) 
     assert member.applier.applied == 2
 
 
-def test_a_generator_function_copies_the_state_before_the_next_change() -> None:
+def test_generator_snapshot_captures_state_before_next_change() -> None:
     class Yields(Recorder):
         def snapshot(self) -> Any:
             copy = CODEC.encode_change(self.applied)
@@ -637,7 +637,7 @@ def test_a_generator_function_copies_the_state_before_the_next_change() -> None:
 
 
 @pytest.mark.parametrize("error", [ValueError("no"), MemoryError(), SystemExit(3)])
-def test_a_state_that_does_not_install_stops(error: BaseException) -> None:
+def test_error_in_state_install_is_fatal(error: BaseException) -> None:
     member = Member(BadSnapshots(b"", error))
     member.applier.begin_install()
     with pytest.raises(BrokenInvariantError, match="sequence 3 cannot be installed") as caught:
@@ -646,14 +646,14 @@ def test_a_state_that_does_not_install_stops(error: BaseException) -> None:
     assert member.applier.applied == 0
 
 
-def test_damage_that_is_found_while_installing_is_told_as_such() -> None:
+def test_corruption_error_during_install_propagates_unchanged() -> None:
     member = Member(BadSnapshots(b"", DamagedError("bit 5")))
     member.applier.begin_install()
     with pytest.raises(DamagedError, match="bit 5"):
         member.applier.install(3, 0, 0.0, [], io.BytesIO())
 
 
-def test_sessions_that_contradict_themselves_stop_before_the_state_is_touched() -> None:
+def test_duplicate_sessions_in_snapshot_fail_before_state_is_installed() -> None:
     source, member = Member(), Member()
     source.feed(session(1))
     pieces = source.applier.sessions.export()

@@ -1,4 +1,4 @@
-"""What a member carries for clients that are no members (X6)."""
+"""Requests that a member forwards for external clients (X6)."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Carrier:
         return future
 
 
-def test_what_clients_have_an_answer_to_counts_no_more() -> None:
+def test_completed_requests_do_not_count_toward_pending_limit() -> None:
     async def main() -> None:
         carrier = Carrier()
         for number in range(1, 10):
@@ -61,7 +61,7 @@ def test_what_clients_have_an_answer_to_counts_no_more() -> None:
     run(main())
 
 
-def test_what_clients_wait_for_is_measured() -> None:
+def test_pending_bytes_latency_and_failures_are_measured() -> None:
     async def main() -> None:
         carrier = Carrier()
         requests = carrier.requests
@@ -77,7 +77,7 @@ def test_what_clients_wait_for_is_measured() -> None:
     run(main())
 
 
-def test_an_answer_to_another_run_fits_nothing() -> None:
+def test_reply_meant_for_previous_process_is_ignored() -> None:
     async def main() -> None:
         earlier, later = Carrier(1_000), Carrier(5)
         earlier.submit(1)
@@ -90,7 +90,7 @@ def test_an_answer_to_another_run_fits_nothing() -> None:
     run(main())
 
 
-def test_an_ended_session_did_nothing_if_every_entry_was_applied_here() -> None:
+def test_expired_session_means_not_applied_unless_snapshot_skipped_entries() -> None:
     async def main() -> None:
         carrier = Carrier()
         sent, skipped = carrier.submit(1), carrier.submit(2)
@@ -109,7 +109,7 @@ def test_an_ended_session_did_nothing_if_every_entry_was_applied_here() -> None:
     run(main())
 
 
-def test_a_client_tells_which_outcomes_it_has() -> None:
+def test_client_acknowledgement_is_forwarded_within_window_bounds() -> None:
     async def main() -> None:
         carrier = Carrier()
         for number, told in ((5, 0), (6, 4), (7, 99), (100, 4)):
@@ -121,7 +121,7 @@ def test_a_client_tells_which_outcomes_it_has() -> None:
     run(main())
 
 
-def test_while_answers_come_nothing_is_sent_again() -> None:
+def test_requests_are_not_resent_while_results_keep_arriving() -> None:
     async def main() -> None:
         carrier = Carrier()
         futures = [carrier.submit(number) for number in (1, 2, 3)]
@@ -142,7 +142,7 @@ def test_while_answers_come_nothing_is_sent_again() -> None:
     run(main())
 
 
-def test_a_refused_request_goes_again_after_a_moment() -> None:
+def test_refused_request_is_resent_after_short_delay() -> None:
     async def main() -> None:
         carrier = Carrier()
         future = carrier.submit(1)
@@ -160,7 +160,7 @@ def test_a_refused_request_goes_again_after_a_moment() -> None:
     run(main())
 
 
-def test_a_turn_costs_the_same_however_many_requests_wait() -> None:
+def test_iteration_cost_is_independent_of_pending_request_count() -> None:
     async def main() -> None:
         def seconds(waiting: int) -> float:
             """Processor time of 500 turns, each with an answer and a new request."""

@@ -1,4 +1,4 @@
-"""The gate: what gets through to the core, and what is counted and dropped."""
+"""Envelope validation: which messages reach the core, and which are counted and dropped."""
 
 from __future__ import annotations
 
@@ -73,13 +73,13 @@ def raw(header: object, message: Message = PROBE) -> bytes:
     return len(packed).to_bytes(2, "big") + packed + encode_message(message)
 
 
-def test_a_message_gets_through_with_its_source() -> None:
+def test_valid_message_is_admitted_with_its_sender() -> None:
     message = Submit(4, group(2, 1, request("x"), request("y", "z")))
     arrival = gate().admit(sent(message))
     assert arrival == ValidatedMessage(NAME_B, B, "c1", message)
 
 
-def test_entries_come_through_intact() -> None:
+def test_entries_in_admitted_message_are_intact() -> None:
     entries = tuple(
         Entry.make(seq, BALLOT, EntryKind.CHANGES, 1.25, b"\x00payload") for seq in (1, 2)
     )
@@ -91,7 +91,7 @@ def test_entries_come_through_intact() -> None:
 
 
 @pytest.mark.parametrize("message", [ACCEPT, PROBE, ReadAsk(1)])
-def test_another_cluster_on_the_same_port_is_refused(
+def test_message_from_another_cluster_is_dropped_and_logged_once(
     message: Message, caplog: pytest.LogCaptureFixture
 ) -> None:
     """C-45."""
@@ -105,13 +105,13 @@ def test_another_cluster_on_the_same_port_is_refused(
     assert "c2" in caplog.text
 
 
-def test_a_member_without_a_cluster_is_refused_by_one_that_has_one() -> None:
+def test_message_without_cluster_id_is_dropped() -> None:
     own = gate()
     assert own.admit(sent(PROBE, cluster_id="")) is None
     assert own.dropped == {"cluster": 1}
 
 
-def test_an_unjoined_member_listens_only_to_who_leads_or_wants_to_and_knows_its_disk() -> None:
+def test_unjoined_member_admits_only_accepts_and_probes_for_its_disk() -> None:
     """I1, I2, I6."""
     own = gate("")
     assert own.admit(sent(PROBE, to_disk="")) is None
@@ -128,13 +128,13 @@ def test_an_unjoined_member_listens_only_to_who_leads_or_wants_to_and_knows_its_
     assert own.admit(sent(ACCEPT, cluster_id="c2")) is None
 
 
-def test_who_are_you_passes_between_clusters() -> None:
+def test_identity_messages_are_admitted_across_clusters() -> None:
     for own in (gate(), gate("")):
         assert own.admit(sent(Identify(1), cluster_id="c2", to_disk="")) is not None
         assert own.admit(sent(Identity(1, "c2"), cluster_id="c2")) is not None
 
 
-def test_who_are_you_is_answered_by_whoever_is_there() -> None:
+def test_identify_is_admitted_even_with_wrong_destination_id() -> None:
     """So that the asker can say who it found instead of hearing nothing."""
     own = gate()
     assert own.admit(sent(Identify(1), to_id="z", to_disk="")) is not None
@@ -145,7 +145,7 @@ def test_who_are_you_is_answered_by_whoever_is_there() -> None:
 JOIN = JoinAsk(1, "b", B.address)
 
 
-def test_whoever_wants_to_join_knows_only_an_address() -> None:
+def test_join_request_is_admitted_without_destination_id() -> None:
     own = gate()
     for to_id in ("", "a"):
         arrival = own.admit(sent(JOIN, cluster_id="", to_id=to_id, to_disk=""))
@@ -161,13 +161,13 @@ def test_whoever_wants_to_join_knows_only_an_address() -> None:
 
 
 @pytest.mark.parametrize("message", [PROBE, ACCEPT, ReadAsk(1), MembershipReply(1, "", False)])
-def test_nothing_else_is_for_whoever_is_there(message: Message) -> None:
+def test_protocol_message_without_destination_id_is_dropped(message: Message) -> None:
     own = gate()
     assert own.admit(sent(message, to_id="", to_disk="")) is None
     assert own.dropped == {"destination": 1}
 
 
-def test_an_unjoined_member_hears_what_became_of_its_question() -> None:
+def test_unjoined_member_admits_membership_reply() -> None:
     reply = MembershipReply(1, "no", False)
     own = gate("")
     assert own.admit(sent(reply)) is not None
@@ -187,7 +187,7 @@ def test_an_unjoined_member_hears_what_became_of_its_question() -> None:
         ("a", "old", f"looks for this member with another disk, old; it has {DISK_A}"),
     ],
 )
-def test_what_is_for_another_member_or_disk_is_dropped(
+def test_message_for_another_member_or_disk_is_dropped(
     to_id: str, to_disk: str, told: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     own = gate()
@@ -196,11 +196,11 @@ def test_what_is_for_another_member_or_disk_is_dropped(
     assert own.dropped == {"destination": 1}
 
 
-def test_a_destination_without_a_disk_is_whoever_has_the_id() -> None:
+def test_message_without_destination_disk_is_admitted() -> None:
     assert gate().admit(sent(PROBE, to_disk="")) is not None
 
 
-def test_a_proven_sender_speaks_for_itself_only() -> None:
+def test_sender_must_match_authenticated_identity() -> None:
     here = gate()
     for _ in range(2):  # a header that is new, and one that is known
         assert here.admit(sent(PROBE), "b") is not None
@@ -208,7 +208,7 @@ def test_a_proven_sender_speaks_for_itself_only() -> None:
     assert here.dropped == {"impostor": 2}
 
 
-def test_a_message_is_taken_apart_and_made_again() -> None:
+def test_envelope_round_trips() -> None:
     data = sent(ACCEPT)
     header, message = opened(data)
     assert (header.source_id, message) == ("b", ACCEPT)
@@ -217,14 +217,14 @@ def test_a_message_is_taken_apart_and_made_again() -> None:
         opened(data[:3])
 
 
-def test_a_clone_of_this_member_is_not_heard() -> None:
+def test_message_from_clone_of_this_member_is_dropped() -> None:
     own = gate()
     assert own.admit(sent(PROBE, member=A, disk=DISK_A)) is None
     assert own.dropped == {"self": 1}
     assert own.admit(sent(PROBE, member=A, disk="other")) is not None
 
 
-def test_another_version_is_dropped() -> None:
+def test_unknown_envelope_version_is_dropped() -> None:
     own = gate()
     header = Header(VERSION + 1, "c1", "b", DISK_B, B.address, "a", DISK_A)
     assert own.admit(raw(header)) is None
@@ -255,7 +255,7 @@ DEEP = b"\x91" * 60_000
     ],
     ids=range(14),
 )
-def test_what_does_not_decode_is_dropped(data: bytes) -> None:
+def test_undecodable_message_is_dropped(data: bytes) -> None:
     own = gate()
     assert own.admit(data) is None
     assert own.dropped == {"garbled": 1}
@@ -269,7 +269,7 @@ def test_arbitrary_bytes_never_raise(data: bytes) -> None:
 
 
 @given(st.binary(max_size=60))
-def test_arbitrary_bytes_behind_a_good_header_never_raise(body: bytes) -> None:
+def test_arbitrary_body_after_valid_header_never_raises(body: bytes) -> None:
     own = gate()
     own.admit(EnvelopeValidator(B, DISK_B, "c1").header("a", DISK_A) + body)
 
@@ -283,7 +283,7 @@ def test_a_good_message_with_one_byte_altered_never_raises(data: st.DataObject) 
     gate().admit(bytes(good))
 
 
-def test_the_address_of_a_stranger_is_remembered() -> None:
+def test_latest_address_of_sender_is_remembered() -> None:
     own = gate()
     assert own.address_of(NAME_B) is None
     own.admit(sent(PROBE))
@@ -293,7 +293,7 @@ def test_the_address_of_a_stranger_is_remembered() -> None:
     assert own.address_of(NAME_B) == moved
 
 
-def test_headers_follow_the_cluster_id() -> None:
+def test_cached_header_is_rebuilt_when_cluster_id_changes() -> None:
     own = gate("")
     before = own.header("b", DISK_B)
     own.cluster_id = "c9"
@@ -302,7 +302,7 @@ def test_headers_follow_the_cluster_id() -> None:
     assert own.header("b", DISK_B) is after, "and are made once"
 
 
-def test_memory_is_bounded() -> None:
+def test_header_and_address_caches_are_bounded() -> None:
     own = gate()
     for number in range(3 * MAX_KNOWN_HEADERS):
         other = Member(f"m{number}", f"10.0.0.2:{number}")

@@ -1,6 +1,6 @@
-"""The bytes around every message stay what they are: two versions must understand each other.
+"""The envelope encoding is stable, so that versions stay compatible.
 
-A line of ``golden/envelope.txt`` is never changed or removed; another header needs another version.
+Never change or remove a line of ``golden/envelope.txt``. A new header format needs a new version.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def golden() -> dict[str, bytes]:
     return {name: bytes.fromhex(data) for name, data in pairs}
 
 
-def test_a_header_is_packed_as_ever() -> None:
+def test_header_encoding_matches_golden_bytes() -> None:
     """What stands behind it may have grown (see ``tests/core/golden/messages.txt``)."""
     lines = golden()
     assert set(lines) == set(EXAMPLES)
@@ -40,7 +40,7 @@ def test_a_header_is_packed_as_ever() -> None:
         assert encode_message(message)[1] == lines[name][len(header) + 1], "the message's tag"
 
 
-def test_a_header_is_read_as_ever() -> None:
+def test_golden_headers_are_decoded() -> None:
     gate = EnvelopeValidator(B, DISK_B, "c1")
     for name, data in golden().items():
         cluster_id, _, _, message = EXAMPLES[name]
@@ -50,7 +50,7 @@ def test_a_header_is_read_as_ever() -> None:
     assert not gate.dropped
 
 
-def test_a_header_of_another_version_is_told_apart() -> None:
+def test_header_with_unknown_version_is_dropped() -> None:
     data = bytearray(golden()["to a known disk"])
     assert data[3] == 1, "the version comes first"
     data[3] = 2

@@ -1,4 +1,4 @@
-"""Joining: the one that asks at an address, and the one that has it done."""
+"""Join requests, on the joining member and on the member that forwards them to the master."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Newcomer:
         self.host.now = max(end, self.host.now)
 
 
-def test_it_asks_at_the_address_until_it_has_its_seat() -> None:
+def test_join_request_is_repeated_until_member_is_voter() -> None:
     async def main() -> None:
         newcomer = Newcomer()
         joins = newcomer.joins
@@ -81,7 +81,7 @@ def test_it_asks_at_the_address_until_it_has_its_seat() -> None:
     run(main())
 
 
-def test_a_learner_has_what_it_wants_sooner() -> None:
+def test_learner_join_completes_without_promotion() -> None:
     async def main() -> None:
         newcomer = Newcomer()
         future = newcomer.joins.join(THERE, True, 1, False, None)
@@ -92,7 +92,7 @@ def test_a_learner_has_what_it_wants_sooner() -> None:
     run(main())
 
 
-def test_a_refusal_ends_it_and_a_passing_one_is_asked_again_soon() -> None:
+def test_join_retries_transient_refusal_and_fails_on_permanent_one() -> None:
     async def main() -> None:
         newcomer = Newcomer()
         future = newcomer.joins.join(THERE, False, 1, False, None)
@@ -108,7 +108,7 @@ def test_a_refusal_ends_it_and_a_passing_one_is_asked_again_soon() -> None:
     run(main())
 
 
-def test_what_is_late_says_why() -> None:
+def test_join_timeout_includes_reason() -> None:
     async def main() -> None:
         newcomer = Newcomer()
         silent = newcomer.joins.join(THERE, False, 1, False, 1.0)
@@ -125,7 +125,7 @@ def test_what_is_late_says_why() -> None:
     run(main())
 
 
-def test_the_end_of_the_participant_or_of_the_waiting_ends_it() -> None:
+def test_close_or_cancellation_ends_join() -> None:
     async def main() -> None:
         newcomer = Newcomer()
         future = newcomer.joins.join(THERE, False, 1, False, None)
@@ -154,7 +154,7 @@ class Sponsor:
         return future
 
 
-def test_the_master_is_asked_once_and_its_answer_handed_back() -> None:
+def test_duplicate_join_requests_are_forwarded_to_master_once() -> None:
     async def main() -> None:
         sponsor = Sponsor()
         for _ in range(3):
@@ -170,7 +170,7 @@ def test_the_master_is_asked_once_and_its_answer_handed_back() -> None:
     run(main())
 
 
-def test_refusals_are_handed_back_as_they_are() -> None:
+def test_refusal_is_relayed_to_joining_member() -> None:
     async def main() -> None:
         for error, retryable in ((MembershipError("never"), False), (NoMasterError("none"), True)):
             sponsor = Sponsor()
@@ -187,7 +187,7 @@ def test_refusals_are_handed_back_as_they_are() -> None:
     run(main())
 
 
-def test_so_many_may_join_at_once() -> None:
+def test_concurrent_join_requests_are_limited() -> None:
     async def main() -> None:
         sponsor = Sponsor()
         for nonce in range(MAX_JOINS + 1):
@@ -201,7 +201,7 @@ def test_so_many_may_join_at_once() -> None:
     run(main())
 
 
-def test_who_has_a_seat_already_must_hear_that_it_is_of_that_cluster() -> None:
+def test_join_by_existing_member_requires_confirmation_from_target() -> None:
     async def main() -> None:
         newcomer = Newcomer()
         future = newcomer.joins.join(THERE, False, 1, True, 5.0)

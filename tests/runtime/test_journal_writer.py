@@ -1,4 +1,4 @@
-"""The way to the journal on real files, with the compiled thread and without it."""
+"""The journal writer on real files, with and without the compiled disk thread."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ async def fill(directory: Path) -> None:
     await bench.aclose()
 
 
-def test_all_of_it_can_be_read_back(way: str, tmp_path: Path) -> None:
+def test_written_entries_can_be_read_back(way: str, tmp_path: Path) -> None:
     run(fill(tmp_path))
     found = Journal.open(RealFiles(), str(tmp_path), disk_id="d" * 32, segment_bytes=16_384)
     assert [len(entry.payload) for entry in read_all(found)] == [*SIZES, 100, 100]
@@ -85,7 +85,9 @@ def test_all_of_it_can_be_read_back(way: str, tmp_path: Path) -> None:
     found.close(0)
 
 
-def test_both_ways_leave_the_same_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compiled_and_python_writers_produce_identical_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv(disk_thread.VARIABLE, "")
     if disk_thread.library() is None:
         pytest.skip("nothing was compiled at the installation")
@@ -103,7 +105,7 @@ def test_both_ways_leave_the_same_bytes(tmp_path: Path, monkeypatch: pytest.Monk
         ).read_bytes()
 
 
-def test_a_failed_write_is_the_last_one(way: str, tmp_path: Path) -> None:
+def test_failed_write_poisons_the_writer(way: str, tmp_path: Path) -> None:
     async def main() -> None:
         bench = Bench(tmp_path)
         bench.write(1)
@@ -123,7 +125,7 @@ def test_a_failed_write_is_the_last_one(way: str, tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_full_disk_keeps_the_order(
+def test_entries_stay_in_order_after_full_disk(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a file system that writes everything to a new place, a write into made space may fail."""
@@ -150,7 +152,7 @@ def test_a_full_disk_keeps_the_order(
     run(main())
 
 
-def test_other_changes_wait_for_the_write_and_the_end_for_both(way: str, tmp_path: Path) -> None:
+def test_close_waits_for_running_call_and_drops_queued_writes(way: str, tmp_path: Path) -> None:
     async def main() -> None:
         bench = Bench(tmp_path, segment_bytes=65_536)  # no file is due
         gate, seen = threading.Event(), []
@@ -179,7 +181,7 @@ def descriptors() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-def test_what_is_idle_for_long_has_no_thread(
+def test_idle_writer_releases_its_file_descriptors(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(journal_writer, "IDLE_SECONDS", 0.0)
@@ -197,7 +199,7 @@ def test_what_is_idle_for_long_has_no_thread(
     run(main())
 
 
-def test_small_writes_go_on_while_the_next_file_is_made(
+def test_small_writes_continue_while_next_segment_is_prepared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(disk_thread.VARIABLE, "")

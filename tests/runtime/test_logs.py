@@ -1,4 +1,4 @@
-"""Records say whose they are, in fields of their own."""
+"""Log records identify their cluster and member in structured fields."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from tests.participant.helpers import cluster, run
 
 
-def test_every_record_of_a_member_has_its_fields(
+def test_log_records_have_cluster_and_member_fields(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""Measures: what is counted, what is read out, and what costs nothing."""
+"""Histograms and the latency and size measurements built on them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.runtime.helpers import Bench, run
 BOUNDS = (1.0, 2.0, 4.0)
 
 
-def test_a_value_counts_in_its_range_and_in_the_sum() -> None:
+def test_histogram_counts_value_in_bucket_and_sum() -> None:
     histogram = Histogram(BOUNDS)
     for value in (0.5, 1.0, 1.5, 4.0, 9.0):
         histogram.add(value)
@@ -19,7 +19,7 @@ def test_a_value_counts_in_its_range_and_in_the_sum() -> None:
     assert (found.count, found.total) == (5, 16.0)
 
 
-def test_quantiles_are_as_exact_as_the_ranges() -> None:
+def test_quantiles_are_interpolated_within_buckets() -> None:
     histogram = Histogram(BOUNDS)
     assert histogram.read().quantile(0.5) is None
     for value in (1.5, 1.6, 3.0, 3.5):
@@ -32,7 +32,7 @@ def test_quantiles_are_as_exact_as_the_ranges() -> None:
     assert histogram.read().quantile(1.0) == 4.0, "nothing is known above the last bound"
 
 
-def test_two_readings_tell_what_came_between_them() -> None:
+def test_histogram_difference_covers_values_between_readings() -> None:
     histogram = Histogram(BOUNDS)
     histogram.add(1.0)
     earlier = histogram.read()
@@ -43,7 +43,7 @@ def test_two_readings_tell_what_came_between_them() -> None:
     assert earlier.since(histogram.read()) == earlier, "that one was started anew"
 
 
-def test_a_master_measures_from_appended_to_chosen() -> None:
+def test_commit_latency_is_measured_from_append_to_commit() -> None:
     times = CommitTimes()
     times.on_lead(5)
     times.on_turn(1.0, 5, 5)
@@ -57,7 +57,7 @@ def test_a_master_measures_from_appended_to_chosen() -> None:
     assert times.seconds.read().count == 1, "what an earlier mastership left is forgotten"
 
 
-def test_an_entry_counts_its_changes_once() -> None:
+def test_entry_size_is_recorded_once_per_entry() -> None:
     sizes = EntrySizes()
     sizes.on_group(3)
     sizes.on_group(4)
@@ -66,7 +66,7 @@ def test_an_entry_counts_its_changes_once() -> None:
     assert (sizes.changes.read().count, sizes.changes.read().total) == (1, 7.0)
 
 
-def test_one_request_of_each_turn_is_measured_until_its_outcome() -> None:
+def test_submit_latency_samples_one_request_per_iteration() -> None:
     async def main() -> None:
         bench = Bench(submit_timeout_seconds=5.0).serve()
         latency = bench.submits.latency_seconds

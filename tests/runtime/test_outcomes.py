@@ -1,4 +1,4 @@
-"""Outcomes as bytes: what becomes of a change is told alike to everybody."""
+"""The encoding of results and errors of changes, and their comparison between members."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def unpacked(outcome: bytes) -> ApplyError:
     return caught.value
 
 
-def test_a_result_comes_back() -> None:
+def test_result_round_trips() -> None:
     assert outcomes.unpack(result({"x": 1}), codec.decode_result) == {"x": 1}
 
 
-def test_a_failure_comes_back_as_an_error_that_says_it_was_applied() -> None:
+def test_exception_is_decoded_as_apply_error_with_applied_outcome() -> None:
     error = unpacked(outcomes.failure(ValueError("too little")))
     assert (error.kind, error.detail) == ("ValueError", "too little")
     assert error.outcome is Outcome.APPLIED
@@ -33,7 +33,7 @@ def test_a_failure_comes_back_as_an_error_that_says_it_was_applied() -> None:
     assert str(error) == "apply raised ValueError: too little"
 
 
-def test_a_result_that_does_not_decode_is_an_error_that_says_it_was_applied() -> None:
+def test_undecodable_result_raises_apply_error_with_applied_outcome() -> None:
     typed = MsgpackCodec(result_type=int)
     with pytest.raises(ApplyError, match="does not decode") as caught:
         outcomes.unpack(result("text"), typed.decode_result)
@@ -45,7 +45,7 @@ def test_a_result_that_does_not_decode_is_an_error_that_says_it_was_applied() ->
     assert isinstance(second, ApplyError)
 
 
-def test_a_long_text_is_cut() -> None:
+def test_long_error_message_is_truncated() -> None:
     limit = outcomes.MAX_DETAIL_CHARACTERS
     assert unpacked(outcomes.failure(ValueError("x" * 2 * limit))).detail == "x" * limit
 
@@ -58,11 +58,11 @@ class SpeechlessError(Exception):
 @pytest.mark.parametrize(
     "error", [ValueError("file-\udcff"), SpeechlessError(), type("\u00fcber", (Exception,), {})()]
 )
-def test_no_exception_is_too_odd_to_be_an_answer(error: Exception) -> None:
+def test_unusual_exceptions_can_be_encoded(error: Exception) -> None:
     assert unpacked(outcomes.failure(error)).kind == type(error).__name__
 
 
-def test_a_batch_holds_a_failure_in_the_place_of_the_change() -> None:
+def test_batch_holds_error_at_position_of_failed_change() -> None:
     packed = outcomes.batch([result(1), outcomes.failure(KeyError("k")), result([2])])
     first, second, third = outcomes.unpack_batch(packed, codec.decode_result)
     assert (first, third) == (1, [2])
@@ -70,7 +70,7 @@ def test_a_batch_holds_a_failure_in_the_place_of_the_change() -> None:
     assert second.kind == "KeyError"
 
 
-def test_what_is_compared_between_members_is_the_kind_of_a_failure_not_its_text() -> None:
+def test_errors_are_compared_by_type_not_message() -> None:
     one, other = (outcomes.failure(ValueError(f"<object at {n}>")) for n in (1, 2))
     assert one != other
     assert outcomes.comparable(one) == outcomes.comparable(other)
@@ -82,11 +82,11 @@ def test_what_is_compared_between_members_is_the_kind_of_a_failure_not_its_text(
     assert batch != outcomes.comparable(outcomes.batch([result(1), other]))
 
 
-def test_nobody_waits_for_what_is_stale() -> None:
+def test_stale_marker_is_its_own_comparable_form() -> None:
     assert outcomes.comparable(outcomes.STALE) == outcomes.STALE
 
 
-def test_an_exception_that_python_has_renamed_is_the_same() -> None:
+def test_exception_renamed_between_python_versions_compares_equal() -> None:
     """``re.error`` has another name from 3.13 on; earlier entries are compared as they were."""
     renamed = outcomes.failure(type("PatternError", (Exception,), {})("at position 0"))
     former = outcomes.failure(type("error", (Exception,), {})("at position 0"))

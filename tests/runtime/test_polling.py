@@ -1,4 +1,4 @@
-"""The event loop is kept awake for answers that come quickly, and for no others."""
+"""The event loop busy-polls only while responses arrive quickly."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def looks(polling: BusyPolling, clock: Counting) -> int:
     return clock.looks - before - 1
 
 
-def test_the_loop_looks_until_the_time_is_up() -> None:
+def test_busy_polling_stops_at_time_limit() -> None:
     async def main() -> None:
         clock = Counting()
         assert await looks(BusyPolling(clock, LIMIT), clock) == 10
@@ -38,7 +38,7 @@ def test_the_loop_looks_until_the_time_is_up() -> None:
     run(main())
 
 
-def test_an_answer_ends_it_unless_another_is_awaited() -> None:
+def test_response_stops_polling_unless_another_is_expected() -> None:
     async def main() -> None:
         clock = Counting()
         polling = BusyPolling(clock, LIMIT)
@@ -57,7 +57,7 @@ def test_an_answer_ends_it_unless_another_is_awaited() -> None:
     run(main())
 
 
-def test_after_a_slow_answer_the_loop_sleeps_until_one_is_quick() -> None:
+def test_slow_response_disables_polling_until_a_fast_one() -> None:
     async def main() -> None:
         clock = Counting()
         polling = BusyPolling(clock, LIMIT)
@@ -69,7 +69,7 @@ def test_after_a_slow_answer_the_loop_sleeps_until_one_is_quick() -> None:
     run(main())
 
 
-def test_it_can_be_switched_off() -> None:
+def test_zero_limit_disables_polling() -> None:
     async def main() -> None:
         clock = Counting()
         polling = BusyPolling(clock, 0)
@@ -80,7 +80,7 @@ def test_it_can_be_switched_off() -> None:
     run(main())
 
 
-def test_on_virtual_time_the_loop_sleeps() -> None:
+def test_polling_stops_if_clock_does_not_advance() -> None:
     """There the clock stands still as long as the loop has something to do."""
 
     async def main() -> None:

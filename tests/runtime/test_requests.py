@@ -1,4 +1,4 @@
-"""Reads and membership requests that wait: shared, repeated, and ended in time."""
+"""Pending reads and membership requests: batching, retries and timeouts."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ class Readers:
         self.host.now = max(end, self.host.now)
 
 
-def test_reads_of_one_turn_share_one_question() -> None:
+def test_reads_of_one_iteration_share_one_request() -> None:
     async def main() -> None:
         readers = Readers()
         futures = [readers.reads.read(None) for _ in range(100)]
@@ -105,7 +105,7 @@ def test_reads_of_one_turn_share_one_question() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "sleeps"), [(0, True), (1, False)])
-def test_the_loop_sleeps_while_a_read_waits_only_if_it_is_to(seconds: float, sleeps: bool) -> None:
+def test_pending_read_busy_polls_only_if_enabled(seconds: float, sleeps: bool) -> None:
     async def main() -> None:
         readers = Readers(busy_poll_seconds=seconds)
         future = readers.reads.read(None)
@@ -124,7 +124,7 @@ def test_the_loop_sleeps_while_a_read_waits_only_if_it_is_to(seconds: float, sle
     run(main())
 
 
-def test_reads_with_other_time_outs_do_not_share_a_question() -> None:
+def test_reads_with_different_timeouts_use_separate_requests() -> None:
     async def main() -> None:
         readers = Readers()
         short, long = readers.reads.read(1), readers.reads.read(5)
@@ -137,7 +137,7 @@ def test_reads_with_other_time_outs_do_not_share_a_question() -> None:
     run(main())
 
 
-def test_a_read_waits_until_what_was_confirmed_is_applied() -> None:
+def test_read_waits_until_confirmed_sequence_is_applied() -> None:
     """L3."""
 
     async def main() -> None:
@@ -154,7 +154,7 @@ def test_a_read_waits_until_what_was_confirmed_is_applied() -> None:
     run(main())
 
 
-def test_a_confirmed_read_that_is_never_applied_ends_in_time() -> None:
+def test_confirmed_read_times_out_if_sequence_is_never_applied() -> None:
     async def main() -> None:
         readers = Readers(B)
         future = readers.reads.read(2)
@@ -172,7 +172,7 @@ def test_a_confirmed_read_that_is_never_applied_ends_in_time() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_without_a_master_a_read_ends_in_time(count: int) -> None:
+def test_read_without_master_times_out(count: int) -> None:
     async def main() -> None:
         readers = Readers(None)
         futures = [readers.reads.read(2) for _ in range(count)]
@@ -186,7 +186,7 @@ def test_without_a_master_a_read_ends_in_time(count: int) -> None:
     run(main())
 
 
-def test_silence_is_answered_by_asking_again() -> None:
+def test_unanswered_read_request_is_resent() -> None:
     async def main() -> None:
         readers = Readers(B)
         future = readers.reads.read(None)
@@ -199,7 +199,7 @@ def test_silence_is_answered_by_asking_again() -> None:
     run(main())
 
 
-def test_a_refusal_is_answered_by_asking_again_soon() -> None:
+def test_refused_read_request_is_retried_soon() -> None:
     async def main() -> None:
         readers = Readers(B)
         readers.reads.read(None)
@@ -214,7 +214,7 @@ def test_a_refusal_is_answered_by_asking_again_soon() -> None:
     run(main())
 
 
-def test_another_master_is_asked_at_once() -> None:
+def test_read_request_is_resent_immediately_to_new_master() -> None:
     async def main() -> None:
         readers = Readers(B)
         readers.reads.read(None)
@@ -228,7 +228,7 @@ def test_another_master_is_asked_at_once() -> None:
     run(main())
 
 
-def test_so_many_reads_may_wait() -> None:
+def test_reads_beyond_max_pending_reads_are_rejected() -> None:
     async def main() -> None:
         readers = Readers(max_pending_reads=3)
 
@@ -252,7 +252,7 @@ def test_so_many_reads_may_wait() -> None:
     run(main())
 
 
-def test_closing_ends_every_read() -> None:
+def test_close_fails_all_pending_reads() -> None:
     async def main() -> None:
         readers = Readers()
         confirmed = readers.reads.read(None)
@@ -303,7 +303,7 @@ class Asker:
         self.host.now = max(end, self.host.now)
 
 
-def test_a_membership_request_is_asked_until_it_is_answered() -> None:
+def test_membership_request_is_resent_until_answered() -> None:
     async def main() -> None:
         asker = Asker(B)
         future = asker.questions.change(M, None)
@@ -318,7 +318,7 @@ def test_a_membership_request_is_asked_until_it_is_answered() -> None:
     run(main())
 
 
-def test_a_final_refusal_ends_it_and_a_passing_one_does_not() -> None:
+def test_membership_request_retries_only_transient_refusals() -> None:
     async def main() -> None:
         asker = Asker(B)
         future = asker.questions.change(M, None)
@@ -335,7 +335,7 @@ def test_a_final_refusal_ends_it_and_a_passing_one_does_not() -> None:
     run(main())
 
 
-def test_a_membership_request_that_is_late_says_why() -> None:
+def test_membership_timeout_includes_reason() -> None:
     async def main() -> None:
         asker = Asker(B)
         silent = asker.questions.change(M, 1.0)
@@ -354,7 +354,7 @@ def test_a_membership_request_that_is_late_says_why() -> None:
     run(main())
 
 
-def test_a_membership_request_without_a_master() -> None:
+def test_membership_request_without_master_raises_no_master_error() -> None:
     async def main() -> None:
         asker = Asker(None)
         future = asker.questions.change(M, 1.0)
@@ -366,7 +366,7 @@ def test_a_membership_request_without_a_master() -> None:
     run(main())
 
 
-def test_closing_ends_every_membership_request() -> None:
+def test_close_fails_all_pending_membership_requests() -> None:
     async def main() -> None:
         asker = Asker()
         future = asker.questions.change(M, None)
@@ -378,7 +378,7 @@ def test_closing_ends_every_membership_request() -> None:
     run(main())
 
 
-def test_a_request_that_nobody_waits_for_is_not_asked_any_more() -> None:
+def test_cancelled_membership_request_is_not_resent() -> None:
     async def main() -> None:
         asker = Asker(B)
         future = asker.questions.change(N, None)
@@ -391,7 +391,7 @@ def test_a_request_that_nobody_waits_for_is_not_asked_any_more() -> None:
     run(main())
 
 
-def test_the_next_master_is_asked_at_once_for_what_the_last_one_did_not_do() -> None:
+def test_membership_requests_are_resent_immediately_to_new_master() -> None:
     async def main() -> None:
         asker = Asker(B)
         to_c = asker.questions.change(MembershipChange(Action.TRANSFER, Member("c", "")), None)
@@ -407,7 +407,7 @@ def test_the_next_master_is_asked_at_once_for_what_the_last_one_did_not_do() -> 
     run(main())
 
 
-def test_whoever_wants_another_master_has_it_when_there_is_one() -> None:
+def test_transfer_without_target_completes_when_master_changes() -> None:
     """The next master must not be asked to hand over once more."""
 
     async def main() -> None:
@@ -427,7 +427,7 @@ def test_whoever_wants_another_master_has_it_when_there_is_one() -> None:
     run(main())
 
 
-def test_another_master_that_came_before_the_question_is_asked() -> None:
+def test_unsent_transfer_request_goes_to_newly_elected_master() -> None:
     async def main() -> None:
         asker = Asker(None)
         future = asker.questions.change(ANYBODY, None)
@@ -440,7 +440,7 @@ def test_another_master_that_came_before_the_question_is_asked() -> None:
     run(main())
 
 
-def test_a_removed_member_has_what_it_asked_for_and_nothing_else() -> None:
+def test_removal_completes_own_remove_request_and_fails_other_requests() -> None:
     async def main() -> None:
         asker = Asker(B)
         itself = asker.questions.change(MembershipChange(Action.REMOVE, Member("a", "")), None)

@@ -1,4 +1,4 @@
-"""Reading again what lies on the disk: all of it, slowly, and what is found is told."""
+"""The scrubber rereads all stored data at a limited rate and reports corruption."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def flip(path: Path, offset: int) -> None:
     path.write_bytes(content)
 
 
-def test_a_pass_reads_journal_and_snapshots(tmp_path: Path) -> None:
+def test_scrub_pass_reads_journal_and_snapshots(tmp_path: Path) -> None:
     store = snapshots_in(tmp_path, 2)
 
     async def main() -> None:
@@ -107,7 +107,7 @@ def test_a_pass_reads_journal_and_snapshots(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_damaged_snapshot_is_set_aside_and_told(tmp_path: Path) -> None:
+def test_corrupt_snapshot_is_set_aside_and_reported(tmp_path: Path) -> None:
     store = snapshots_in(tmp_path, 3)
     newest, middle, oldest = store.ids
     flip(tmp_path / f"snapshot-{middle.seq:020d}.snap", 200_000)
@@ -127,7 +127,7 @@ def test_a_damaged_snapshot_is_set_aside_and_told(tmp_path: Path) -> None:
     run(main())
 
 
-def test_damage_of_the_journal_is_told_in_each_pass_and_the_rest_is_read(tmp_path: Path) -> None:
+def test_corrupt_journal_is_reported_each_pass_and_scrubbing_continues(tmp_path: Path) -> None:
     store = snapshots_in(tmp_path, 1)
     flip(tmp_path / f"snapshot-{store.ids[0].seq:020d}.snap", 200_000)
 
@@ -145,7 +145,7 @@ def test_damage_of_the_journal_is_told_in_each_pass_and_the_rest_is_read(tmp_pat
     run(main())
 
 
-def test_what_cannot_be_read_counts_as_damaged(tmp_path: Path) -> None:
+def test_read_error_is_reported_as_corruption(tmp_path: Path) -> None:
     async def main() -> None:
         stand = Stand(store_in(tmp_path), 100, 100)
         stand.journal.damage = OSError("input/output error")
@@ -157,7 +157,7 @@ def test_what_cannot_be_read_counts_as_damaged(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_snapshot_that_goes_meanwhile_is_no_damage(tmp_path: Path) -> None:
+def test_snapshot_deleted_during_scrub_is_not_reported_as_corrupt(tmp_path: Path) -> None:
     store = snapshots_in(tmp_path, 2)
     older = store.ids[1]
 
@@ -183,7 +183,7 @@ def test_a_snapshot_that_goes_meanwhile_is_no_damage(tmp_path: Path) -> None:
     run(main())
 
 
-def test_the_pace_is_kept_and_a_pause_between_passes(tmp_path: Path) -> None:
+def test_scrubber_respects_rate_limit_and_pause_between_passes(tmp_path: Path) -> None:
     """On virtual time: 3 MiB at 1 MiB a second, then a minute of nothing."""
     store = store_in(tmp_path)
     world = World()
@@ -211,7 +211,7 @@ def test_the_pace_is_kept_and_a_pause_between_passes(tmp_path: Path) -> None:
     assert again == 1
 
 
-def test_doing_nothing_costs_one_timer_a_pass(tmp_path: Path) -> None:
+def test_idle_scrubber_uses_one_timer_per_pass(tmp_path: Path) -> None:
     store = store_in(tmp_path)
     world = World()
 

@@ -1,4 +1,4 @@
-"""Settings validate themselves together; what they say names the numbers."""
+"""Settings are validated together, and errors name the offending values."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def test_the_defaults_are_valid() -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("value", [-1, float("nan"), float("inf"), "1", None])
-def test_every_number_is_one(name: str, value: object) -> None:
+def test_invalid_setting_value_is_named_in_error(name: str, value: object) -> None:
     said = refused(**{name: value})
     assert name in said
     assert repr(value) in said
 
 
-def test_every_number_is_above_zero_but_one() -> None:
+def test_only_busy_poll_seconds_may_be_zero() -> None:
     assert Settings(busy_poll_seconds=0).validate().busy_poll_seconds == 0
     numbers = {name for name in NAMES if not isinstance(getattr(Settings(), name), bool)}
     for name in numbers - {"busy_poll_seconds"}:
@@ -53,7 +53,7 @@ def test_a_heartbeat_is_at_most_a_fifth_of_the_election_timeout() -> None:
 
 
 @pytest.mark.parametrize("name", ["max_change_bytes", "max_batch_bytes"])
-def test_a_message_holds_the_largest_change_and_batch(name: str) -> None:
+def test_max_message_bytes_must_fit_largest_change_and_batch(name: str) -> None:
     Settings(**sized(name, 8 * MIB - 64 * KIB)).validate()
     said = refused(**{name: 8 * MIB - 64 * KIB + 1})
     assert f"{name} ({8 * MIB - 64 * KIB + 1})" in said
@@ -61,7 +61,7 @@ def test_a_message_holds_the_largest_change_and_batch(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["peer_queue_bytes", "window_bytes"])
-def test_a_queue_holds_the_largest_message(name: str) -> None:
+def test_queue_limits_must_fit_largest_message(name: str) -> None:
     Settings(**sized(name, 8 * MIB)).validate()
     said = refused(**{name: 8 * MIB - 1})
     assert f"{name} ({8 * MIB - 1})" in said
@@ -69,24 +69,24 @@ def test_a_queue_holds_the_largest_message(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["max_pending_bytes", "max_staged_bytes"])
-def test_what_waits_has_room_for_the_largest_change(name: str) -> None:
+def test_pending_limits_must_fit_largest_change(name: str) -> None:
     Settings(**sized(name, 4 * MIB)).validate()
     said = refused(**{name: 4 * MIB - 1})
     assert f"{name} ({4 * MIB - 1})" in said
     assert f"max_change_bytes ({4 * MIB})" in said
 
 
-def test_segments_are_not_tiny() -> None:
+def test_segment_size_below_minimum_is_rejected() -> None:
     Settings(segment_bytes=64 * KIB).validate()
     assert f"segment_bytes ({64 * KIB - 1})" in refused(segment_bytes=64 * KIB - 1)
 
 
-def test_the_error_is_of_both_families() -> None:
+def test_settings_error_is_consensus_error_and_value_error() -> None:
     assert issubclass(SettingsError, ConsensusError)
     assert issubclass(SettingsError, ValueError)
 
 
-def test_settings_are_frozen_and_have_no_unknown_names() -> None:
+def test_settings_are_immutable_and_reject_unknown_names() -> None:
     settings = Settings()
     with pytest.raises(AttributeError):
         settings.paranoid = True  # type: ignore[misc]  # that it is frozen is the point

@@ -1,4 +1,4 @@
-"""One outcome for many tasks: all get it, and each can be cancelled without the others."""
+"""A result shared by many waiting tasks, each of which can be cancelled independently."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Waiters:
         return number
 
 
-def test_all_are_woken_in_order(start: Start) -> None:
+def test_all_waiters_are_woken_in_order(start: Start) -> None:
     async def main() -> None:
         waiters = Waiters(start, 5)
         await asyncio.sleep(0)
@@ -57,7 +57,7 @@ def test_all_are_woken_in_order(start: Start) -> None:
     asyncio.run(main())
 
 
-def test_all_get_the_error(start: Start) -> None:
+def test_all_waiters_receive_the_error(start: Start) -> None:
     async def main() -> None:
         waiters = Waiters(start, 3)
         await asyncio.sleep(0)
@@ -72,7 +72,7 @@ def test_all_get_the_error(start: Start) -> None:
     asyncio.run(main())
 
 
-def test_one_that_is_cancelled_ends_and_the_others_wait_on(start: Start) -> None:
+def test_cancelling_one_waiter_does_not_affect_others(start: Start) -> None:
     async def main() -> None:
         waiters = Waiters(start, 4)
         await asyncio.sleep(0)
@@ -89,7 +89,7 @@ def test_one_that_is_cancelled_ends_and_the_others_wait_on(start: Start) -> None
     asyncio.run(main())
 
 
-def test_one_whose_time_is_up_ends(start: Start) -> None:
+def test_timeout_of_one_waiter_does_not_affect_others(start: Start) -> None:
     async def main() -> None:
         waiters = Waiters(start, 2)
 
@@ -105,7 +105,7 @@ def test_one_whose_time_is_up_ends(start: Start) -> None:
     asyncio.run(main())
 
 
-def test_after_an_interrupt_the_others_still_go_on(start: Start) -> None:
+def test_keyboard_interrupt_in_one_waiter_does_not_strand_others(start: Start) -> None:
     loop = asyncio.new_event_loop()
 
     async def begin() -> Waiters:

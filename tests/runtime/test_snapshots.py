@@ -1,4 +1,4 @@
-"""Taking snapshots beside the applying: when, of what, and what happens if one cannot be had."""
+"""Taking snapshots while entries are applied: triggers, consistency and failures."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def names(path: Path) -> list[str]:
 # -- when
 
 
-def test_one_is_taken_after_so_many_entries(tmp_path: Path) -> None:
+def test_snapshot_is_taken_at_entry_threshold(tmp_path: Path) -> None:
     async def main() -> None:
         stand = Stand(tmp_path, snapshot_entries=3)
         stand.apply(2)
@@ -128,7 +128,7 @@ def test_one_is_taken_after_so_many_entries(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("spacing_seconds", "first"), [(0.0, 11), (1e6, 41)])
-def test_one_is_taken_after_so_many_bytes_and_in_a_burst_after_four_times_as_many(
+def test_snapshot_byte_threshold_is_four_times_higher_during_burst(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spacing_seconds: float, first: int
 ) -> None:
     async def main() -> None:
@@ -145,7 +145,7 @@ def test_one_is_taken_after_so_many_bytes_and_in_a_burst_after_four_times_as_man
     run(main())
 
 
-def test_after_a_burst_one_is_taken_by_itself(
+def test_deferred_snapshot_is_taken_after_burst(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
@@ -159,7 +159,7 @@ def test_after_a_burst_one_is_taken_by_itself(
     run(main())
 
 
-def test_a_start_counts_from_the_newest_snapshot(tmp_path: Path) -> None:
+def test_entry_threshold_counts_from_newest_snapshot_after_restart(tmp_path: Path) -> None:
     async def main() -> None:
         first = Stand(tmp_path, snapshot_entries=4)
         first.apply(4)
@@ -174,7 +174,7 @@ def test_a_start_counts_from_the_newest_snapshot(tmp_path: Path) -> None:
     run(main())
 
 
-def test_none_is_taken_in_the_middle_of_an_entry(tmp_path: Path) -> None:
+def test_snapshot_waits_for_entry_boundary(tmp_path: Path) -> None:
     async def main() -> None:
         stand = Stand(tmp_path)
         stand.apply(1)
@@ -203,7 +203,7 @@ def test_none_is_taken_in_the_middle_of_an_entry(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_request_gets_what_is_applied_when_it_is_made(tmp_path: Path) -> None:
+def test_requested_snapshot_covers_entries_applied_before_request(tmp_path: Path) -> None:
     async def main() -> None:
         stand = Stand(tmp_path)
         stand.apply(2)
@@ -221,7 +221,7 @@ def test_a_request_gets_what_is_applied_when_it_is_made(tmp_path: Path) -> None:
     run(main())
 
 
-def test_there_is_nothing_to_take_before_the_first_entry(tmp_path: Path) -> None:
+def test_snapshot_request_before_first_entry_fails(tmp_path: Path) -> None:
     async def main() -> None:
         stand = Stand(tmp_path)
         with pytest.raises(SnapshotError, match="nothing is applied"):
@@ -264,7 +264,7 @@ def pieces(*content: Any) -> Iterator[Any]:
         (pieces(SystemExit(3)), "raised SystemExit: 3"),
     ],
 )
-def test_a_state_that_cannot_be_saved_is_trouble_and_tried_again(
+def test_failed_snapshot_is_reported_and_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: Any, said: str
 ) -> None:
     monkeypatch.setattr(snapshotter, "RETRY_SECONDS", 0.01)
@@ -288,7 +288,7 @@ def test_a_state_that_cannot_be_saved_is_trouble_and_tried_again(
     run(main())
 
 
-def test_trouble_ends_though_no_snapshot_is_due(
+def test_retry_clears_snapshot_error_even_if_no_snapshot_is_due(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshotter, "RETRY_SECONDS", 0.01)
@@ -312,9 +312,7 @@ def test_trouble_ends_though_no_snapshot_is_due(
     run(main())
 
 
-def test_each_failure_makes_the_next_try_later(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_snapshot_retries_back_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshotter, "RETRY_SECONDS", 100.0)
 
     async def main() -> None:
@@ -349,7 +347,7 @@ class FullFiles(RealFiles):
         return super().create(path)
 
 
-def test_a_full_disk_is_trouble_and_no_more(tmp_path: Path) -> None:
+def test_full_disk_fails_snapshot_without_stopping_snapshotter(tmp_path: Path) -> None:
     async def main() -> None:
         files = FullFiles()
         stand = Stand(tmp_path, store=SnapshotStore(files, str(tmp_path)), snapshot_entries=2)
@@ -371,7 +369,7 @@ def test_a_full_disk_is_trouble_and_no_more(tmp_path: Path) -> None:
     run(main())
 
 
-def test_one_is_given_up_when_a_newer_one_comes(tmp_path: Path) -> None:
+def test_snapshot_in_progress_is_aborted_when_newer_one_arrives(tmp_path: Path) -> None:
     async def main() -> None:
         state = Failing()
         stand = Stand(tmp_path, state, snapshot_entries=2)
@@ -402,7 +400,7 @@ def test_one_is_given_up_when_a_newer_one_comes(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_request_whose_snapshot_is_given_up_fails(tmp_path: Path) -> None:
+def test_request_fails_if_its_snapshot_is_aborted(tmp_path: Path) -> None:
     async def main() -> None:
         state = Failing()
         state.answer = pieces(bytes(100_000), bytes(100_000))
@@ -420,7 +418,7 @@ def test_a_request_whose_snapshot_is_given_up_fails(tmp_path: Path) -> None:
 # -- the end
 
 
-def test_closing_takes_a_last_one(tmp_path: Path) -> None:
+def test_close_takes_final_snapshot(tmp_path: Path) -> None:
     async def main() -> None:
         stand = Stand(tmp_path, worker=ThreadWorker("last"))
         stand.apply(3)
@@ -437,7 +435,7 @@ def test_closing_takes_a_last_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("wanted", "take"), [(False, True), (True, False)])
-def test_closing_takes_none_that_is_not_wanted(tmp_path: Path, wanted: bool, take: bool) -> None:
+def test_close_takes_no_snapshot_if_disabled(tmp_path: Path, wanted: bool, take: bool) -> None:
     async def main() -> None:
         stand = Stand(tmp_path, worker=ThreadWorker("none"), snapshot_on_close=wanted)
         stand.apply(3)
@@ -447,7 +445,7 @@ def test_closing_takes_none_that_is_not_wanted(tmp_path: Path, wanted: bool, tak
     run(main())
 
 
-def test_closing_waits_for_what_is_under_way_without_rest(tmp_path: Path) -> None:
+def test_close_finishes_snapshot_in_progress_without_throttling(tmp_path: Path) -> None:
     async def main() -> None:
         gate = threading.Event()
 
@@ -474,7 +472,7 @@ def test_closing_waits_for_what_is_under_way_without_rest(tmp_path: Path) -> Non
     run(main())
 
 
-def test_a_state_in_doubt_is_not_kept(tmp_path: Path) -> None:
+def test_stop_discards_snapshot_in_progress(tmp_path: Path) -> None:
     """A member that differs from the majority must not begin with that again."""
 
     async def main() -> None:
@@ -501,7 +499,7 @@ def test_a_state_in_doubt_is_not_kept(tmp_path: Path) -> None:
 # -- the pace
 
 
-def test_the_worker_rests_as_long_as_it_works() -> None:
+def test_pacer_pauses_as_long_as_work_took_up_to_a_limit() -> None:
     rested: list[float] = []
     pacer = Pacer(rested.append)
     pacer(0.002)
@@ -515,7 +513,7 @@ def test_the_worker_rests_as_long_as_it_works() -> None:
         pacer(0.002)
 
 
-def test_rests_come_often(tmp_path: Path) -> None:
+def test_snapshot_writer_pauses_frequently(tmp_path: Path) -> None:
     async def main() -> None:
         state = Failing()
         state.answer = (bytes(1_000) for _ in range(1_000))

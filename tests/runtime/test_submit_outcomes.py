@@ -1,4 +1,4 @@
-"""What a caller is told: when its time is up, and when it asks again."""
+"""The outcome that a caller gets when a submit times out or is retried."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CLOSED = ParticipantClosedError("closed")
 # -- when the time is up
 
 
-def test_without_a_master_nothing_was_applied() -> None:
+def test_timeout_without_master_raises_no_master_error() -> None:
     async def main() -> None:
         bench = Bench()
         future = bench.submit(timeout=3)
@@ -39,7 +39,7 @@ def test_without_a_master_nothing_was_applied() -> None:
     run(main())
 
 
-def test_where_every_sending_was_refused_nothing_was_applied() -> None:
+def test_timeout_after_only_refused_attempts_raises_no_master_error() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         future = bench.submit(timeout=0.03)
@@ -52,7 +52,7 @@ def test_where_every_sending_was_refused_nothing_was_applied() -> None:
     run(main())
 
 
-def test_an_overloaded_master_is_named_with_its_limit() -> None:
+def test_overloaded_error_names_the_masters_limit() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         future = bench.submit(timeout=0.03)
@@ -68,7 +68,7 @@ def test_an_overloaded_master_is_named_with_its_limit() -> None:
     run(main())
 
 
-def test_what_was_sent_and_not_answered_is_unknown() -> None:
+def test_unanswered_submit_times_out_with_unknown_outcome() -> None:
     """X4."""
 
     async def main() -> None:
@@ -83,7 +83,7 @@ def test_what_was_sent_and_not_answered_is_unknown() -> None:
     run(main())
 
 
-def test_one_refusal_does_not_make_an_earlier_sending_undone() -> None:
+def test_refusal_after_unanswered_attempt_keeps_outcome_unknown() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         future = bench.submit(timeout=1.5)
@@ -98,7 +98,7 @@ def test_one_refusal_does_not_make_an_earlier_sending_undone() -> None:
     run(main())
 
 
-def test_time_outs_are_each_ones_own() -> None:
+def test_each_submit_has_its_own_timeout() -> None:
     async def main() -> None:
         bench = Bench()
         futures = {seconds: bench.submit(timeout=seconds) for seconds in (5, 1, 3)}
@@ -115,7 +115,7 @@ def test_time_outs_are_each_ones_own() -> None:
 # -- retry
 
 
-def test_retry_asks_again_under_the_same_number() -> None:
+def test_retry_resends_with_same_request_number() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         (number,) = unknown(bench)
@@ -130,7 +130,7 @@ def test_retry_asks_again_under_the_same_number() -> None:
     run(main())
 
 
-def test_what_is_still_asked_for_is_never_acknowledged() -> None:
+def test_unresolved_request_is_never_acknowledged() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         first, second = unknown(bench, 2)
@@ -153,7 +153,7 @@ def test_what_is_still_asked_for_is_never_acknowledged() -> None:
     run(main())
 
 
-def test_unknown_outcomes_hold_the_acknowledgement_in_whatever_order_they_end() -> None:
+def test_acknowledgement_stays_below_lowest_unknown_outcome() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         long, short = bench.submit(timeout=2), bench.submit(timeout=1.9)
@@ -184,7 +184,7 @@ def test_a_retry_without_an_answer_may_be_retried() -> None:
 
 
 @pytest.mark.parametrize("end", ["nobody leads", "refused", "closed"])
-def test_a_retry_that_goes_nowhere_leaves_the_outcome_unknown(end: str) -> None:
+def test_failed_retry_keeps_outcome_unknown(end: str) -> None:
     """The first sending may have come through, whatever becomes of the second."""
 
     async def main() -> None:
@@ -223,7 +223,7 @@ def test_a_retried_change_is_never_sent_in_another_session() -> None:
     run(main())
 
 
-def test_a_retry_that_meets_the_end_of_its_session_is_told_so() -> None:
+def test_retry_in_expired_session_raises_session_expired() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         (number,) = unknown(bench)
@@ -239,7 +239,7 @@ def test_a_retry_that_meets_the_end_of_its_session_is_told_so() -> None:
     run(main())
 
 
-def test_only_so_many_unknown_outcomes_are_remembered() -> None:
+def test_number_of_remembered_unknown_outcomes_is_limited() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         numbers = unknown(bench, MAX_UNKNOWN + 1)
@@ -250,7 +250,7 @@ def test_only_so_many_unknown_outcomes_are_remembered() -> None:
     run(main())
 
 
-def test_unknown_outcomes_do_not_keep_everything_that_comes_later() -> None:
+def test_unknown_outcome_is_dropped_beyond_max_session_bytes() -> None:
     """On every member the results of this session are kept as long as one is remembered."""
 
     async def main() -> None:
@@ -269,14 +269,14 @@ def test_unknown_outcomes_do_not_keep_everything_that_comes_later() -> None:
     run(main())
 
 
-def test_unknown_requests_take_no_more_than_waiting_ones() -> None:
+def test_bytes_of_remembered_unknown_requests_are_limited() -> None:
     held = UnknownOutcomes(most_bytes=10 * KIB, most_results=KIB)
     for number in range(20):
         held.add(number, bytes(KIB), KIB)
     assert (len(held), held.lowest) == (10, 10)
 
 
-def test_nobody_retries_what_was_cancelled() -> None:
+def test_cancelled_submit_is_not_remembered_for_retry() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         for _ in range(3):
@@ -290,7 +290,7 @@ def test_nobody_retries_what_was_cancelled() -> None:
     run(main())
 
 
-def test_cancelling_does_not_cancel_the_change() -> None:
+def test_cancelled_submit_is_still_sent() -> None:
     """K7."""
 
     async def main() -> None:

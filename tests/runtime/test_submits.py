@@ -1,4 +1,4 @@
-"""What waits for an outcome, and how it leaves: grouping, sending again, sessions, limits."""
+"""The submit queue: grouping, resending, sessions and limits."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ CLOSED = ParticipantClosedError("closed")
 # -- sending
 
 
-def test_what_one_turn_brings_leaves_as_one_group() -> None:
+def test_submits_of_one_iteration_are_sent_as_one_group() -> None:
     async def main() -> None:
         bench = Bench().serve()
         futures = [bench.submit(b"%d" % n) for n in range(5)]
@@ -54,7 +54,7 @@ def test_what_one_turn_brings_leaves_as_one_group() -> None:
     run(main())
 
 
-def test_a_group_holds_at_most_a_batch_of_bytes() -> None:
+def test_request_group_is_limited_by_max_batch_bytes() -> None:
     async def main() -> None:
         bench = Bench(max_batch_bytes=1 * KIB).serve()
         for _ in range(5):
@@ -67,7 +67,7 @@ def test_a_group_holds_at_most_a_batch_of_bytes() -> None:
     run(main())
 
 
-def test_a_group_holds_at_most_so_many_requests() -> None:
+def test_request_group_is_limited_by_request_count() -> None:
     async def main() -> None:
         bench = Bench().serve()
         for _ in range(2 * MAX_REQUESTS_PER_GROUP + 1):
@@ -78,7 +78,7 @@ def test_a_group_holds_at_most_so_many_requests() -> None:
     run(main())
 
 
-def test_a_group_holds_consecutive_numbers() -> None:
+def test_request_group_holds_only_consecutive_numbers() -> None:
     async def main() -> None:
         bench = Bench().serve()
         futures = [bench.submit() for _ in range(5)]
@@ -93,7 +93,7 @@ def test_a_group_holds_consecutive_numbers() -> None:
     run(main())
 
 
-def test_nothing_leaves_without_a_master_or_a_session() -> None:
+def test_submits_wait_for_master_and_session() -> None:
     async def main() -> None:
         bench = Bench()
         future = bench.submit()
@@ -115,7 +115,7 @@ def test_nothing_leaves_without_a_master_or_a_session() -> None:
     run(main())
 
 
-def test_another_master_is_asked_for_the_session_at_once() -> None:
+def test_session_is_requested_immediately_from_new_master() -> None:
     async def main() -> None:
         bench = Bench()
         bench.submit()
@@ -128,7 +128,7 @@ def test_another_master_is_asked_for_the_session_at_once() -> None:
     run(main())
 
 
-def test_a_refused_session_is_asked_for_with_higher_nonces() -> None:
+def test_refused_session_request_is_retried_with_higher_nonces() -> None:
     async def main() -> None:
         bench = Bench()
         bench.submit()
@@ -145,7 +145,7 @@ def test_a_refused_session_is_asked_for_with_higher_nonces() -> None:
     run(main())
 
 
-def test_silence_is_answered_by_sending_again_under_the_same_numbers() -> None:
+def test_unanswered_submits_are_resent_with_same_numbers() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         bench.submit(b"x")
@@ -160,7 +160,7 @@ def test_silence_is_answered_by_sending_again_under_the_same_numbers() -> None:
     run(main())
 
 
-def test_what_came_meanwhile_may_join_what_is_sent_again() -> None:
+def test_new_submits_can_be_grouped_with_resent_ones() -> None:
     """And whatever overlaps, each is sent until it has its own outcome."""
 
     async def main() -> None:
@@ -182,7 +182,7 @@ def test_what_came_meanwhile_may_join_what_is_sent_again() -> None:
     run(main())
 
 
-def test_another_master_is_sent_everything_at_once() -> None:
+def test_pending_submits_are_resent_immediately_to_new_master() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         bench.submit()
@@ -200,7 +200,7 @@ def test_another_master_is_sent_everything_at_once() -> None:
     run(main())
 
 
-def test_a_refused_group_waits_a_moment_and_is_sent_again() -> None:
+def test_refused_group_is_resent_after_short_delay() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         bench.submit()
@@ -212,7 +212,7 @@ def test_a_refused_group_waits_a_moment_and_is_sent_again() -> None:
     run(main())
 
 
-def test_a_reply_in_parts_is_put_together() -> None:
+def test_partial_replies_complete_their_own_submits() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         futures = [bench.submit() for _ in range(3)]
@@ -227,7 +227,7 @@ def test_a_reply_in_parts_is_put_together() -> None:
 
 
 @pytest.mark.parametrize("offset", [-1, 1, 3])
-def test_a_reply_that_does_not_fit_is_ignored(offset: int) -> None:
+def test_reply_with_wrong_offset_or_attempt_is_ignored(offset: int) -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         futures = [bench.submit() for _ in range(3)]
@@ -243,7 +243,7 @@ def test_a_reply_that_does_not_fit_is_ignored(offset: int) -> None:
 # -- sessions
 
 
-def test_an_expired_session_makes_what_was_sent_unknown_and_a_new_one_serves_the_rest() -> None:
+def test_session_expiry_fails_sent_submits_and_moves_unsent_to_new_session() -> None:
     """X2."""
 
     async def main() -> None:
@@ -265,7 +265,7 @@ def test_an_expired_session_makes_what_was_sent_unknown_and_a_new_one_serves_the
     run(main())
 
 
-def test_what_an_ended_session_surely_did_not_execute_goes_again_in_another() -> None:
+def test_submit_known_to_be_unapplied_is_resent_in_new_session() -> None:
     """X2: this member applies every entry in order, and would have seen it."""
 
     async def main() -> None:
@@ -285,7 +285,7 @@ def test_what_an_ended_session_surely_did_not_execute_goes_again_in_another() ->
     run(main())
 
 
-def test_what_was_asked_for_before_never_goes_again_in_another_session() -> None:
+def test_retried_submit_is_never_resent_in_new_session() -> None:
     async def main() -> None:
         bench = Bench().serve()
         (number,) = unknown(bench)
@@ -301,7 +301,7 @@ def test_what_was_asked_for_before_never_goes_again_in_another_session() -> None
     run(main())
 
 
-def test_at_rest_nothing_is_left_of_what_was_sent() -> None:
+def test_idle_submit_queue_keeps_no_attempt_state() -> None:
     """Otherwise an idle session would count as needed, and expire."""
 
     async def main() -> None:
@@ -326,7 +326,7 @@ def test_at_rest_nothing_is_left_of_what_was_sent() -> None:
     run(main())
 
 
-def test_after_very_many_changes_one_costs_what_it_did_before() -> None:
+def test_pending_table_shrinks_after_burst() -> None:
     async def main() -> None:
         bench = Bench(max_pending_changes=40_000).serve()
         room = sys.getsizeof(bench.submits._pending)
@@ -369,7 +369,7 @@ def test_a_session_is_kept_while_an_outcome_is_unknown() -> None:
 # -- limits
 
 
-def test_so_many_changes_may_wait() -> None:
+def test_submits_beyond_max_pending_changes_are_rejected() -> None:
     async def main() -> None:
         bench = Bench(max_pending_changes=3)
         for _ in range(3):
@@ -384,7 +384,7 @@ def test_so_many_changes_may_wait() -> None:
     run(main())
 
 
-def test_so_many_bytes_may_wait() -> None:
+def test_submits_beyond_max_pending_bytes_are_rejected() -> None:
     async def main() -> None:
         bench = Bench(max_change_bytes=4 * KIB, max_pending_bytes=4 * KIB)
         bench.submit(b"x" * 3 * KIB)
@@ -398,7 +398,7 @@ def test_so_many_bytes_may_wait() -> None:
     run(main())
 
 
-def test_one_that_waits_for_ever_does_not_make_the_table_of_outcomes_grow_for_ever() -> None:
+def test_stuck_submit_cannot_grow_outcome_table_without_bound() -> None:
     async def main() -> None:
         bench = Bench(max_pending_changes=10).serve(B)
         first = bench.submit(timeout=1e6)
@@ -415,7 +415,7 @@ def test_one_that_waits_for_ever_does_not_make_the_table_of_outcomes_grow_for_ev
     run(main())
 
 
-def test_an_old_unknown_outcome_gives_way() -> None:
+def test_old_unknown_outcome_is_evicted_by_newer_submits() -> None:
     async def main() -> None:
         bench = Bench(max_pending_changes=10).serve(B)
         (old,) = unknown(bench)
@@ -430,7 +430,7 @@ def test_an_old_unknown_outcome_gives_way() -> None:
     run(main())
 
 
-def test_memory_is_given_back() -> None:
+def test_completed_submits_release_all_memory() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         for round_ in range(50):
@@ -452,7 +452,7 @@ def test_memory_is_given_back() -> None:
     run(main())
 
 
-def test_many_sendings_of_one_group_do_not_pile_up() -> None:
+def test_resend_records_are_released_when_submit_completes() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         future = bench.submit(timeout=1000)
@@ -470,7 +470,7 @@ def test_many_sendings_of_one_group_do_not_pile_up() -> None:
 # -- the end
 
 
-def test_closing_tells_what_is_known() -> None:
+def test_close_fails_sent_submits_as_unknown_and_unsent_as_closed() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         sent = bench.submit()
@@ -538,7 +538,7 @@ class World:
 
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(5, 25)))
-def test_each_change_has_one_effect_at_most_and_what_is_said_of_it_is_true(seed: int) -> None:
+def test_random_schedules_apply_changes_at_most_once_with_correct_outcomes(seed: int) -> None:
     async def main() -> None:
         world = World(seed)
         bench, chance = world.bench, world.chance
@@ -583,7 +583,7 @@ def test_each_change_has_one_effect_at_most_and_what_is_said_of_it_is_true(seed:
     run(main())
 
 
-def test_a_shorter_time_out_asks_for_a_turn_although_others_wait() -> None:
+def test_submit_with_earlier_deadline_wakes_driver() -> None:
     """Without a master nothing leaves the queue; the timer must hear of an earlier deadline."""
 
     async def main() -> None:
@@ -625,7 +625,7 @@ def grown() -> tuple[Bench, list[asyncio.Future[bytes]]]:
     return bench, futures
 
 
-def test_large_changes_leave_once_however_long_they_take() -> None:
+def test_slow_large_changes_are_sent_only_once() -> None:
     async def main() -> None:
         bench, futures = grown()
         for done in range(15, 60):
@@ -638,7 +638,7 @@ def test_large_changes_leave_once_however_long_they_take() -> None:
     run(main())
 
 
-def test_what_waits_to_leave_is_not_sent_again() -> None:
+def test_submit_still_in_send_buffer_is_not_resent() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
         future = bench.submit()
@@ -654,7 +654,7 @@ def test_what_waits_to_leave_is_not_sent_again() -> None:
     run(main())
 
 
-def test_a_leader_that_takes_nothing_is_sent_less() -> None:
+def test_send_window_shrinks_when_master_is_overloaded() -> None:
     async def main() -> None:
         bench, futures = grown()
         for _, attempt, _ in bench.sent[15:]:

@@ -1,4 +1,4 @@
-"""Snapshots that travel: piece by piece out of one member, and whole into another."""
+"""Snapshot transfer between members: loading, storing and installing chunks."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def copy(source: Stand, target: Stand, snapshot: SnapshotId, max_bytes: int) -> 
 
 
 @pytest.mark.parametrize("max_bytes", [777, 1 << 20])
-def test_a_snapshot_travels_and_is_installed(tmp_path: Path, max_bytes: int) -> None:
+def test_snapshot_is_transferred_and_installed(tmp_path: Path, max_bytes: int) -> None:
     async def main() -> None:
         source, target = Stand(tmp_path / "a"), Stand(tmp_path / "b")
         source.apply(5)
@@ -130,7 +130,7 @@ def test_a_snapshot_travels_and_is_installed(tmp_path: Path, max_bytes: int) -> 
     run(main())
 
 
-def test_a_piece_of_a_newer_one_ends_the_taking_of_an_own_one(tmp_path: Path) -> None:
+def test_chunk_of_newer_snapshot_aborts_local_snapshot(tmp_path: Path) -> None:
     async def main() -> None:
         source, target = Stand(tmp_path / "a"), Stand(tmp_path / "b")
         source.apply(101)
@@ -146,7 +146,7 @@ def test_a_piece_of_a_newer_one_ends_the_taking_of_an_own_one(tmp_path: Path) ->
     run(main())
 
 
-def test_a_piece_that_is_not_the_next_one_is_answered_with_what_is(tmp_path: Path) -> None:
+def test_out_of_order_chunk_is_answered_with_expected_offset(tmp_path: Path) -> None:
     async def main() -> None:
         source, target = Stand(tmp_path / "a"), Stand(tmp_path / "b")
         source.apply(5)
@@ -160,7 +160,7 @@ def test_a_piece_that_is_not_the_next_one_is_answered_with_what_is(tmp_path: Pat
     run(main())
 
 
-def test_what_was_changed_on_the_way_is_trouble_and_begins_anew(tmp_path: Path) -> None:
+def test_corrupt_transfer_is_reported_and_can_be_restarted(tmp_path: Path) -> None:
     async def main() -> None:
         source, target = Stand(tmp_path / "a"), Stand(tmp_path / "b")
         source.apply(5)
@@ -187,7 +187,7 @@ class FullFiles(RealFiles):
         raise OSError(errno.ENOSPC, "no space left")
 
 
-def test_a_full_disk_is_trouble_told_once(tmp_path: Path) -> None:
+def test_full_disk_during_transfer_is_reported_once(tmp_path: Path) -> None:
     async def main() -> None:
         store = SnapshotStore(FullFiles(), str(tmp_path))
         target = Stand(tmp_path, store=store)
@@ -201,7 +201,7 @@ def test_a_full_disk_is_trouble_told_once(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_snapshot_that_is_gone_is_an_empty_piece(tmp_path: Path) -> None:
+def test_loading_deleted_snapshot_returns_empty_chunk(tmp_path: Path) -> None:
     async def main() -> None:
         source = Stand(tmp_path)
         assert source.chunk(SnapshotId(NOWHERE, 100, 0), 0, 50) == b""
@@ -209,7 +209,7 @@ def test_a_snapshot_that_is_gone_is_an_empty_piece(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_damaged_snapshot_is_not_installed(tmp_path: Path) -> None:
+def test_corrupt_snapshot_is_not_installed(tmp_path: Path) -> None:
     async def main() -> None:
         stand = Stand(tmp_path)
         stand.apply(5)
@@ -235,7 +235,7 @@ def flip(path: Path, offset: int) -> None:
     path.write_bytes(content)
 
 
-def test_a_state_that_does_not_install_stops_the_member(tmp_path: Path) -> None:
+def test_error_in_state_install_stops_member(tmp_path: Path) -> None:
     class Refusing(Recorder):
         def install(self, snapshot: Any) -> None:
             raise ValueError("no")
@@ -254,7 +254,7 @@ def test_a_state_that_does_not_install_stops_the_member(tmp_path: Path) -> None:
     run(main())
 
 
-def test_what_ends_after_the_stop_is_not_heard(tmp_path: Path) -> None:
+def test_jobs_finishing_after_stop_emit_no_events(tmp_path: Path) -> None:
     async def main() -> None:
         stand = Stand(tmp_path)
         stand.apply(5)
@@ -269,7 +269,7 @@ def test_what_ends_after_the_stop_is_not_heard(tmp_path: Path) -> None:
     run(main())
 
 
-def test_the_newest_two_are_kept_and_those_that_somebody_still_reads(tmp_path: Path) -> None:
+def test_cleanup_keeps_two_newest_snapshots_and_those_in_use(tmp_path: Path) -> None:
     async def main() -> None:
         stand = Stand(tmp_path)
         taken = []
@@ -287,7 +287,7 @@ def test_the_newest_two_are_kept_and_those_that_somebody_still_reads(tmp_path: P
     run(main())
 
 
-def test_a_part_of_a_snapshot_that_is_not_needed_is_removed(tmp_path: Path) -> None:
+def test_obsolete_partial_snapshot_is_deleted(tmp_path: Path) -> None:
     async def main() -> None:
         source, target = Stand(tmp_path / "a"), Stand(tmp_path / "b")
         source.apply(5)

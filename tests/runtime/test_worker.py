@@ -1,4 +1,4 @@
-"""The thread for blocking calls: in order, off the loop, errors and all."""
+"""The worker thread for blocking calls: ordering, errors and shutdown."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_calls_run_in_order_in_one_other_thread() -> None:
     run(main())
 
 
-def test_results_and_errors_come_back() -> None:
+def test_worker_returns_results_and_propagates_errors() -> None:
     async def main() -> None:
         worker = ThreadWorker("two")
         assert await call(worker, lambda: 3) == 3
@@ -50,7 +50,7 @@ def test_results_and_errors_come_back() -> None:
     run(main())
 
 
-def test_closing_finishes_what_was_called_and_ends_the_thread() -> None:
+def test_close_finishes_queued_calls_and_ends_thread() -> None:
     async def main() -> None:
         worker = ThreadWorker("three")
         gate = threading.Event()
@@ -69,7 +69,7 @@ def test_closing_finishes_what_was_called_and_ends_the_thread() -> None:
     run(main())
 
 
-def test_closing_what_was_never_used_starts_nothing() -> None:
+def test_closing_unused_worker_starts_no_thread() -> None:
     async def main() -> None:
         await ThreadWorker("four").aclose()
         assert "four" not in [thread.name for thread in threading.enumerate()]
@@ -115,7 +115,7 @@ def test_cancelling_the_wait_does_not_cancel_the_call() -> None:
     run(main())
 
 
-def test_a_loop_that_was_closed_meanwhile_harms_nothing() -> None:
+def test_worker_thread_exits_cleanly_after_loop_is_closed() -> None:
     gate = threading.Event()
 
     async def main() -> threading.Thread | None:
@@ -135,7 +135,7 @@ def test_a_loop_that_was_closed_meanwhile_harms_nothing() -> None:
     ("complaint", "runs"),
     [("can't create new thread at interpreter shutdown", True), ("can't start new thread", False)],
 )
-def test_without_a_thread_only_the_end_of_the_interpreter_is_served(
+def test_thread_start_failure_is_tolerated_only_at_interpreter_shutdown(
     complaint: str, runs: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(thread: threading.Thread) -> None:

@@ -1,4 +1,4 @@
-"""Histories to check: correct ones, corrupted, by hand; and the same check by brute force."""
+"""Valid, corrupted and explicit client histories, and a brute-force linearizability check."""
 
 from __future__ import annotations
 

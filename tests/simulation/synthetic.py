@@ -1,4 +1,4 @@
-"""Made-up recordings for the tests of the page: no cluster was run for them."""
+"""Synthetic recordings for testing the report page without running a cluster."""
 
 from __future__ import annotations
 

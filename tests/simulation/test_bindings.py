@@ -1,4 +1,4 @@
-"""What binds a member to a lease outlives a stop and a change of settings (L2)."""
+"""A member's lease obligation survives restarts and changes of settings (L2)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def restart(cluster: Cluster, machine: Machine, **changes: object) -> None
     assert await cluster.until(lambda: machine.participant, 10), machine.reason
 
 
-def test_it_is_written_down_for_as_long_as_it_may_hold() -> None:
+def test_lease_obligation_is_persisted_until_it_expires() -> None:
     settings = Settings(segment_bytes=64 * KIB, lease_reads=True, election_timeout_seconds=2.0)
     cluster = Cluster(World(1), MapState, settings)
 
@@ -52,7 +52,7 @@ def test_it_is_written_down_for_as_long_as_it_may_hold() -> None:
     cluster.run(main(), until=200)
 
 
-def test_without_leases_nothing_is_written_and_no_start_waits() -> None:
+def test_no_lease_obligation_is_persisted_if_leases_are_disabled() -> None:
     cluster = Cluster(World(1), MapState, Settings(segment_bytes=64 * KIB))
 
     async def main() -> None:

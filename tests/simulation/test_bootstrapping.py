@@ -1,4 +1,4 @@
-"""Simulated clusters form from a list of members, in trouble all the while."""
+"""Simulated clusters bootstrap from a member list under continuous faults."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ from clusterconsensus.verification.mutants.cluster_checks import FORMING_SEEDS
 
 
 @pytest.mark.parametrize("seed", sorted({*range(8), *FORMING_SEEDS}))
-def test_one_list_makes_one_cluster(seed: int) -> None:
+def test_member_list_bootstraps_exactly_one_cluster_under_faults(seed: int) -> None:
     bootstrap(seed)

@@ -1,5 +1,6 @@
-"""Clients with sessions of their own repeat their requests anywhere, in a cluster in trouble: each
-is applied once, and always answered with what it did (X6)."""
+"""Clients retry session requests on any member of a cluster under faults. Each request is applied
+once and always returns its original result (X6).
+"""
 
 from __future__ import annotations
 
@@ -127,7 +128,7 @@ def test_every_request_is_applied_once_wherever_it_is_repeated() -> None:
     assert killed > len(SEEDS)
 
 
-def test_a_session_that_went_on_or_ended_is_not_known_any_more() -> None:
+def test_request_outside_window_or_in_ended_session_raises_session_expired() -> None:
     cluster = Cluster(World(1), Tally, Settings(segment_bytes=64 * KIB))
 
     async def main() -> None:
@@ -154,7 +155,7 @@ def test_a_session_that_went_on_or_ended_is_not_known_any_more() -> None:
 
 
 @pytest.mark.parametrize("lost", [False, True])
-def test_an_answer_to_an_earlier_run_ends_no_request_of_this_one(lost: bool) -> None:
+def test_reply_from_before_restart_does_not_complete_new_request(lost: bool) -> None:
     """X4: b relays x's change and dies before it acknowledges it, so that the answer comes to its
     next run, in which y is the first to ask."""
     settings = Settings(segment_bytes=64 * KIB, election_timeout_seconds=3.0, heartbeat_seconds=0.3)

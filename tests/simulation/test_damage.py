@@ -1,4 +1,4 @@
-"""Damaged directories of whole members: whom a start takes for the others, and who leads then."""
+"""Simulated members that start on corrupt directories: repair from peers, and elections."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def master(cluster: Cluster) -> str:
     ("offset", "length", "is_old"),
     [(40, 1, False), (700, 1, False), (0, 4096, False), (40, 1, True)],
 )
-def test_a_founder_whose_early_log_is_damaged_gets_it_back_from_the_others(
+def test_first_member_with_corrupt_early_log_is_repaired_from_others(
     offset: int, length: int, is_old: bool
 ) -> None:
     async def story(cluster: Cluster) -> None:
@@ -77,7 +77,7 @@ def test_a_founder_whose_early_log_is_damaged_gets_it_back_from_the_others(
     play(story)
 
 
-def test_the_only_voter_is_refused_though_it_had_company_once() -> None:
+def test_corrupt_last_remaining_voter_refuses_to_start() -> None:
     async def story(cluster: Cluster) -> None:
         await cluster.found("ab")
         founder = cluster.machines["a"]
@@ -95,7 +95,7 @@ def test_the_only_voter_is_refused_though_it_had_company_once() -> None:
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-def test_a_restored_voter_does_not_wait_for_the_old_cluster(is_old: bool) -> None:
+def test_corrupt_restored_voter_fails_instead_of_waiting_for_old_cluster(is_old: bool) -> None:
     async def story(cluster: Cluster) -> None:
         await cluster.found("abc")
         old = cluster.machines["a"]
@@ -125,7 +125,7 @@ def test_a_restored_voter_does_not_wait_for_the_old_cluster(is_old: bool) -> Non
     play(story)
 
 
-def test_two_voters_one_damaged_log_and_one_restart() -> None:
+def test_two_voters_elect_master_after_restart_with_one_corrupt_log() -> None:
     async def story(cluster: Cluster) -> None:
         await cluster.found("ab")
         whole, damaged = cluster.machines["a"], cluster.machines["b"]

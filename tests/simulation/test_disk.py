@@ -1,4 +1,4 @@
-"""The simulated disk: what is seen, what is durable, and what a power failure leaves."""
+"""The simulated disk: visibility, durability and the states after a power failure."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def found(disk: Disk, outcomes: Callable[[Content], list[bytes]] | None = None) 
     return {image.files.get(A, b"none") for image in crash_states(disk, outcomes)}
 
 
-def test_a_write_is_seen_at_once_and_durable_after_a_sync() -> None:
+def test_write_is_visible_immediately_and_durable_after_sync() -> None:
     disk, file = made()
     file.pwrite(b"ab", 8)
     file.pwrite(b"c", 12)
@@ -50,7 +50,7 @@ def test_a_write_is_seen_at_once_and_durable_after_a_sync() -> None:
     assert not disk.content(A).writes
 
 
-def test_the_hooks_tell_what_happens() -> None:
+def test_hooks_report_disk_operations_and_durable_writes() -> None:
     disk, file = made()
     done: list[tuple[str, str]] = []
     durable: list[tuple[str, int, bytes]] = []
@@ -86,7 +86,7 @@ def test_the_hooks_tell_what_happens() -> None:
     assert disk.list_directory("/") == ["a", "d"]
 
 
-def test_a_process_dies_in_the_middle_of_an_operation() -> None:
+def test_crash_during_sync_leaves_write_visible_but_not_durable() -> None:
     disk, file = made()
     file.pwrite(b"new", 0)
     lock = disk.lock("/lock")
@@ -130,7 +130,7 @@ def test_a_process_dies_in_the_middle_of_an_operation() -> None:
     assert disk.snapshot_image().files[A] == b"new3456789"
 
 
-def test_a_killed_process_does_nothing_more() -> None:
+def test_killed_process_cannot_sync() -> None:
     disk, file = made()
     disk.kill()
     with pytest.raises(PowerFailure):
@@ -139,7 +139,7 @@ def test_a_killed_process_does_nothing_more() -> None:
     assert disk.snapshot_image().files == {A: b"0123456789"}
 
 
-def test_a_power_failure_keeps_any_part_of_what_is_unsynced() -> None:
+def test_power_failure_keeps_any_subset_of_unsynced_sectors() -> None:
     size = 4 * SECTOR_BYTES
     seen: set[bytes] = set()
     for seed in range(1200):
@@ -155,7 +155,7 @@ def test_a_power_failure_keeps_any_part_of_what_is_unsynced() -> None:
     assert len(seen) == 16, "every subset of the four sectors"
 
 
-def test_a_torn_write_that_is_not_aligned_is_cut_at_sectors() -> None:
+def test_unaligned_write_tears_at_sector_boundaries() -> None:
     seen: set[bytes] = set()
     for seed in range(200):
         disk, file = made(bytes(3 * SECTOR_BYTES))
@@ -170,7 +170,7 @@ def test_a_torn_write_that_is_not_aligned_is_cut_at_sectors() -> None:
     }
 
 
-def test_a_power_failure_keeps_any_subset_of_names() -> None:
+def test_power_failure_keeps_any_subset_of_unsynced_directory_changes() -> None:
     seen: set[tuple[str, ...]] = set()
     for seed in range(100):
         disk, _ = made()
@@ -191,7 +191,7 @@ def seen_of(disk: Disk) -> list[str]:
     return [path for path in [*disk.paths(), *disk.directories] if path != "/"]
 
 
-def test_a_power_failure_is_decided_by_its_seed_alone() -> None:
+def test_power_failure_is_deterministic_per_seed() -> None:
     def lose(seed: int) -> Image:
         disk, file = made(bytes(5000))
         for place in range(5):
@@ -204,7 +204,7 @@ def test_a_power_failure_is_decided_by_its_seed_alone() -> None:
     assert lose(1) != lose(2)
 
 
-def test_a_failed_sync_forgets_its_pages_and_readers_do_not_notice() -> None:
+def test_data_of_failed_sync_stays_readable_but_is_never_durable() -> None:
     disk, file = made()
     file.pwrite(b"lost", 0)
     disk.fail_next("datasync", BROKEN)
@@ -216,7 +216,7 @@ def test_a_failed_sync_forgets_its_pages_and_readers_do_not_notice() -> None:
     assert disk.read(A) == b"0123456789"
 
 
-def test_a_failed_sync_may_keep_its_pages() -> None:
+def test_failed_sync_can_keep_data_for_later_sync() -> None:
     disk, file = made()
     file.pwrite(b"kept", 0)
     disk.fail_next("datasync", BROKEN, drop=False)
@@ -230,7 +230,7 @@ def test_a_failed_sync_may_keep_its_pages() -> None:
 
 
 @pytest.mark.parametrize("operation", ["pwrite", "create", "read", "rename", "sync_directory"])
-def test_the_next_operation_fails_and_nothing_has_happened(operation: str) -> None:
+def test_injected_failure_leaves_disk_unchanged(operation: str) -> None:
     disk, file = made()
     disk.create("/b")
     disk.fail_next(operation, BROKEN)
@@ -272,7 +272,7 @@ def test_a_hook_that_raises_fails_the_operation() -> None:
     assert disk.snapshot_image().files[A] == b"0123456789"
 
 
-def test_a_full_disk_cuts_a_write_short() -> None:
+def test_full_disk_causes_partial_write() -> None:
     disk, file = made()
     disk.capacity_bytes = 12
     assert disk.free_bytes("/") == 2
@@ -285,7 +285,7 @@ def test_a_full_disk_cuts_a_write_short() -> None:
     assert disk.free_bytes("/") > 1000
 
 
-def test_rot_lies_below_what_is_not_synced() -> None:
+def test_bit_flip_corrupts_only_durable_contents() -> None:
     disk, file = made()
     file.pwrite(b"ab", 0)
     assert disk.flip(A, 1, 3)
@@ -299,7 +299,7 @@ def test_rot_lies_below_what_is_not_synced() -> None:
     assert disk.read(A) == disk.snapshot_image().files[A] == b"ab234467ol"
 
 
-def test_a_lying_disk() -> None:
+def test_disk_that_ignores_syncs_persists_nothing() -> None:
     disk, file = made()
     disk.lie = True
     file.pwrite(b"lost", 0)
@@ -310,7 +310,7 @@ def test_a_lying_disk() -> None:
     assert disk.read(A) == b"lost456789"
 
 
-def test_images() -> None:
+def test_disk_image_can_be_saved_restored_and_wiped() -> None:
     disk, file = made()
     disk.make_directory("/d")
     disk.sync_directory("/")
@@ -328,7 +328,7 @@ def test_images() -> None:
     assert disk.snapshot_image() == Image()
 
 
-def test_errors_of_use() -> None:
+def test_missing_or_closed_file_raises_os_error() -> None:
     disk, file = made()
     for operation in (
         lambda: disk.read("/b"),
@@ -346,7 +346,7 @@ def test_errors_of_use() -> None:
         file.pwrite(b"", 0)
 
 
-def test_every_subset_and_cut_is_enumerated() -> None:
+def test_crash_states_cover_all_write_subsets_and_torn_writes() -> None:
     disk, file = made(b"....")
     file.pwrite(b"ab", 0)
     file.pwrite(b"cd", 1)
@@ -369,7 +369,7 @@ def test_up_to_eight_unsynced_writes_are_enumerated() -> None:
         found(disk)
 
 
-def test_runs_of_sectors_may_be_lost_or_alone_kept() -> None:
+def test_crash_states_include_lost_or_surviving_middle_sectors() -> None:
     content = Content(bytes(256))
     content.writes.append((0, b"x" * 256))
     contents = set(every_cut(content))
@@ -379,7 +379,7 @@ def test_runs_of_sectors_may_be_lost_or_alone_kept() -> None:
     assert bytes(100) + b"x" * 156 in contents
 
 
-def test_every_subset_of_names_is_enumerated() -> None:
+def test_crash_states_cover_all_subsets_of_directory_changes() -> None:
     disk, _ = made()
     file = disk.create("/new")
     file.pwrite(b"new", 0)
@@ -401,7 +401,7 @@ def test_every_subset_of_names_is_enumerated() -> None:
     assert len(images) == 9
 
 
-def test_what_is_drawn_is_among_what_is_enumerated() -> None:
+def test_random_crash_states_are_among_enumerated_ones() -> None:
     def write() -> Disk:
         disk, file = made(bytes(100))
         file.pwrite(b"a" * 60, 10)
@@ -420,7 +420,7 @@ def test_what_is_drawn_is_among_what_is_enumerated() -> None:
     assert len({tuple(sorted(image.files.items())) for image in drawn}) > 8
 
 
-def test_a_rename_that_survives_alone_leaves_the_file_that_it_did_not_mean() -> None:
+def test_rename_can_survive_crash_without_preceding_create() -> None:
     disk, _ = made(b"old")
     disk.create(A)
     disk.rename(A, "/b")
@@ -433,7 +433,7 @@ def test_a_rename_that_survives_alone_leaves_the_file_that_it_did_not_mean() -> 
     }
 
 
-def test_a_directory_is_not_found_without_its_parent() -> None:
+def test_crash_state_has_no_directory_without_its_parent() -> None:
     disk = Disk()
     disk.make_directory("/d")
     disk.make_directory("/d/e")

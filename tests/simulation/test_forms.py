@@ -1,4 +1,4 @@
-"""Every form of the other transports carries what a simulated cluster sends, and alters no run."""
+"""The wire formats of the other transports preserve simulated messages and do not change a run."""
 
 from __future__ import annotations
 
@@ -21,18 +21,20 @@ def trace_with(check: Check | None, monkeypatch: pytest.MonkeyPatch) -> str:
     return result.trace
 
 
-def test_a_run_is_the_same_in_every_form(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_trace_is_identical_in_every_wire_format(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     plain = trace_with(None, monkeypatch)
     for name, make in FORMS.items():
         assert trace_with(checked(name, make()), monkeypatch) == plain
 
 
-def test_seeds_have_every_form() -> None:
+def test_wire_format_check_runs_on_every_nth_seed() -> None:
     with_a_form = [seed for seed in range(2 * EVERY) if check_of(seed) is not None]
     assert with_a_form == [0, EVERY]
 
 
-def test_a_form_that_forgets_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wire_format_that_drops_a_field_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     def forget(content: bytes) -> bytes:
         header, message = opened(content)
         if isinstance(message, Accept) and message.level > 1:

@@ -1,4 +1,4 @@
-"""What a history keeps of its operations."""
+"""The recording of client operations in a history."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from clusterconsensus.simulation.checkers.history import NEVER, History, describe
 
 
-def test_steps_order_what_happens_in_one_instant() -> None:
+def test_step_counter_orders_operations_with_equal_timestamps() -> None:
     history = History()
     first = history.begin("a", ("put", "x", 1), 1.0)
     second = history.begin("b", ("get", "x"), 1.0)
@@ -25,7 +25,7 @@ def test_steps_order_what_happens_in_one_instant() -> None:
 
 
 @pytest.mark.parametrize("unknown", [True, False])
-def test_what_is_not_known_never_returns(unknown: bool) -> None:
+def test_operation_with_unknown_outcome_has_no_return_time(unknown: bool) -> None:
     history = History()
     operation = history.begin("a", ("put", "x", 1), 1.0)
     if unknown:
@@ -36,7 +36,7 @@ def test_what_is_not_known_never_returns(unknown: bool) -> None:
     assert list(history.relevant()) == [operation, later]
 
 
-def test_what_was_not_applied_is_not_relevant() -> None:
+def test_unapplied_operation_is_excluded_from_relevant_history() -> None:
     history = History()
     refused = history.begin("a", ("put", "x", 1), 1.0)
     history.end(refused, 2.0, "not applied")
@@ -45,7 +45,7 @@ def test_what_was_not_applied_is_not_relevant() -> None:
     assert history.operations == [refused, waiting]
 
 
-def test_an_operation_ends_once() -> None:
+def test_ending_operation_twice_raises() -> None:
     history = History()
     operation = history.begin("a", ("get", "x"), 1.0)
     with pytest.raises(ValueError, match="cannot end"):
@@ -56,7 +56,7 @@ def test_an_operation_ends_once() -> None:
     assert (operation.outcome, operation.result, operation.returned) == ("ok", 5, 2.0)
 
 
-def test_lines_for_people() -> None:
+def test_describe_formats_each_outcome() -> None:
     history = History()
     put = history.begin("c1", ("put", "x", 5), 1.25)
     assert describe(put) == "#1 c1 put('x', 5) waits, since 1.250000 s"

@@ -1,4 +1,4 @@
-"""The check of client histories: against brute force, planted anomalies, and its own size."""
+"""The linearizability checker: agreement with brute force, known anomalies and scalability."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ HISTORIES = how_many(1_000, 5_000)
 
 @pytest.mark.search
 @pytest.mark.parametrize("name", sorted(KINDS))
-def test_agrees_with_brute_force(name: str) -> None:
+def test_checker_agrees_with_brute_force(name: str) -> None:
     kind = KINDS[name]
     bad = 0
     for seed in range(HISTORIES):
@@ -173,7 +173,7 @@ TRICKY: dict[str, tuple[Kind, list[Operation]]] = {
 
 
 @pytest.mark.parametrize("name", ANOMALIES)
-def test_rejects(name: str) -> None:
+def test_checker_rejects_known_anomalies(name: str) -> None:
     kind, operations = ANOMALIES[name]
     assert not explained(kind.new_state, operations)
     verdict = check(operations, kind.model)
@@ -183,7 +183,7 @@ def test_rejects(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", TRICKY)
-def test_accepts(name: str) -> None:
+def test_checker_accepts_tricky_valid_histories(name: str) -> None:
     kind, operations = TRICKY[name]
     assert explained(kind.new_state, operations)
     verdict = check(operations, kind.model)
@@ -195,7 +195,7 @@ LARGE = MAP._replace(new_call=lambda random: map_call(random, keys=20, values=1_
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_two_thousand_operations(seed: int) -> None:
+def test_large_valid_history_is_checked_in_few_steps(seed: int) -> None:
     operations = executed(Random(seed), LARGE, clients=10, count=2_000, unknown=0.03)
     assert 30 < sum(operation.outcome in ("unknown", "waits") for operation in operations) < 90
     verdict = check(operations, LARGE.model)
@@ -205,7 +205,7 @@ def test_two_thousand_operations(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_one_wrong_answer_among_two_thousand(seed: int) -> None:
+def test_one_wrong_result_in_large_history_is_found(seed: int) -> None:
     operations = executed(Random(seed), LARGE, clients=10, count=2_000, unknown=0.03)
     wrong = next(
         operation
@@ -222,7 +222,7 @@ def test_one_wrong_answer_among_two_thousand(seed: int) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(KINDS))
-def test_right_hints_lead_straight(name: str) -> None:
+def test_history_with_log_position_hints_is_checked_in_few_steps(name: str) -> None:
     kind = KINDS[name]
     for seed in range(5):
         operations = executed(Random(seed), kind, clients=10, count=2_000, unknown=0.03, hints=True)
@@ -232,7 +232,7 @@ def test_right_hints_lead_straight(name: str) -> None:
         assert_proves_itself(verdict, operations, kind.model)
 
 
-def test_ten_thousand_operations_of_one_counter() -> None:
+def test_long_counter_history_is_checked_in_few_steps() -> None:
     operations = executed(Random(1), COUNTER, clients=10, count=10_000, unknown=0.0)
     verdict = check(operations, COUNTER.model)
     assert verdict.ok
@@ -240,7 +240,7 @@ def test_ten_thousand_operations_of_one_counter() -> None:
     assert verdict.steps < 50_000
 
 
-def test_gives_up_after_max_steps() -> None:
+def test_check_is_undecided_after_max_steps() -> None:
     adds = [(("add", 2**place), place, None, None) for place in range(1, 20)]
     impossible = made(*adds, (TOTAL, 30, 31, 5))  # an odd sum of even numbers
     verdict = check(impossible, COUNTER.model, max_steps=1_000)
@@ -252,7 +252,7 @@ def test_gives_up_after_max_steps() -> None:
     assert check(possible, COUNTER.model, max_steps=1_000).ok
 
 
-def test_never_looks_twice_at_one_set_in_one_state() -> None:
+def test_checker_does_not_revisit_equivalent_states() -> None:
     transfers: list[Row] = [
         (("transfer", 0, 1, 1), place, 20 + place, True) for place in range(1, 10)
     ]
@@ -261,7 +261,7 @@ def test_never_looks_twice_at_one_set_in_one_state() -> None:
     assert not verdict.ok
 
 
-def test_first_looks_for_few_unknown_in_a_row() -> None:
+def test_checker_tries_fewest_unknown_outcome_operations_first() -> None:
     adds: list[Row] = [(("add", 2**place), place, None, None) for place in range(1, 19)]
     for total, most in ((2**18, 100), (2**17 + 2**18, 1_000)):
         verdict = check(made(*adds, (TOTAL, 30, 31, total)), COUNTER.model, max_steps=4 * most)
@@ -269,7 +269,7 @@ def test_first_looks_for_few_unknown_in_a_row() -> None:
         assert verdict.steps < most
 
 
-def test_tells_what_was_not_tried_any_more() -> None:
+def test_undecided_verdict_lists_untried_operation() -> None:
     verdict = check(made((put(1), 1, 2, None), (put(2), 3, 4, 1)), MAP.model, max_steps=1)
     assert not verdict.decided
     assert verdict.explain().endswith(
@@ -278,7 +278,7 @@ def test_tells_what_was_not_tried_any_more() -> None:
     )
 
 
-def test_a_wrong_key_is_found_behind_one_that_is_too_hard() -> None:
+def test_violation_is_found_even_if_another_key_is_undecided() -> None:
     hard: list[Row] = [(("cas", "x", None, 0), 0, 1, True)]
     hard += [(("cas", "x", place, place + 1), place + 2, None, None) for place in range(50)]
     hard += [(("get", "x"), 100, 101, -1)]
@@ -289,7 +289,7 @@ def test_a_wrong_key_is_found_behind_one_that_is_too_hard() -> None:
     assert (both.ok, both.decided, both.key) == (False, True, "y")
 
 
-def test_explains() -> None:
+def test_verdict_explains_the_violating_operation() -> None:
     operations = made(
         (put(1), 1, 2, None),
         (put(2), 3, 4, 1),

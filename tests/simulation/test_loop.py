@@ -1,4 +1,4 @@
-"""Virtual time: what asyncio promises holds, and what would leave the simulation is refused."""
+"""The virtual-time event loop keeps asyncio's semantics and rejects access to the real world."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from clusterconsensus.simulation.world.loop import (
 )
 
 
-def test_time_jumps_and_order_is_kept() -> None:
+def test_virtual_time_skips_ahead_and_keeps_timer_order() -> None:
     world = World()
     told: list[tuple[float, str]] = []
 
@@ -72,7 +72,7 @@ def test_timeouts_locks_queues_and_cancellation_work() -> None:
     assert World().run(main()) == ["timed out at 5", "cancelled", "locked", "7"]
 
 
-def test_a_seed_gives_its_chance_by_name() -> None:
+def test_random_stream_depends_on_seed_and_name() -> None:
     one, same, other = World(5), World(5), World(6)
     assert one.chance("x").random() == same.chance("x").random()
     assert one.chance("x").random() != one.chance("y").random()
@@ -88,7 +88,7 @@ REACHES: dict[str, Callable[[], Any]] = {
 
 
 @pytest.mark.parametrize("name", sorted(REACHES))
-def test_what_reaches_for_the_real_world_is_refused_by_name(name: str) -> None:
+def test_real_world_call_raises_error_naming_it(name: str) -> None:
     async def main() -> None:
         REACHES[name]()
 
@@ -108,7 +108,7 @@ AWAITS: dict[str, Callable[[], Awaitable[Any]]] = {
 
 
 @pytest.mark.parametrize("name", sorted(AWAITS))
-def test_what_a_coroutine_cannot_have_is_refused_by_name(name: str) -> None:
+def test_unsupported_loop_operation_raises_error_naming_it(name: str) -> None:
     async def main() -> None:
         await AWAITS[name]()
 
@@ -116,7 +116,7 @@ def test_what_a_coroutine_cannot_have_is_refused_by_name(name: str) -> None:
         World().run(main())
 
 
-def test_other_threads_are_left_alone() -> None:
+def test_other_threads_may_make_real_world_calls() -> None:
     """Only the simulation's own thread is guarded."""
     slept = threading.Event()
     go = threading.Event()
@@ -137,7 +137,7 @@ def test_other_threads_are_left_alone() -> None:
     thread.join()
 
 
-def test_who_waits_for_nothing_is_told() -> None:
+def test_deadlock_raises_stalled_error() -> None:
     async def main() -> None:
         await asyncio.get_running_loop().create_future()
 
@@ -145,7 +145,7 @@ def test_who_waits_for_nothing_is_told() -> None:
         World().run(main())
 
 
-def test_a_run_has_an_end() -> None:
+def test_exceeding_time_limit_raises_stalled_error() -> None:
     async def main() -> None:
         await asyncio.sleep(1_000)
 
@@ -153,7 +153,7 @@ def test_a_run_has_an_end() -> None:
         World().run(main(), until=10)
 
 
-def test_time_that_stands_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_livelock_raises_stalled_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("clusterconsensus.simulation.world.loop.MAX_EVENTS_IN_ONE_INSTANT", 1_000)
 
     async def main() -> None:
@@ -164,7 +164,7 @@ def test_time_that_stands_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
         World().run(main())
 
 
-def test_what_nobody_handles_ends_the_simulation() -> None:
+def test_unhandled_callback_exception_ends_simulation() -> None:
     async def main() -> None:
         asyncio.get_running_loop().call_soon(lambda: 1 / 0)
         await asyncio.sleep(10)
@@ -173,7 +173,7 @@ def test_what_nobody_handles_ends_the_simulation() -> None:
         World().run(main())
 
 
-def test_one_world_at_a_time() -> None:
+def test_nested_simulation_is_rejected() -> None:
     async def nothing() -> None:
         pass
 
@@ -206,7 +206,7 @@ def run_for(world: World, seconds: float) -> None:
     world.run(asyncio.sleep(seconds))
 
 
-def test_a_paused_machine_catches_up_and_a_frozen_one_does_not_know() -> None:
+def test_clock_advances_during_pause_but_not_during_freeze() -> None:
     world = World()
     paused, frozen = world.make_loop("paused"), world.make_loop("frozen")
     first: list[float] = []
@@ -230,7 +230,7 @@ def test_a_paused_machine_catches_up_and_a_frozen_one_does_not_know() -> None:
     frozen.kill()
 
 
-def test_a_clock_may_be_fast_or_slow_and_never_goes_back() -> None:
+def test_changing_clock_rate_scales_timers_without_time_jump() -> None:
     world = World()
     loop = world.make_loop("a")
     told: list[float] = []
@@ -246,7 +246,7 @@ def test_a_clock_may_be_fast_or_slow_and_never_goes_back() -> None:
     loop.kill()
 
 
-def test_a_killed_machine_does_nothing_more() -> None:
+def test_killed_loop_runs_no_more_callbacks() -> None:
     world = World()
     loop = world.make_loop("a")
     told: list[str] = []
@@ -275,7 +275,7 @@ def test_a_killed_machine_does_nothing_more() -> None:
     loop.kill()  # again does nothing
 
 
-def test_a_callback_of_a_dead_machine_raises_for_nobody() -> None:
+def test_timer_of_killed_loop_never_fires() -> None:
     world = World()
     loop = world.make_loop("a")
     loop.call_later(1.0, lambda: 1 / 0)
