@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from enum import StrEnum
 from random import Random
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 from zoneinfo import ZoneInfo, available_timezones
 
 import msgspec
@@ -110,15 +110,31 @@ def test_named_time_zone_is_restored():
     assert repr(restarted(holding(datetime, moment)).value) == repr(moment)
 
 
+class Pair(NamedTuple):
+    left: int
+    right: Any
+
+
+@pytest.mark.parametrize("step", [4, 4000])
+def test_builtin_container_under_another_annotation_is_restored_exactly(monkeypatch, step):
+    monkeypatch.setattr(encoder, "STEP_OBJECTS", step)
+    shared = [(1, 2)]
+    for annotation, value in [
+        (set[int], [2, 1, 1]),
+        (list[tuple[int, int]], {(1, 2), (3, 4)}),
+        (list[Pair], [Pair(1, shared), (2, shared)]),
+        (list[Account], [Account(), {"history": shared, "balance": 1}, Account(1.0, shared)]),
+    ]:
+        assert exact(restarted(holding(annotation, value)).value, {}) == exact(value, {})
+
+
 def unsavable():
     tagged, cycle = Account(), []
     tagged.tag = 1
     cycle += [cycle, cycle]
     return [
         (list[Account], [Account(), tagged], "'tag' is not a field"),
-        (list[Account], [Account(), {"balance": 1}], "holds a dict"),
         (Account, Account(1, [Account()]), "holds a Account"),
-        (set[int], [1, 1], "holds a list"),
         (Point, {"x": 1, "y": 2}, "would lose items"),
         (Any, cycle, "cannot be saved"),
     ]

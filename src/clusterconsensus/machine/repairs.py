@@ -29,6 +29,7 @@ has the index 2n, and its value 2n + 1."""
 
 _CASTS = ({list, tuple}, {set, frozenset}, {bytes, bytearray})
 _CAST_TYPES: dict[str, Any] = {kind.__name__: kind for kind in chain(*_CASTS)}
+_CONTAINERS: dict[str, Any] = {kind.__name__: kind for kind in (dict, list, tuple, set, frozenset)}
 
 
 class Repair(msgspec.Struct, array_like=True, gc=False):
@@ -38,7 +39,7 @@ class Repair(msgspec.Struct, array_like=True, gc=False):
     """
 
     path: Path
-    action: Literal["value", "cast", "enum", "zone", "fields_set", "shared"]
+    action: Literal["value", "cast", "container", "enum", "zone", "fields_set", "shared"]
     argument: Any
     decoded_as: str = ""
 
@@ -68,12 +69,17 @@ def find_repairs(value: Any, decoded: Any, path: Path = ()) -> Iterator[Repair]:
         if isinstance(value, Enum) and _enum(kind.__module__, kind.__qualname__) is kind:
             yield Repair(path, "enum", (kind.__module__, kind.__qualname__), other.__name__)
             return
-        if {kind, other} not in _CASTS:
+        if {kind, other} in _CASTS:
+            yield Repair(path, "cast", kind.__name__, other.__name__)
+        elif kind in _CONTAINERS.values():  # such as a list under set, or a dict under a dataclass
+            argument = (kind.__name__, encode_canonical(value))
+            yield Repair(path, "container", argument, other.__name__)
+            decoded = _container(*argument)
+        else:
             raise TypeError(
                 f"holds a {kind.__qualname__}, which its annotation would turn into a "
                 f"{other.__qualname__} after a restart"
             )
-        yield Repair(path, "cast", kind.__name__, other.__name__)
     if isinstance(value, (dict, list, tuple, *SETS)):
         if len(value) != len(decoded):
             raise TypeError(f"holds a {kind.__name__} that would lose items after a restart")
@@ -129,6 +135,11 @@ def _check_undeclared(record: Any, decoded: Any) -> None:
             )
 
 
+def _container(kind: str, data: bytes) -> Any:
+    """Decode a built-in container without regard to its annotation."""
+    return msgspec.msgpack.decode(data, type=_CONTAINERS[kind])
+
+
 def _local_time(moment: datetime) -> tuple[str, int, str | float | None]:
     offset = moment.utcoffset()
     zone = getattr(moment.tzinfo, "key", None) or (
@@ -175,6 +186,8 @@ def apply_repairs(value: Any, repairs: list[Repair], shared: dict[int, Any], dep
     for repair in repairs:
         if len(repair.path) > depth:
             below.setdefault(repair.path[depth], []).append(repair)
+        elif repair.action == "container" and repair.decoded_as == type(value).__name__:
+            value = _container(*repair.argument)  # first, since the other paths lead into it
 
     def repaired(step: Any, part: Any) -> Any:
         return apply_repairs(part, below[step], shared, depth + 1) if step in below else part
@@ -203,6 +216,8 @@ def _apply(value: Any, repair: Repair, shared: dict[int, Any]) -> Any:
             return argument
         case "cast":
             return _CAST_TYPES[argument](value)
+        case "container":
+            return value  # ``apply_repairs`` has replaced it
         case "zone":
             return _datetime(*argument)
         case "enum":
