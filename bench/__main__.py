@@ -1,4 +1,4 @@
-"""``python -m bench [--quick] [--only NAME]``: JSON on stdout, a table on stderr."""
+"""Run the benchmark. Print JSON to stdout and tables to stderr."""
 
 from __future__ import annotations
 
@@ -20,12 +20,15 @@ from bench import etcd, growth, limits, many, ours, theirs
 from bench.figures import Figures
 from bench.processes import BenchError
 from bench.report import build_report, console, print_table
+from bench.store import scenarios
+from bench.store.deployments import VARIANTS
 
 LOAD_STAGES = ("submit", "read", "idle", "catchup")
 MEMORY_STAGES = ("memory",)
-"""On a cluster of its own: memory that earlier load left free would hide the growth."""
+"""These need a fresh cluster: memory freed after earlier load would hide the growth."""
 OUTAGE_STAGES = ("failover", "silence")
 STAGES = (
+    "store",
     "limits",
     "pysyncobj",
     "etcd",
@@ -39,7 +42,7 @@ STAGES = (
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """How much to measure."""
+    """The number of rounds, and the size of each measurement."""
 
     rounds: int
     load_seconds: float
@@ -55,7 +58,7 @@ QUICK = Plan(1, 1.0, 2.0, 5_000, 4.0, {"failover": 1, "silence": 1}, 60)
 
 
 class Benchmark:
-    """Takes the chosen stages in rounds; a stage that fails is noted and the next one taken."""
+    """A run of the selected stages. A failed stage is recorded, and the run continues."""
 
     def __init__(
         self, stages: tuple[str, ...], plan: Plan, directory: Path, transport: str
@@ -67,44 +70,53 @@ class Benchmark:
         self._transport = transport
 
     def run(self) -> None:
-        """Measure everything, then form the ratios."""
+        """Run all rounds, then the stages that run only once."""
         for number in range(1, self._plan.rounds + 1):
             self.figures.round = number
-            place = self._directory / f"round-{number}"
+            path = self._directory / f"round-{number}"
+            if "store" in self._stages:
+                self._store(path / "store")
             if "limits" in self._stages:
-                self._attempt("limits", partial(self._limits, place))
+                self._attempt("limits", partial(self._limits, path))
             if "pysyncobj" in self._stages:
-                self._attempt("pysyncobj", partial(self._theirs, place))
+                self._attempt("pysyncobj", partial(self._theirs, path))
             if "etcd" in self._stages:
-                self._attempt("etcd", partial(self._etcd, place))
-            self._with_cluster(place / "ours", LOAD_STAGES)
-            self._with_cluster(place / "memory", MEMORY_STAGES)
+                self._attempt("etcd", partial(self._etcd, path))
+            self._with_cluster(path / "ours", LOAD_STAGES)
+            self._with_cluster(path / "memory", MEMORY_STAGES)
             if "transports" in self._stages:
-                self._attempt("transports", partial(self._transports, place))
-            shutil.rmtree(place, ignore_errors=True)
+                self._attempt("transports", partial(self._transports, path))
+            shutil.rmtree(path, ignore_errors=True)
         self._with_cluster(self._directory / "outages", OUTAGE_STAGES)
         if "many" in self._stages:
             self._attempt("many", self._many)
         if "growth" in self._stages:
             self._attempt("growth", self._growth)
 
-    def _limits(self, place: Path) -> None:
-        limits.measure(self.figures, place / "limits", quick=self._plan.rounds == 1)
+    def _store(self, path: Path) -> None:
+        seconds = self._plan.load_seconds / 3
+        for variant in VARIANTS:
+            if variant != "etcd" or shutil.which("etcd"):
+                measure = partial(scenarios.measure, self.figures, path / variant, variant, seconds)
+                self._attempt(f"store ({variant})", measure)
 
-    def _theirs(self, place: Path) -> None:
+    def _limits(self, path: Path) -> None:
+        limits.measure(self.figures, path / "limits", quick=self._plan.rounds == 1)
+
+    def _theirs(self, path: Path) -> None:
         theirs.measure(
             self.figures,
-            place / "theirs",
+            path / "theirs",
             seconds=self._plan.load_seconds,
             idle_seconds=self._plan.idle_seconds,
         )
 
-    def _etcd(self, place: Path) -> None:
+    def _etcd(self, path: Path) -> None:
         if shutil.which("etcd") or self._stages == ("etcd",):
-            etcd.measure(self.figures, place / "etcd", self._plan.load_seconds)
+            etcd.measure(self.figures, path / "etcd", self._plan.load_seconds)
 
-    def _transports(self, place: Path) -> None:
-        ours.measure_transports(self.figures, place / "transports", self._plan.load_seconds)
+    def _transports(self, path: Path) -> None:
+        ours.measure_transports(self.figures, path / "transports", self._plan.load_seconds)
 
     def _many(self) -> None:
         plan = self._plan
@@ -113,8 +125,8 @@ class Benchmark:
     def _growth(self) -> None:
         growth.measure(self.figures, self._directory / "growth", self._plan.load_seconds)
 
-    def _with_cluster(self, place: Path, stages: tuple[str, ...]) -> None:
-        """Take some stages of ours, one after the other, on one fresh cluster."""
+    def _with_cluster(self, path: Path, stages: tuple[str, ...]) -> None:
+        """Run the selected ones of these stages in order, on one fresh cluster."""
         chosen = [stage for stage in stages if stage in self._stages]
         if not chosen:
             return
@@ -136,7 +148,7 @@ class Benchmark:
                     ours.measure_outages(figures, cluster, stage, plan.outages[stage])
 
         def all_stages() -> None:
-            with ours.Cluster(place, self._transport) as cluster:
+            with ours.Cluster(path, self._transport) as cluster:
                 for stage in chosen:
                     self._attempt(stage, partial(measure, cluster, stage))
 
@@ -155,7 +167,7 @@ class Benchmark:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="one short round, within a minute")
+    parser.add_argument("--quick", action="store_true", help="run one short round instead of three")
     parser.add_argument(
         "--only", action="append", choices=STAGES, metavar="NAME", help=", ".join(STAGES)
     )
@@ -163,13 +175,13 @@ def parse_arguments() -> argparse.Namespace:
         "--directory",
         type=Path,
         default=Path(),
-        help="where to put the members' directories (a real file system; default: here)",
+        help="directory for the members' data, on a real disk (default: the current one)",
     )
     parser.add_argument(
         "--transport",
         choices=ours.TRANSPORTS,
         default="tcp",
-        help="what our members speak, in all stages but 'transports', which compares them",
+        help="transport for the engine's stages; the stage 'transports' compares all of them",
     )
     parser.add_argument("--keep", action="store_true", help="keep directories and logs")
     return parser.parse_args()

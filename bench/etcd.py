@@ -1,9 +1,9 @@
-"""``python -m bench.etcd``: puts through etcd's interface, beside Debian's etcd.
+"""``python -m bench.etcd``: compare the put throughput of the etcd port with that of etcd.
 
-Three members of each run on this machine. In each round 64 clients, each with a connection of its
-own to the same member and one put at a time, load first one cluster and then the other. A client
-knows no more of HTTP/2 than it needs, and so takes little of the processors that the members need.
-The processor time of all members is told too: it depends less on what else the machine does.
+Three members of each run on this machine. In each round, 64 clients load one cluster and then the
+other. Each client has its own connection to the same member and sends one put at a time. The
+clients implement a minimum of HTTP/2, to leave the CPUs to the members. The members' CPU time is
+reported too, because it depends less on other load.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
-from urllib.request import Request, urlopen
+from urllib.request import ProxyHandler, Request, build_opener
 
 import msgspec
 from hpack import Encoder
@@ -40,7 +40,6 @@ REQUEST = [
     ("te", "trailers"),
 ]
 START_SECONDS = 30.0
-CLIENT_URL = 3
 """Where etcd's command line names its port for clients."""
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, SETTINGS, PING, WINDOW_UPDATE = 0, 1, 4, 6, 8
@@ -48,31 +47,31 @@ END_STREAM, END_HEADERS, ACK = 1, 4, 1
 
 
 class Cluster(msgspec.Struct):
-    """Three members that run, and the port of the one that is asked."""
+    """Three running members, and the port that clients connect to."""
 
     port: int
     pids: list[int]
 
     def processor_seconds(self) -> float:
-        """What all members have used so far."""
+        """Return the total CPU time that the members have used."""
         return sum(map(cpu_seconds, self.pids))
 
 
 class Cost(msgspec.Struct):
-    """What came of one load."""
+    """The throughput and the CPU time per put of one run."""
 
     per_second: float
     processor_us: float
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
-    """A frame of HTTP/2."""
+    """Encode an HTTP/2 frame."""
     head = len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big")
     return head + payload
 
 
 class Client(asyncio.Protocol):
-    """Puts one key after the other until its time is over."""
+    """A minimal gRPC client that sends one put at a time until a deadline."""
 
     def __init__(self, place: int, clients: int) -> None:
         self.done = 0
@@ -84,7 +83,7 @@ class Client(asyncio.Protocol):
         self._answered = False
         encoder = Encoder()
         self._heads = encoder.encode(REQUEST), encoder.encode(REQUEST)
-        """Of the first request, and of each later one, which refers to the first."""
+        """The HPACK headers of the first request, and the indexed form for later ones."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -93,7 +92,7 @@ class Client(asyncio.Protocol):
         transport.write(frame(WINDOW_UPDATE, 0, 0, (2**30).to_bytes(4, "big")))
 
     def begin(self, deadline: float) -> None:
-        """Put from now on."""
+        """Send the first put."""
         self._deadline = deadline
         self._put()
 
@@ -117,12 +116,12 @@ class Client(asyncio.Protocol):
 
     def _frame(self, kind: int, flags: int, payload: bytes) -> None:
         if kind in (SETTINGS, PING) and not flags & ACK:
-            answer = b"" if kind == SETTINGS else payload
-            self._transport.write(frame(kind, ACK, 0, answer))
+            response = b"" if kind == SETTINGS else payload
+            self._transport.write(frame(kind, ACK, 0, response))
         elif kind == DATA:
             self._answered = self._answered or bool(payload)
         elif kind == HEADERS and flags & END_STREAM:
-            if not self._answered:  # an error has no message
+            if not self._answered:  # an error response has no body
                 self.connection_lost(BenchError("a put failed"))
                 return
             self._answered = False
@@ -142,7 +141,7 @@ class Client(asyncio.Protocol):
 
 
 async def load(cluster: Cluster, seconds: float, count: int = CLIENTS) -> Cost:
-    """Let so many clients put for a while."""
+    """Run ``count`` clients for ``seconds``."""
     loop = asyncio.get_running_loop()
     clients = [Client(place, count) for place in range(count)]
     for client in clients:
@@ -162,7 +161,7 @@ async def load(cluster: Cluster, seconds: float, count: int = CLIENTS) -> Cost:
 
 @contextmanager
 def running(commands: list[list[str]], port: int, directory: Path) -> Iterator[Cluster]:
-    """Start the members, and wait until one of them takes puts."""
+    """Start the members, and wait until the one at ``port`` accepts puts."""
     with ExitStack() as stack:
         processes = []
         for number, command in enumerate(commands):
@@ -179,16 +178,16 @@ def running(commands: list[list[str]], port: int, directory: Path) -> Iterator[C
                 break
             except (OSError, BenchError) as error:
                 if time.monotonic() > deadline:
-                    raise BenchError(f"{commands[0][0]} does not start: {error}") from error
+                    raise BenchError(f"{commands[0][0]} failed to start: {error}") from error
                 time.sleep(0.2)
         yield cluster
 
 
 def theirs(directory: Path) -> tuple[list[list[str]], int]:
-    """The command lines of three members of Debian's etcd, and the port of the first."""
+    """Return the command lines of three etcd members, and the first one's client port."""
     program = shutil.which("etcd")
     if program is None:
-        raise BenchError("needs etcd (Debian's etcd-server)")
+        raise BenchError("etcd was not found on the PATH: install it (Debian: etcd-server)")
     ports = free_ports(6)
     peers = {name: f"http://127.0.0.1:{port}" for name, port in zip("abc", ports[3:], strict=True)}
     return [
@@ -207,7 +206,7 @@ def theirs(directory: Path) -> tuple[list[list[str]], int]:
 
 
 def ours(directory: Path) -> tuple[list[list[str]], int]:
-    """The command lines of three members of a store, and the port of the first."""
+    """Return the command lines of three store members, and the first one's etcd port."""
     ports = free_ports(9)
     members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", ports, strict=False))
     return [
@@ -222,20 +221,26 @@ def ours(directory: Path) -> tuple[list[list[str]], int]:
     ], ports[3]
 
 
+def ports_of(commands: list[list[str]], option: str) -> list[int]:
+    """Return the port that an option has in each command line."""
+    words = (word for command in commands for word in command)
+    return [int(word.rpartition(":")[2]) for word in words if word.startswith(f"{option}=")]
+
+
 def leads(port: int) -> bool:
-    """Whether the member of etcd at a port is the leader."""
-    question = Request(f"http://127.0.0.1:{port}/v3/maintenance/status", b"{}")
-    with urlopen(question, timeout=10) as answer:
-        status = msgspec.json.decode(answer.read())
+    """Return whether the member with this etcd port is the leader."""
+    request = Request(f"http://127.0.0.1:{port}/v3/maintenance/status", b"{}")
+    with build_opener(ProxyHandler({})).open(request, timeout=10) as response:
+        status = msgspec.json.decode(response.read())
     return bool(status["leader"] == status["header"]["member_id"])
 
 
 def measure(figures: Figures, directory: Path, seconds: float) -> None:
-    """One round for ``python -m bench``: puts into etcd's leader, on a cluster of its own."""
+    """Measure puts at the leader of a fresh etcd cluster, for one round."""
     directory.mkdir(parents=True)
     commands, port = theirs(directory)
     with running(commands, port, directory) as cluster:
-        ports = [int(command[CLIENT_URL].rpartition(":")[2]) for command in commands]
+        ports = ports_of(commands, "--listen-client-urls")
         cluster.port = next(filter(leads, ports))
         for count in OUTSTANDING:
             cost = asyncio.run(load(cluster, seconds, count))
@@ -245,10 +250,10 @@ def measure(figures: Figures, directory: Path, seconds: float) -> None:
 
 
 def main() -> None:
-    """Run the program."""
+    """Measure both systems and print the results."""
     parser = argparse.ArgumentParser(prog="python -m bench.etcd", description=__doc__)
     parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--seconds", type=float, default=2.0, help="for each side in each round")
+    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
     options = parser.parse_args()
     found: dict[str, list[Cost]] = {"etcd": [], "ours": []}
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
@@ -263,12 +268,12 @@ def main() -> None:
     for name, costs in found.items():
         print(
             f"{name:5}{median(cost.per_second for cost in costs):7,.0f} puts/s, "
-            f"{median(cost.processor_us for cost in costs):5.0f} us of a processor each"
+            f"{median(cost.processor_us for cost in costs):5.0f} us of CPU time per put"
         )
     pairs = list(zip(found["ours"], found["etcd"], strict=True))
     speed = median(ours.per_second / theirs.per_second for ours, theirs in pairs)
     processor = median(ours.processor_us / theirs.processor_us for ours, theirs in pairs)
-    print(f"ratio: {speed:.2f} of etcd's puts a second, {processor:.1f} times its processor time")
+    print(f"ratio to etcd: throughput {speed:.2f}, CPU time per put {processor:.1f}")
 
 
 if __name__ == "__main__":

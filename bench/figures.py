@@ -1,4 +1,4 @@
-"""Figures: what was measured, in which unit, once a round; and the sums made from them."""
+"""Collects the measurements of each round, and computes ratios and summaries."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 class Summary(msgspec.Struct, kw_only=True):
-    """One figure as the report shows it. ``runs`` are in the order they were taken."""
+    """The statistics of one figure. ``runs`` holds its values in chronological order."""
 
     name: str
     unit: str
@@ -29,7 +29,7 @@ class Summary(msgspec.Struct, kw_only=True):
 
 
 class Figures:
-    """Collects figures by name, usually one value a round."""
+    """The named measurements of a run, usually with one value per round."""
 
     def __init__(self) -> None:
         self.round = 0
@@ -38,12 +38,12 @@ class Figures:
         self._runs: dict[str, list[tuple[int, float]]] = {}
 
     def add(self, name: str, value: float, unit: str) -> None:
-        """Note a figure's value in this round."""
+        """Record a value for the current round."""
         self._units[name] = unit
         self._runs.setdefault(name, []).append((self.round, value))
 
     def add_load(self, name: str, load: Load) -> None:
-        """Note one run of a closed loop: throughput, latency, and failures if there were any."""
+        """Record the throughput, latency and failures of a closed-loop run."""
         self.add(f"{name}.per_second", load.per_second, "1/s")
         self.add(f"{name}.median", load.median_ms, "ms")
         self.add(f"{name}.p99", load.p99_ms, "ms")
@@ -51,11 +51,11 @@ class Figures:
             self.fail(name, f"{load.failures} operations failed, the first with {load.first_error}")
 
     def fail(self, stage: str, reason: str) -> None:
-        """Note that a stage could not be measured; the benchmark as a whole then fails."""
+        """Record a failed stage, which makes the benchmark exit with an error."""
         self.failures.append(f"{stage}: {reason}")
 
     def ratio(self, name: str, above: Sequence[str], below: Sequence[str]) -> None:
-        """Add a figure that divides sums of others, in each round in which all were measured."""
+        """Record sum(``above``) / sum(``below``) for each round that has all these figures."""
         columns = [dict(self._runs.get(part, [])) for part in (*above, *below)]
         for number in columns[0]:
             if all(column.get(number) for column in columns):
@@ -65,7 +65,7 @@ class Figures:
                 self._runs.setdefault(name, []).append((number, quotient))
 
     def summaries(self) -> list[Summary]:
-        """Every figure, in the order in which they were first noted."""
+        """Return the statistics of every figure, in the order of first measurement."""
         summaries = []
         for name, runs in self._runs.items():
             values = [value for _, value in runs]
@@ -82,22 +82,29 @@ class Figures:
         return summaries
 
 
+def readable(value: float) -> str:
+    """Format a number with at least three significant digits."""
+    if abs(value) >= 1000:
+        return f"{value:,.0f}"
+    return f"{value:.3g}" if abs(value) < 100 else f"{value:.0f}"
+
+
 def cpu_seconds(pid: int) -> float:
-    """Processor time that a process has used so far, all threads, in steps of 1/100 s."""
+    """Return the CPU time of all threads of a process, with a resolution of 10 ms."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND
 
 
 def resident_bytes(pid: int) -> int:
-    """Memory of a process that is in RAM now."""
+    """Return the resident memory of a process."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE_BYTES
 
 
 def add_idle_cpu(
     figures: Figures, system: str, children: list[Child], places: list[str], seconds: float
 ) -> None:
-    """Note what processes use while nobody asks anything of them."""
-    time.sleep(0.5)  # what the load before has left to do
+    """Measure and record the CPU usage of idle processes."""
+    time.sleep(0.5)  # let the previous load finish
     before = [cpu_seconds(child.pid) for child in children]
     begin = time.monotonic()
     time.sleep(seconds)

@@ -1,4 +1,4 @@
-"""A lone member, and how much processor time a change takes it while much else is there."""
+"""The child process of ``growth``: a single member that measures its CPU time per change."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 
 from bench.growth import OUTSTANDING_PER_SESSION
 from bench.ours_child import Store, serve
-from bench.processes import BenchError, Order, die_with_parent
+from bench.processes import BenchError, Command, die_with_parent
 from bench.workload import VALUE, closed_loop, key_of
 from clusterconsensus import Member, Participant
 from clusterconsensus.client import Client
@@ -20,7 +20,7 @@ CLIENTS_AT_ONCE = 50
 
 
 class Lone:
-    """A participant that obeys the benchmark."""
+    """A one-member cluster controlled by the benchmark."""
 
     def __init__(self, directory: str, address: str) -> None:
         self._address = address
@@ -35,48 +35,48 @@ class Lone:
     async def submit(self, number: int) -> None:
         await self.participant.submit((key_of(number), VALUE))
 
-    async def handle(self, order: Order) -> object:
-        """Carry out one order: microseconds of processor time a change."""
-        match order.do:
+    async def handle(self, command: Command) -> object:
+        """Execute a command. Measurements return the CPU microseconds per change."""
+        match command.do:
             case "start":
                 await self.participant.start()
                 await self.participant.init_master()
                 return None
             case "submits outstanding":
-                return await spent(self.submit, order.outstanding, order.count)
+                return await spent(self.submit, command.outstanding, command.count)
             case "relayed submits outstanding":
-                return await self.relayed(order.outstanding, order.count)
+                return await self.relayed(command.outstanding, command.count)
             case "readers that have left":
-                await asyncio.gather(*(self.look() for _ in range(order.outstanding)))
-                return await spent(self.submit, 1, order.count)
+                await asyncio.gather(*(self.look() for _ in range(command.outstanding)))
+                return await spent(self.submit, 1, command.count)
             case "clients connected":
-                return await self.clients(order.outstanding, order.count)
-        raise ValueError(order.do)
+                return await self.clients(command.outstanding, command.count)
+        raise ValueError(command.do)
 
     async def relayed(self, outstanding: int, count: int) -> float:
-        """Changes in the sessions of clients, as a member carries them."""
+        """Return the CPU microseconds per change submitted in client sessions."""
         participant = self.participant
         sessions = [
-            await participant.open_session(f"{outstanding}-{place}")
-            for place in range(outstanding // OUTSTANDING_PER_SESSION)
+            await participant.open_session(f"{outstanding}-{index}")
+            for index in range(outstanding // OUTSTANDING_PER_SESSION)
         ]
 
         async def submit(number: int) -> None:
-            turn, place = divmod(number, len(sessions))
+            turn, index = divmod(number, len(sessions))
             change = (key_of(number), VALUE)
-            await participant.submit_in_session(sessions[place], turn + 1, [change], timeout=60)
+            await participant.submit_in_session(sessions[index], turn + 1, [change], timeout=60)
 
         return await spent(submit, outstanding, count)
 
     async def look(self) -> None:
-        """Somebody who reads events until the first one comes."""
+        """Subscribe to events, and abandon the iterator after the first one."""
         watching = asyncio.create_task(self.submit(0))
         async for _ in self.participant.events(commits=True):
             break
         await watching
 
     async def clients(self, connected: int, count: int) -> float:
-        """Changes of clients that all stay connected; their own part is in the figure."""
+        """Return the CPU microseconds per change with many clients, including their own time."""
         async with AsyncExitStack() as stack:
             clients = [
                 await stack.enter_async_context(Client(self._address, "bench"))
@@ -91,10 +91,10 @@ class Lone:
 
 
 async def spent(operation: Callable[[int], Awaitable[None]], outstanding: int, count: int) -> float:
-    """Microseconds of this process for each of so many operations.
+    """Run ``count`` operations, and return this process's CPU microseconds per operation.
 
     Raises:
-        BenchError: one has failed.
+        BenchError: an operation failed.
     """
     begin = time.process_time()
     load = await closed_loop(operation, outstanding=outstanding, count=count)
@@ -110,7 +110,7 @@ async def run() -> None:
 
 
 def main() -> None:
-    """``growth_child PARENT DIRECTORY ADDRESS``"""
+    """Run the child. Its arguments are ``PARENT DIRECTORY ADDRESS``."""
     die_with_parent()
     asyncio.run(run())
 

@@ -1,7 +1,7 @@
-"""``python -m bench.leases``: reads by lease against local ones, through the same call.
+"""``python -m bench.leases``: compare lease reads with local reads.
 
-One member, and one read after the other: neither asks anybody, so what is left is the call. Prints
-JSON on the standard output: the rounds, and how many times as long a lease read takes.
+One member performs one read at a time. Neither kind sends a message, so only the call's overhead is
+measured. Prints the rates and the time ratio of each round as JSON.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ ROUNDS = 5
 
 
 class Row(msgspec.Struct):
-    """One round."""
+    """The results of one round."""
 
     lease_per_second: float
     local_per_second: float
@@ -31,7 +31,7 @@ class Row(msgspec.Struct):
 
 
 async def measure(directory: Path) -> list[Row]:
-    """All rounds on one cluster of one member."""
+    """Run all rounds on a one-member cluster."""
     participant = Participant(
         cluster="bench",
         member=Member("a", "127.0.0.1:7301"),
@@ -58,7 +58,7 @@ async def measure(directory: Path) -> list[Row]:
 
 
 def len_of_items(store: Store) -> int:
-    """A question that costs next to nothing."""
+    """Return the number of keys, as a query with negligible cost."""
     return len(store.items)
 
 

@@ -1,12 +1,11 @@
-"""``python -m bench.level``: how long a member that missed 50,000 changes takes to be level again.
+"""``python -m bench.level``: measure how long a member takes to catch up on 50,000 changes.
 
-Beside it, in the same round: how long the bytes of these changes take over one TCP connection to
-another process that writes them to a file and syncs it, which is the least that a member could do.
-The time begins when the member takes part again, so Python's own start and what the member already
-had are not in it; ``start_seconds`` tells that. Prints JSON on the standard output.
+The lower bound, measured in the same round, is the time to stream the same bytes over TCP to a
+process that writes and syncs them. The catch-up time excludes Python's startup and the replay of
+the local log, which are reported as ``start_seconds``. Prints JSON.
 
-A round writes about a gigabyte. The disks of many virtual machines are quick for that much and then
-slower by an order of magnitude for a while: ``--rest`` lets them recover between rounds.
+A round writes about a gigabyte. Many virtual disks are throttled tenfold after such a burst;
+``--rest`` lets them recover between rounds.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from pathlib import Path
 import msgspec
 
 from bench.ours import Cluster, Status
-from bench.processes import Order
+from bench.processes import Command
 from bench.workload import VALUE_BYTES_VARIABLE, Load
 
 CHUNK_BYTES = 256 * 1024
@@ -44,7 +43,7 @@ connection.sendall(b"k")
 
 
 class Row(msgspec.Struct):
-    """One round with values of one size."""
+    """The results of one round with one value size."""
 
     value_bytes: int
     missed_changes: int
@@ -55,31 +54,31 @@ class Row(msgspec.Struct):
 
 
 def stream_seconds(directory: Path, size_bytes: int) -> float:
-    """How long so many bytes take to another process's disk."""
+    """Return the time to stream ``size_bytes`` to another process and sync them there."""
     command = [sys.executable, "-c", RECEIVER, str(directory / "stream")]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as receiver:
         assert receiver.stdout is not None
         port = int(receiver.stdout.readline())
         begin = time.perf_counter()
         with socket.create_connection(("127.0.0.1", port)) as connection:
-            piece = bytes(CHUNK_BYTES)
+            chunk = bytes(CHUNK_BYTES)
             for start in range(0, size_bytes, CHUNK_BYTES):
-                connection.sendall(piece[: min(CHUNK_BYTES, size_bytes - start)])
+                connection.sendall(chunk[: min(CHUNK_BYTES, size_bytes - start)])
             connection.shutdown(socket.SHUT_WR)
             connection.recv(1)
         return time.perf_counter() - begin
 
 
 def measure(directory: Path, value_bytes: int, changes: int, rest_seconds: float) -> Row:
-    """One cluster, one absence."""
+    """Kill a follower of a fresh cluster, write changes, and time its catch-up."""
     time.sleep(rest_seconds)
     os.environ[VALUE_BYTES_VARIABLE] = str(value_bytes)
     with Cluster(directory) as cluster:
         master, followers = cluster.roles()
         missing = followers[0]
         cluster.members[missing].kill()
-        cluster.members[master].ask(Order("fill", outstanding=512, count=changes), Load, 300)
-        target = cluster.members[master].ask(Order("status"), Status).applied
+        cluster.members[master].call(Command("fill", outstanding=512, count=changes), Load, 300)
+        target = cluster.members[master].call(Command("status"), Status).applied
         stream = stream_seconds(directory, changes * value_bytes)
         begin = time.perf_counter()
         cluster.spawn(missing)
@@ -95,7 +94,9 @@ def main() -> None:
     parser.add_argument("--changes", type=int, default=50_000)
     parser.add_argument("--value-bytes", type=int, nargs="*", default=[100, 4_096])
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--rest", type=float, default=0.0, help="seconds before each round")
+    parser.add_argument(
+        "--rest", type=float, default=0.0, help="seconds to pause before each round"
+    )
     arguments = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="bench-level-"))
     try:

@@ -1,4 +1,4 @@
-"""What the machine can do, measured with the least code that does it. Run as a child process."""
+"""The child process of ``limits``: minimal implementations of each measured operation."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ import sys
 import threading
 import time
 
-from bench.processes import Order, die_with_parent, obey
+from bench.processes import Command, die_with_parent, serve_blocking
 
 BLOCK_BYTES = 256
 CHANGE_BYTES = 100
 COUNT = struct.Struct("<Q")
 FILE_BYTES = 1 << 29
-"""More than a bare quorum writes in one run; allocated ahead, removed afterwards."""
+"""The preallocated file size, which exceeds what a bare quorum writes in one run."""
 
 
 def fdatasync_seconds(path: str, count: int, *, written_ahead: bool) -> list[float]:
-    """Write 256 bytes and sync them, ``count`` times over.
+    """Return the durations of ``count`` synced writes of 256 bytes.
 
-    Written ahead, the file neither grows nor changes its metadata: the least a durable write can
-    cost here. Otherwise each write appends, and the file system notes the new length as well.
+    With ``written_ahead`` they overwrite existing blocks, which is the cheapest durable write.
+    Otherwise they append, so the file system must also persist the new length.
     """
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
@@ -45,7 +45,7 @@ def fdatasync_seconds(path: str, count: int, *, written_ahead: bool) -> list[flo
 
 
 def listen() -> socket.socket:
-    """A listening socket on a free port of the loopback."""
+    """Return a socket that listens on a free loopback port."""
     return socket.create_server(("127.0.0.1", 0))
 
 
@@ -75,7 +75,7 @@ def echo(server: socket.socket) -> None:
 
 
 def round_trip_seconds(port: int, count: int) -> list[float]:
-    """256 bytes there and back between two processes, blocking sockets, one at a time."""
+    """Return the durations of ``count`` sequential, blocking round trips of 256 bytes."""
     block = bytes(BLOCK_BYTES)
     taken = []
     with connect(port) as connection:
@@ -88,7 +88,7 @@ def round_trip_seconds(port: int, count: int) -> list[float]:
 
 
 def append(connection: socket.socket, path: str) -> None:
-    """One member of the bare quorum: append what arrives, sync it, say how much is durable."""
+    """Act as a member of a bare quorum: append and sync data, and acknowledge the durable size."""
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
         os.posix_fallocate(descriptor, 0, FILE_BYTES)
@@ -116,10 +116,10 @@ def accept_and_append(server: socket.socket, path: str) -> None:
 def quorum_changes_per_second(
     ports: list[int], path: str, changes: int, window_batches: int, seconds: float
 ) -> float:
-    """Lead a bare quorum: batches of so many changes to three files in three processes.
+    """Replicate batches of ``changes`` to three files in three processes, and return the rate.
 
-    A change counts when two of the three have it durable. There is no protocol: no terms, no
-    checks, no log, no state, nobody who waits for a result. ``window_batches`` are under way.
+    A change counts once it is durable in two files. There are no ballots, checks, log, state or
+    waiting callers. Up to ``window_batches`` batches are in flight.
     """
     own, other = socket.socketpair()
     writer = threading.Thread(target=append, args=(other, path), daemon=True)
@@ -160,9 +160,9 @@ def quorum_changes_per_second(
 
 
 async def futures_per_second(waiters: int, seconds: float) -> float:
-    """512 tasks that each await a future, resolved all at once by one driver, again and again.
+    """Return the rate at which one task can resolve futures that ``waiters`` tasks await.
 
-    This is what an asyncio library pays to hand every caller an answer, with nothing else done.
+    This is the minimum cost of delivering results to callers in asyncio.
     """
     loop = asyncio.get_running_loop()
     waiting: list[asyncio.Future[None]] = []
@@ -191,39 +191,39 @@ async def futures_per_second(waiters: int, seconds: float) -> float:
     return resolved / elapsed
 
 
-def handle(order: Order) -> object:
-    """Carry out one order."""
-    match order.do:
+def handle(command: Command) -> object:
+    """Execute a command."""
+    match command.do:
         case "fdatasync written ahead":
-            return fdatasync_seconds(order.path, order.count, written_ahead=True)
+            return fdatasync_seconds(command.path, command.count, written_ahead=True)
         case "fdatasync append":
-            return fdatasync_seconds(order.path, order.count, written_ahead=False)
+            return fdatasync_seconds(command.path, command.count, written_ahead=False)
         case "use cores":
-            os.sched_setaffinity(0, order.cores)
+            os.sched_setaffinity(0, command.cores)
             return None
         case "echo":
             server = listen()
             threading.Thread(target=echo, args=(server,), daemon=True).start()
             return server.getsockname()[1]
         case "round trips":
-            return round_trip_seconds(order.ports[0], order.count)
+            return round_trip_seconds(command.ports[0], command.count)
         case "append":
             server = listen()
             threading.Thread(
-                target=accept_and_append, args=(server, order.path), daemon=True
+                target=accept_and_append, args=(server, command.path), daemon=True
             ).start()
             return server.getsockname()[1]
         case "lead":
             return quorum_changes_per_second(
-                order.ports, order.path, order.count, order.outstanding, order.seconds
+                command.ports, command.path, command.count, command.outstanding, command.seconds
             )
         case "futures":
-            return asyncio.run(futures_per_second(order.outstanding, order.seconds))
+            return asyncio.run(futures_per_second(command.outstanding, command.seconds))
         case _:
-            raise ValueError(order.do)
+            raise ValueError(command.do)
 
 
 if __name__ == "__main__":
     die_with_parent()
-    obey(handle)
+    serve_blocking(handle)
     sys.exit(0)

@@ -1,8 +1,8 @@
-"""Many clusters in three processes: what each of them costs while nobody asks anything of it.
+"""Measures the idle cost and the failover time of many clusters in three processes.
 
-Each process holds one member of every cluster, all over one ``TcpTransport``. Two ways to share
-the masterships: spread over the processes, and all in one of them, which is what restarts lead to.
-Then the process with all of them is killed, and every cluster has to acknowledge a write again.
+Each process runs one member of every cluster over one ``TcpTransport``. The masters are first
+spread over the processes, then gathered in one, as happens after restarts. Finally that process is
+killed, and every cluster must acknowledge a write again.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ import msgspec
 
 from bench.figures import Figures, add_idle_cpu, resident_bytes
 from bench.network import free_ports
-from bench.processes import BenchError, Child, Order
+from bench.processes import BenchError, Child, Command
 
 SETTLE_SECONDS = 120.0
 
 
-class Standing(msgspec.Struct):
-    """How the members of one process stand."""
+class MasterCounts(msgspec.Struct):
+    """The numbers of members in one process that are master, and that know a master."""
 
     masters: int
     with_master: int
@@ -45,11 +45,11 @@ class Hosts:
                 arguments = [str(self.directory / name), name, f"127.0.0.1:{port}"]
                 log = self.directory / f"{name}.log"
                 self.children.append(Child(f"host {name}", "many_child", arguments, log))
-            self._all(Order("start", count=self.clusters))
+            self._all(Command("start", count=self.clusters))
             for number, child in enumerate(self.children):
-                child.order(Order("found", count=number, ports=self._ports))
+                child.send(Command("found", count=number, ports=self._ports))
             for child in self.children:
-                child.answer(object, SETTLE_SECONDS)
+                child.receive(object, SETTLE_SECONDS)
             self.settle()
         except BaseException:
             self.close()
@@ -65,38 +65,38 @@ class Hosts:
         self.close()
 
     def close(self) -> None:
-        """End the processes at once: hundreds of last snapshots are of no use to anybody."""
+        """Kill the processes, which avoids hundreds of needless shutdown snapshots."""
         for child in self.children:
             child.kill()
 
-    def _all(self, order: Order) -> None:
+    def _all(self, command: Command) -> None:
         for child in self.children:
-            child.order(order)
+            child.send(command)
         for child in self.children:
-            child.answer(object, SETTLE_SECONDS)
+            child.receive(object, SETTLE_SECONDS)
 
-    def settle(self) -> list[Standing]:
+    def settle(self) -> list[MasterCounts]:
         """Wait until each cluster has one master and all its members know it."""
         deadline = time.monotonic() + SETTLE_SECONDS
         while True:
-            found = [child.ask(Order("status"), Standing) for child in self.children]
+            found = [child.call(Command("status"), MasterCounts) for child in self.children]
             led = sum(standing.masters for standing in found) == self.clusters
             if led and all(standing.with_master == self.clusters for standing in found):
                 return found
             if time.monotonic() > deadline:
-                raise BenchError(f"not every cluster was led within {SETTLE_SECONDS} s: {found}")
+                raise BenchError(f"some clusters had no master after {SETTLE_SECONDS} s: {found}")
             time.sleep(0.1)
 
     def gather_masters(self) -> None:
-        """Have the first process lead every cluster."""
-        self._all(Order("hand over", path="a"))
+        """Transfer the mastership of every cluster to the first process."""
+        self._all(Command("hand over", path="a"))
         standings = self.settle()
         if standings[0].masters != self.clusters:
-            raise BenchError(f"the masterships did not gather: {standings}")
+            raise BenchError(f"failed to move all masters to the first process: {standings}")
 
 
 def measure(figures: Figures, directory: Path, clusters: int, seconds: float) -> None:
-    """All figures, each by a name that begins with ``many``."""
+    """Measure the ``many.*`` figures."""
     with Hosts(directory, clusters) as hosts:
         children = hosts.children
         places = ["process_1", "process_2", "process_3"]
@@ -105,19 +105,19 @@ def measure(figures: Figures, directory: Path, clusters: int, seconds: float) ->
         add_idle_cpu(
             figures, "many.gathered", children, ["masters", "others_1", "others_2"], seconds
         )
-        _add_holdings(figures, hosts)
+        _add_resources(figures, hosts)
         gone = time.monotonic()
         children[0].kill()
         for child in children[1:]:
-            child.order(Order("write each"))
+            child.send(Command("write each"))
         ends: list[float] = []
         for child in children[1:]:
-            ends.append(child.answer(float, 60))
+            ends.append(child.receive(float, 60))
         figures.add("many.killed.all_write_again", (min(ends) - gone) * 1e3, "ms")
 
 
-def _add_holdings(figures: Figures, hosts: Hosts) -> None:
-    """What one member holds, its share of what the process itself needs included."""
+def _add_resources(figures: Figures, hosts: Hosts) -> None:
+    """Record the resources per member, including its share of the process's overhead."""
     pid = hosts.children[0].pid
     share = hosts.clusters
     disk = sum(

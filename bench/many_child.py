@@ -1,4 +1,4 @@
-"""One process with a member of every cluster, as a child process."""
+"""The child process of ``many``, which runs one member of every cluster."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 
-from bench.many import Standing
+from bench.many import MasterCounts
 from bench.ours_child import Store, serve
-from bench.processes import Order, die_with_parent
+from bench.processes import Command, die_with_parent
 from bench.workload import VALUE
 from clusterconsensus import Member, Participant, TcpTransport
 
 AT_ONCE = 8
-"""Clusters that are founded at the same time."""
+"""The number of clusters that are set up concurrently."""
 
 
 class Hosting:
-    """Participants of many clusters that obey the benchmark."""
+    """The participants of one process, controlled by the benchmark."""
 
     def __init__(self, member: Member, directory: str) -> None:
         self._member = member
@@ -27,19 +27,19 @@ class Hosting:
         self._transport = TcpTransport(member.address)
         self._participants: list[Participant[Store]] = []
 
-    async def handle(self, order: Order) -> object:
-        """Carry out one order."""
+    async def handle(self, command: Command) -> object:
+        """Execute a command."""
         participants = self._participants
-        match order.do:
+        match command.do:
             case "start":
                 os.makedirs(self._directory)
-                for number in range(order.count):
+                for number in range(command.count):
                     participants.append(self._make(f"cluster-{number}"))
                 await self._each(participants, Participant.start)
             case "found":
                 others = [
                     Member(name, f"127.0.0.1:{port}")
-                    for name, port in zip("abc", order.ports, strict=True)
+                    for name, port in zip("abc", command.ports, strict=True)
                     if name != self._member.id
                 ]
 
@@ -48,21 +48,21 @@ class Hosting:
                     for other in others:
                         await participant.add_participant(other, timeout=60)
 
-                await self._each(participants[order.count :: len(order.ports)], found)
+                await self._each(participants[command.count :: len(command.ports)], found)
             case "status":
-                return Standing(
+                return MasterCounts(
                     sum(participant.is_master for participant in participants),
                     sum(participant.has_master for participant in participants),
                 )
             case "hand over":
                 led = [participant for participant in participants if participant.is_master]
-                if order.path != self._member.id:
-                    await self._each(led, lambda each: each.transfer_master(order.path))
+                if command.path != self._member.id:
+                    await self._each(led, lambda each: each.transfer_master(command.path))
             case "write each":
                 await asyncio.gather(*(each.submit(("key", VALUE)) for each in participants))
                 return time.monotonic()
             case _:
-                raise ValueError(order.do)
+                raise ValueError(command.do)
         return None
 
     def _make(self, cluster: str) -> Participant[Store]:
@@ -79,18 +79,18 @@ class Hosting:
         participants: list[Participant[Store]],
         act: Callable[[Participant[Store]], Awaitable[None]],
     ) -> None:
-        """Do something with each, a few at a time."""
-        places = asyncio.Semaphore(AT_ONCE)
+        """Call ``act`` for each participant, with limited concurrency."""
+        slots = asyncio.Semaphore(AT_ONCE)
 
         async def one(participant: Participant[Store]) -> None:
-            async with places:
+            async with slots:
                 await act(participant)
 
         await asyncio.gather(*map(one, participants))
 
 
 def main() -> None:
-    """``many_child PARENT DIRECTORY ID ADDRESS``"""
+    """Run the child. Its arguments are ``PARENT DIRECTORY ID ADDRESS``."""
     die_with_parent()
     directory, member_id, address = sys.argv[2:]
 

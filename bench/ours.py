@@ -1,4 +1,4 @@
-"""clusterconsensus: three processes, durable writes, real sockets, real kills."""
+"""Measures the engine: three member processes with a minimal state machine and synced writes."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ import msgspec
 
 from bench.figures import Figures, add_idle_cpu, cpu_seconds, resident_bytes
 from bench.network import free_ports
-from bench.processes import BenchError, Child, Order
+from bench.processes import BenchError, Child, Command
 from bench.workload import KEYS, OUTSTANDING, Load
 from clusterconsensus.cli.ca import issue, make_authority
 from clusterconsensus.transport.tls import MEMBER_NAME
 
-PLACES = ("master", "follower")
+ROLES = ("master", "follower")
 READS_OUTSTANDING = (1, 64)
 MEMORY_ENTRIES = 100_000
 SETTLE_SECONDS = 30.0
@@ -29,13 +29,14 @@ TRANSPORTS = {
     "grpc": "clusterconsensus.transport.grpc:GrpcTransport",
     "grpc-tls": "clusterconsensus.transport.grpc:GrpcTransport",
 }
-"""Module and class, by the name that the benchmark calls it. The others are compared with TCP. One
-that ends in ``-tls`` gets certificates."""
+"""The module and class of each transport, by name. TCP is the baseline. Names that end in ``-tls``
+use certificates.
+"""
 SECURED = "-tls"
 
 
 class Status(msgspec.Struct):
-    """How a member stands."""
+    """A member's role and progress."""
 
     master: bool
     has_master: bool
@@ -60,12 +61,12 @@ class Cluster:
             for member_id in self._ports:
                 self.spawn(member_id)
             first = self.members["a"]
-            first.do(Order("init"))
+            first.do(Command("init"))
             for member_id in ("b", "c"):
                 port = self._ports[member_id]
-                first.do(Order("add", path=member_id, ports=[port]), SETTLE_SECONDS)
+                first.do(Command("add", path=member_id, ports=[port]), SETTLE_SECONDS)
             self.settle()
-            first.ask(Order("fill", outstanding=512, count=KEYS), Load, 60)
+            first.call(Command("fill", outstanding=512, count=KEYS), Load, 60)
         except BaseException:
             self.close()
             raise
@@ -84,7 +85,7 @@ class Cluster:
             child.close()
 
     def spawn(self, member_id: str) -> Child:
-        """Start a member's process on its directory, whatever that holds."""
+        """Start or restart a member's process on its directory."""
         arguments = [
             str(self._directory / member_id),
             member_id,
@@ -94,11 +95,11 @@ class Cluster:
         log = self._directory / f"{member_id}.log"
         child = Child(f"member {member_id}", "ours_child", arguments, log)
         self.members[member_id] = child
-        child.do(Order("start"))
+        child.do(Command("start"))
         return child
 
     def settle(self) -> None:
-        """Wait until one member leads, all know a master, and all have applied the same."""
+        """Wait until there is one master, all members know it, and all have caught up."""
         self._wait(
             lambda states: (
                 sum(state.master for state in states) == 1
@@ -109,17 +110,19 @@ class Cluster:
         )
 
     def wait_applied(self, member_id: str, count: int, timeout_seconds: float) -> None:
-        """Wait until a member has applied so many changes."""
+        """Wait until a member has applied ``count`` changes."""
         deadline = time.monotonic() + timeout_seconds
-        while (state := self.members[member_id].ask(Order("status"), Status)).applied < count:
+        while (state := self.members[member_id].call(Command("status"), Status)).applied < count:
             if time.monotonic() > deadline:
-                raise BenchError(f"{member_id} applied {state.applied} of {count} changes in time")
+                raise BenchError(
+                    f"timed out: {member_id} applied {state.applied} of {count} changes"
+                )
             time.sleep(0.01)
 
     def _wait(self, condition: Callable[[list[Status]], bool], what: str) -> None:
         deadline = time.monotonic() + SETTLE_SECONDS
         while True:
-            states = [child.ask(Order("status"), Status) for child in self.members.values()]
+            states = [child.call(Command("status"), Status) for child in self.members.values()]
             if condition(states):
                 return
             if time.monotonic() > deadline:
@@ -127,21 +130,21 @@ class Cluster:
             time.sleep(0.02)
 
     def roles(self) -> tuple[str, list[str]]:
-        """The master's id and the followers'."""
+        """Return the ids of the master and of the followers."""
         self.settle()
         for member_id, child in self.members.items():
-            if child.ask(Order("status"), Status).master:
+            if child.call(Command("status"), Status).master:
                 return member_id, [other for other in self.members if other != member_id]
-        raise BenchError("the master was lost meanwhile")
+        raise BenchError("the cluster lost its master")
 
     def places(self) -> dict[str, Child]:
-        """The master's process and one follower's."""
+        """Return the processes of the master and of one follower, by role."""
         master, followers = self.roles()
         return {"master": self.members[master], "follower": self.members[followers[0]]}
 
 
 def write_certificates(directory: Path) -> None:
-    """An authority and the certificate that all members share."""
+    """Write a CA certificate, and one certificate that all members share."""
     authority = make_authority("bench", days=2)
     names = [MEMBER_NAME.replace("{id}", member_id) for member_id in "abc"]
     issued = issue(authority, "bench", names, days=1, listens=True)
@@ -158,14 +161,14 @@ def measure_load(
     seconds: float,
     prefix: str = "",
 ) -> None:
-    """One closed loop of submits or reads, from the master and from a follower."""
-    for place in PLACES:
-        child = cluster.places()[place]
-        order = Order(kind, outstanding=outstanding, seconds=seconds)
-        name = f"{prefix}{kind}.{place}.{outstanding}"
+    """Measure a closed loop of submits or reads on the master, then on a follower."""
+    for role in ROLES:
+        child = cluster.places()[role]
+        command = Command(kind, outstanding=outstanding, seconds=seconds)
+        name = f"{prefix}{kind}.{role}.{outstanding}"
         pids = [member.pid for member in cluster.members.values()]
         worked = sum(map(cpu_seconds, pids))
-        load = child.ask(order, Load, seconds + 30)
+        load = child.call(command, Load, seconds + 30)
         worked = sum(map(cpu_seconds, pids)) - worked
         figures.add_load(name, load)
         if load.operations:
@@ -178,7 +181,7 @@ def measure_submit(figures: Figures, cluster: Cluster, seconds: float) -> None:
 
 
 def measure_transports(figures: Figures, directory: Path, seconds: float) -> None:
-    """Submits over each transport in turn, each on a cluster of its own."""
+    """Measure submits over each transport, each on a fresh cluster."""
     for name in TRANSPORTS:
         with Cluster(directory / name, name) as cluster:
             for outstanding in OUTSTANDING:
@@ -198,18 +201,17 @@ def measure_idle(figures: Figures, cluster: Cluster, seconds: float) -> None:
 
 
 def measure_catch_up(figures: Figures, cluster: Cluster, changes: int) -> None:
-    """Kill a follower, write ``changes`` meanwhile, start it again: how long until it has all.
+    """Kill a follower, write ``changes``, restart it, and time its catch-up.
 
-    The time begins before its process does, so Python's own start and the replay of what the
-    member already had are part of it.
+    The time includes Python's startup and the replay of the member's local log.
     """
     master, followers = cluster.roles()
     missing = followers[0]
     cluster.members[missing].kill()
-    load = cluster.members[master].ask(Order("fill", outstanding=512, count=changes), Load, 120)
+    load = cluster.members[master].call(Command("fill", outstanding=512, count=changes), Load, 120)
     if load.failures:
         raise BenchError(f"{load.failures} writes failed with one member gone: {load.first_error}")
-    target = cluster.members[master].ask(Order("status"), Status).applied
+    target = cluster.members[master].call(Command("status"), Status).applied
     begin = time.monotonic()
     cluster.spawn(missing)
     figures.add("catchup.restart", time.monotonic() - begin, "s")
@@ -221,34 +223,34 @@ def measure_catch_up(figures: Figures, cluster: Cluster, changes: int) -> None:
 
 
 def measure_memory(figures: Figures, cluster: Cluster, seconds: float) -> None:
-    """Grow the log by 100,000 entries (or as many as the time allows, scaled) of one change each.
+    """Measure the memory growth per 100,000 log entries, extrapolating if time runs out.
 
     All keys exist before, so the state itself does not grow.
     """
     places = cluster.places()
-    before = {place: resident_bytes(child.pid) for place, child in places.items()}
-    begin = places["master"].ask(Order("status"), Status).sequence
-    order = Order("entries", count=MEMORY_ENTRIES, seconds=seconds)
-    places["master"].ask(order, Load, seconds + 30)
+    before = {role: resident_bytes(child.pid) for role, child in places.items()}
+    begin = places["master"].call(Command("status"), Status).sequence
+    command = Command("entries", count=MEMORY_ENTRIES, seconds=seconds)
+    places["master"].call(command, Load, seconds + 30)
     cluster.settle()
-    entries = places["master"].ask(Order("status"), Status).sequence - begin
+    entries = places["master"].call(Command("status"), Status).sequence - begin
     figures.add("memory.entries_written", entries, "entries")
-    for place, child in places.items():
-        growth = (resident_bytes(child.pid) - before[place]) / entries * MEMORY_ENTRIES
-        figures.add(f"memory.{place}.per_100k_entries", growth / 2**20, "MiB")
-        figures.add(f"memory.{place}.resident", resident_bytes(child.pid) / 2**20, "MiB")
+    for role, child in places.items():
+        growth = (resident_bytes(child.pid) - before[role]) / entries * MEMORY_ENTRIES
+        figures.add(f"memory.{role}.per_100k_entries", growth / 2**20, "MiB")
+        figures.add(f"memory.{role}.resident", resident_bytes(child.pid) / 2**20, "MiB")
 
 
 def measure_outages(figures: Figures, cluster: Cluster, kind: str, times: int) -> None:
-    """Take the master away and wait for the next write that is acknowledged to a survivor.
+    """Measure the time from losing the master until a survivor's next acknowledged write.
 
-    ``failover``: kill -9, so the others see its connections close. ``silence``: SIGSTOP, so only a
-    timeout can tell. Only writes that began after the master was gone count.
+    ``failover`` uses SIGKILL, so the others see its connections close. ``silence`` uses SIGSTOP,
+    which only a timeout detects. Only writes that began after the signal count.
     """
     for _ in range(times):
         master, others = cluster.roles()
         for member_id in others:
-            cluster.members[member_id].do(Order("probe"))
+            cluster.members[member_id].do(Command("probe"))
         time.sleep(0.3)
         gone = time.monotonic()
         if kind == "failover":
@@ -256,8 +258,8 @@ def measure_outages(figures: Figures, cluster: Cluster, kind: str, times: int) -
         else:
             cluster.members[master].pause()
         for member_id in others:
-            cluster.members[member_id].order(Order("first since", seconds=gone))
-        ends = [cluster.members[member_id].answer(float, 30) for member_id in others]
+            cluster.members[member_id].send(Command("first since", seconds=gone))
+        ends = [cluster.members[member_id].receive(float, 30) for member_id in others]
         figures.add(f"{kind}.next_write", (min(ends) - gone) * 1e3, "ms")
         figures.add(f"{kind}.every_survivor", (max(ends) - gone) * 1e3, "ms")
         if kind == "failover":

@@ -13,17 +13,17 @@ from pathlib import Path
 import msgspec
 
 from bench.ours import SECURED, TRANSPORTS, Status
-from bench.processes import Order, die_with_parent, encode_answer, encode_failure
+from bench.processes import Command, die_with_parent, encode_failure, encode_result
 from bench.workload import VALUE, Load, closed_loop, key_of
 from clusterconsensus import ConsensusError, Context, Member, Participant, Tls, Transport
 from clusterconsensus.state import Readable
 
 PROBE_SECONDS = 0.005
-"""While a failover is awaited, one write starts this often: the resolution of what is found."""
+"""The interval between writes during a failover, and so the resolution of that measurement."""
 
 
 def make_transport(name: str, address: str, directory: Path) -> Transport:
-    """The transport that is called so in ``ours.TRANSPORTS``; certificates are in the directory."""
+    """Create a transport named in ``ours.TRANSPORTS``, with certificates from ``directory``."""
     module, _, kind = TRANSPORTS[name].partition(":")
     make: Callable[..., Transport] = getattr(import_module(module), kind)
     if not name.endswith(SECURED):
@@ -37,7 +37,7 @@ def make_transport(name: str, address: str, directory: Path) -> Transport:
 
 
 class Image(msgspec.Struct):
-    """A snapshot."""
+    """The content of a snapshot."""
 
     items: dict[str, bytes]
     applied: int
@@ -67,7 +67,7 @@ class Store:
 
 
 class Host:
-    """A participant that obeys the benchmark."""
+    """A participant controlled by the benchmark."""
 
     def __init__(self, member: Member, directory: str, transport: str = "tcp") -> None:
         self.store = Store()
@@ -89,16 +89,16 @@ class Host:
     async def get(self, number: int) -> None:
         await self.participant.read(lambda store: store.items.get(key_of(number)))
 
-    async def handle(self, order: Order) -> object:
-        """Carry out one order."""
-        match order.do:
+    async def handle(self, command: Command) -> object:
+        """Execute a command."""
+        match command.do:
             case "start":
                 await self.participant.start()
             case "init":
                 await self.participant.init_master()
             case "add":
-                address = f"127.0.0.1:{order.ports[0]}"
-                await self.participant.add_participant(Member(id=order.path, address=address))
+                address = f"127.0.0.1:{command.ports[0]}"
+                await self.participant.add_participant(Member(id=command.path, address=address))
             case "status":
                 return Status(
                     self.participant.is_master,
@@ -109,28 +109,30 @@ class Host:
             case "bytes sent":
                 return self.participant.status().transport["bytes_sent"]
             case "fill":
-                return await closed_loop(self.put, outstanding=order.outstanding, count=order.count)
+                return await closed_loop(
+                    self.put, outstanding=command.outstanding, count=command.count
+                )
             case "submit":
                 return await closed_loop(
-                    self.put, outstanding=order.outstanding, seconds=order.seconds
+                    self.put, outstanding=command.outstanding, seconds=command.seconds
                 )
             case "read":
                 return await closed_loop(
-                    self.get, outstanding=order.outstanding, seconds=order.seconds
+                    self.get, outstanding=command.outstanding, seconds=command.seconds
                 )
             case "entries":
-                return await self.grow_log(order.count, order.seconds)
+                return await self.grow_log(command.count, command.seconds)
             case "probe":
                 self._acknowledged.clear()
                 self._prober = asyncio.create_task(self.probe())
             case "first since":
-                return await asyncio.wait_for(self.first_since(order.seconds), 25)
+                return await asyncio.wait_for(self.first_since(command.seconds), 25)
             case _:
-                raise ValueError(order.do)
+                raise ValueError(command.do)
         return None
 
     async def grow_log(self, entries: int, seconds: float) -> Load:
-        """Write one change after the other, so that each makes a log entry of its own."""
+        """Submit one change at a time, so that each gets its own log entry."""
         target = self.store.sequence + entries
         deadline = time.monotonic() + seconds
         begin = time.perf_counter()
@@ -142,7 +144,7 @@ class Host:
         return Load.of(latencies, time.perf_counter() - begin)
 
     async def probe(self) -> None:
-        """Start a write every few milliseconds, whether or not those before have ended."""
+        """Start a write every few milliseconds, without waiting for earlier ones."""
         number = 0
         while True:
             write = asyncio.create_task(self.probe_once(number))
@@ -161,7 +163,7 @@ class Host:
         self._news.set()
 
     async def first_since(self, moment: float) -> float:
-        """When the first write that began after ``moment`` was acknowledged; ends the probing."""
+        """Return when the first write begun after ``moment`` was acknowledged; stop probing."""
         while True:
             ends = [end for started, end in self._acknowledged if started >= moment]
             if ends:
@@ -173,15 +175,15 @@ class Host:
         return min(ends)
 
 
-async def serve(handle: Callable[[Order], Awaitable[object]]) -> None:
-    """Take orders from standard input, one after the other, until it closes."""
+async def serve(handle: Callable[[Command], Awaitable[object]]) -> None:
+    """Execute commands from standard input in order, until it closes."""
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(
         lambda: asyncio.StreamReaderProtocol(reader), sys.stdin
     )
     while line := await reader.readline():
         try:
-            reply = encode_answer(await handle(msgspec.json.decode(line, type=Order)))
+            reply = encode_result(await handle(msgspec.json.decode(line, type=Command)))
         except Exception as error:
             reply = encode_failure(error)
         os.write(1, reply)
@@ -195,7 +197,7 @@ async def run() -> None:
 
 
 def main() -> None:
-    """``ours_child PARENT DIRECTORY ID ADDRESS TRANSPORT``"""
+    """Run the child. Its arguments are ``PARENT DIRECTORY ID ADDRESS TRANSPORT``."""
     die_with_parent()
     asyncio.run(run())
 

@@ -1,8 +1,8 @@
-"""Children that obey orders, and that never outlive the benchmark.
+"""Child processes that execute commands and never outlive the benchmark.
 
-A child is ``python -m bench.<module>``. It reads one JSON order a line from its standard input and
-answers with one JSON line; what it logs goes to a file. It ends when its input closes, when it is
-told to, and, if the parent is killed without a word, by the signal that the kernel then sends it.
+A child is ``python -m bench.<module>``. It reads one JSON command per line from standard input,
+responds with one JSON line, and logs to a file. It exits when its input closes. The kernel kills it
+if the parent dies.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ ResultT = TypeVar("ResultT")
 
 
 class BenchError(Exception):
-    """A measurement could not be taken; the report holds the reason in the figure's place."""
+    """A measurement failed. The report shows the reason instead of the figure."""
 
 
-class Order(msgspec.Struct, omit_defaults=True):
-    """What a child is asked to do; each order uses the fields it needs."""
+class Command(msgspec.Struct, omit_defaults=True):
+    """A command for a child. Each kind of command uses only some of the fields."""
 
     do: str
     seconds: float = 0.0
@@ -41,10 +41,12 @@ class Order(msgspec.Struct, omit_defaults=True):
     ports: list[int] = []
     cores: list[int] = []
     path: str = ""
+    at: float = 0.0
+    """A time by ``time.monotonic``, to coordinate several children."""
 
 
-class Answer(msgspec.Struct):
-    """What came of it: a result, or the error that stands in its place."""
+class Response(msgspec.Struct):
+    """The result or the error of a command."""
 
     result: msgspec.Raw = msgspec.Raw(b"null")
     error: str = ""
@@ -84,40 +86,42 @@ class Child:
     ) -> None:
         self.close()
 
-    def order(self, order: Order) -> None:
-        """Send an order without waiting for the answer."""
+    def send(self, command: Command) -> None:
+        """Send a command without waiting for the response."""
         assert self._process.stdin is not None
         try:
-            self._process.stdin.write(msgspec.json.encode(order) + b"\n")
+            self._process.stdin.write(msgspec.json.encode(command) + b"\n")
         except OSError as error:
-            raise BenchError(f"{self.name} is gone: {error}; {self._last_words()}") from error
+            raise BenchError(
+                f"failed to send to {self.name}: {error}; {self._log_tail()}"
+            ) from error
 
-    def answer(self, result_type: type[ResultT], timeout_seconds: float = 30.0) -> ResultT:
-        """Wait for the answer to the oldest order that has none yet."""
+    def receive(self, result_type: type[ResultT], timeout_seconds: float = 30.0) -> ResultT:
+        """Wait for the result of the oldest pending command."""
         line = self._read_line(time.monotonic() + timeout_seconds)
-        answer = msgspec.json.decode(line, type=Answer)
-        if answer.error:
-            raise BenchError(f"{self.name}: {answer.error}")
-        return msgspec.json.decode(answer.result, type=result_type)
+        response = msgspec.json.decode(line, type=Response)
+        if response.error:
+            raise BenchError(f"{self.name}: {response.error}")
+        return msgspec.json.decode(response.result, type=result_type)
 
-    def ask(
-        self, order: Order, result_type: type[ResultT], timeout_seconds: float = 30.0
+    def call(
+        self, command: Command, result_type: type[ResultT], timeout_seconds: float = 30.0
     ) -> ResultT:
-        """Send an order and wait for its answer."""
-        self.order(order)
-        return self.answer(result_type, timeout_seconds)
+        """Send a command and return its result."""
+        self.send(command)
+        return self.receive(result_type, timeout_seconds)
 
-    def do(self, order: Order, timeout_seconds: float = 30.0) -> None:
-        """Send an order and wait until it is carried out."""
-        self.ask(order, object, timeout_seconds)
+    def do(self, command: Command, timeout_seconds: float = 30.0) -> None:
+        """Send a command and wait until it has completed."""
+        self.call(command, object, timeout_seconds)
 
     def kill(self) -> None:
-        """``kill -9``, and wait until it is gone."""
+        """Send SIGKILL and wait for the process to exit."""
         self._process.kill()
         self._reap()
 
     def pause(self) -> None:
-        """SIGSTOP: the process is silent, its connections stay open."""
+        """Freeze the process with SIGSTOP. Its connections stay open."""
         self._stopped = True
         self._process.send_signal(signal.SIGSTOP)
 
@@ -126,7 +130,7 @@ class Child:
         self._process.send_signal(signal.SIGCONT)
 
     def close(self) -> None:
-        """End the child: by closing its input, and by force if that is not enough."""
+        """Close the child's input, and kill the child if it does not exit."""
         if self._process.stdin is not None and not self._process.stdin.closed:
             with contextlib.suppress(OSError):
                 self._process.stdin.close()
@@ -154,13 +158,13 @@ class Child:
                 return bytes(line)
             wait_seconds = deadline - time.monotonic()
             if wait_seconds <= 0 or not select.select([descriptor], [], [], wait_seconds)[0]:
-                raise BenchError(f"{self.name} did not answer in time; {self._last_words()}")
+                raise BenchError(f"timed out waiting for {self.name}; {self._log_tail()}")
             data = os.read(descriptor, 1 << 16)
             if not data:
-                raise BenchError(f"{self.name} has ended; {self._last_words()}")
+                raise BenchError(f"{self.name} exited; {self._log_tail()}")
             self._buffer += data
 
-    def _last_words(self) -> str:
+    def _log_tail(self) -> str:
         with contextlib.suppress(OSError):
             lines = self.log.read_text(errors="replace").strip().splitlines()
             if lines:
@@ -169,28 +173,28 @@ class Child:
 
 
 def die_with_parent() -> None:
-    """Called first thing in a child: the kernel kills it when its parent is gone."""
+    """Make the kernel kill this child when its parent dies. Must be called at startup."""
     ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != int(sys.argv[1]):  # the parent died before the line above
         os._exit(1)
 
 
-def encode_answer(result: object) -> bytes:
-    """An answer with a result, as the line that goes to the parent."""
-    return msgspec.json.encode(Answer(result=msgspec.Raw(msgspec.json.encode(result)))) + b"\n"
+def encode_result(result: object) -> bytes:
+    """Encode a result as a response line."""
+    return msgspec.json.encode(Response(result=msgspec.Raw(msgspec.json.encode(result)))) + b"\n"
 
 
 def encode_failure(error: BaseException) -> bytes:
-    """An answer with an error."""
-    return msgspec.json.encode(Answer(error=f"{type(error).__name__}: {error}")) + b"\n"
+    """Encode an error as a response line."""
+    return msgspec.json.encode(Response(error=f"{type(error).__name__}: {error}")) + b"\n"
 
 
-def obey(handle: Callable[[Order], object]) -> None:
-    """The main loop of a child without an event loop: orders in, answers out, until the end."""
+def serve_blocking(handle: Callable[[Command], object]) -> None:
+    """Execute commands from standard input until it closes, without an event loop."""
     source: BinaryIO = sys.stdin.buffer
     for line in source:
         try:
-            reply = encode_answer(handle(msgspec.json.decode(line, type=Order)))
+            reply = encode_result(handle(msgspec.json.decode(line, type=Command)))
         except Exception as error:
             reply = encode_failure(error)
         os.write(1, reply)

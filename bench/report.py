@@ -1,4 +1,4 @@
-"""What comes out: facts about the machine, figures, ratios; as JSON and as a table."""
+"""Builds the report (machine details, figures and ratios) and prints it as tables."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from rich.console import Console
 from rich.table import Table
 
 from bench import theirs
-from bench.figures import Figures, Summary
+from bench.figures import Figures, Summary, readable
 from bench.growth import GROWTH
-from bench.ours import PLACES, TRANSPORTS
+from bench.ours import ROLES, TRANSPORTS
 from bench.processes import ROOT
+from bench.store.table import add_ratios, comparison_table
 from bench.workload import KEYS, OUTSTANDING, VALUE_BYTES
 
 console = Console(stderr=True)
@@ -59,7 +60,7 @@ RATIOS: list[tuple[str, list[str], list[str]]] = [
             [f"read.{place}.64.per_second"],
             ["submit.master.64.per_second"],
         )
-        for place in PLACES
+        for place in ROLES
     ),
     *(
         (
@@ -89,11 +90,11 @@ RATIOS: list[tuple[str, list[str], list[str]]] = [
         for place, suffix in (("master", ""), ("follower", "_from_follower"))
     ),
 ]
-"""Name, the figures above the line, the figures below it."""
+"""The name, the numerator figures and the denominator figures of each ratio."""
 
 
 class Machine(msgspec.Struct):
-    """What it ran on."""
+    """The machine that ran the benchmark."""
 
     cores: int
     processor: str
@@ -105,7 +106,7 @@ class Machine(msgspec.Struct):
 
 
 class Report(msgspec.Struct):
-    """All that a run found. ``version`` changes when a field changes its meaning."""
+    """The results of a run. ``version`` changes when a field changes its meaning."""
 
     version: int
     taken: str
@@ -123,7 +124,7 @@ class Report(msgspec.Struct):
 
 
 def processor() -> str:
-    """The processor's name as the kernel tells it."""
+    """Return the CPU's model name."""
     for line in Path("/proc/cpuinfo").read_text().splitlines():
         if line.startswith("model name"):
             return line.partition(":")[2].strip()
@@ -131,7 +132,7 @@ def processor() -> str:
 
 
 def mount_of(directory: Path) -> tuple[str, str]:
-    """The file system type and the device that hold a directory."""
+    """Return the file system type and the device of a directory."""
     best = ("unknown", "unknown", "")
     for line in Path("/proc/self/mounts").read_text().splitlines():
         device, point, kind = line.split()[:3]
@@ -142,7 +143,7 @@ def mount_of(directory: Path) -> tuple[str, str]:
 
 
 def revision() -> str:
-    """The checkout's commit, with ``+changes`` if it has any that are not committed."""
+    """Return the checkout's commit, with ``+changes`` if there are uncommitted changes."""
     try:
         commit = subprocess.run(
             ["git", "rev-parse", "--verify", "HEAD"], cwd=ROOT, capture_output=True, check=True
@@ -156,7 +157,7 @@ def revision() -> str:
 
 
 def installed(package: str) -> str:
-    """A package's version."""
+    """Return the installed version of a package."""
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
@@ -164,24 +165,25 @@ def installed(package: str) -> str:
 
 
 def build_report(figures: Figures, directory: Path, *, quick: bool, seconds: float) -> Report:
-    """Form the ratios and gather the facts."""
+    """Compute the ratios and collect the details of the machine."""
     file_system, device = mount_of(directory)
     notes = [
-        "every figure: least, median and greatest of the rounds; ratios are formed within a round",
+        "figures are the minimum, median and maximum of the rounds; ratios are within a round",
         "submits are durable: synced to the disk by a majority before they are acknowledged",
         theirs.NOTE,
-        "PySyncObj is loaded from its own thread, callback by callback: its quickest interface",
-        "the bare quorum has no protocol, no log, no state and nobody who waits for a result; it "
-        "has one batch under way, of as many changes as are outstanding",
-        "etcd is measured where it is installed (Debian's etcd-server), from one process beside it "
-        "with a connection for each outstanding put",
-        "a round trip between two cores stands for one between hosts; on one core it is quicker",
+        "PySyncObj is driven by callbacks in its own thread, which is its fastest interface",
+        "the bare quorum has no protocol, log, state or callers; it has one batch in flight, "
+        "which holds all outstanding changes",
+        "etcd is measured if it is on the PATH; etcd.put.* uses one network connection per "
+        "outstanding put, whereas submit.* are in-process calls to a minimal state machine",
+        "a round trip between two cores approximates one between hosts; on one core it is faster",
         "clusterconsensus runs with its default settings",
     ]
     if file_system in ("tmpfs", "ramfs"):
         notes.append(f"{directory} is in memory ({file_system}): a sync costs nothing here")
     for ratio in RATIOS:
         figures.ratio(*ratio)
+    add_ratios(figures)
     summaries = figures.summaries()
     return Report(
         version=1,
@@ -208,15 +210,8 @@ def build_report(figures: Figures, directory: Path, *, quick: bool, seconds: flo
     )
 
 
-def readable(value: float) -> str:
-    """Three or four digits that matter."""
-    if abs(value) >= 1000:
-        return f"{value:,.0f}"
-    return f"{value:.3g}" if abs(value) < 100 else f"{value:.0f}"
-
-
 def print_table(report: Report) -> None:
-    """The same for people, on standard error."""
+    """Print the report as tables on standard error."""
     machine = report.machine
     table = Table(
         title=f"clusterconsensus {report.packages['clusterconsensus']} on {machine.cores} cores, "
@@ -229,15 +224,22 @@ def print_table(report: Report) -> None:
         table.add_column(heading, justify="right")
     table.add_column("unit")
     group = ""
+    store = {}
     for summary in (*report.figures, *report.ratios):
+        if summary.name.startswith(("store.", "ratio.store.")):
+            store[summary.name] = summary.median
+            continue
         head = summary.name.partition(".")[0]
         if group and head != group:
             table.add_section()
         group = head
         values = (readable(value) for value in (summary.min, summary.median, summary.max))
         table.add_row(summary.name, *values, summary.unit)
-    console.print(table)
+    if table.rows:
+        console.print(table)
     for note in report.notes[1:]:
         console.print(f"[dim]* {note}[/dim]", highlight=False)
+    if store:
+        console.print(comparison_table(store))
     for failure in report.failures:
         console.print(f"[red]failed: {failure}[/red]", highlight=False, markup=True)

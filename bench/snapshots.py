@@ -1,9 +1,9 @@
-"""``python -m bench.snapshots``: what snapshots of a large state cost those who submit meanwhile.
+"""``python -m bench.snapshots``: measure how snapshots of a large state slow down submits.
 
-Three processes with every sync on hold a state of a million keys of 100 bytes each. In each round
-the same closed loops of submits run on the master: without snapshots; while the master takes one
-after the other; and while all three members do, which on one machine share its processors and its
-disk. Prints a table on the standard error and JSON on the standard output.
+Three members with synced writes hold a million values of 100 bytes. Each round runs the same
+submits on the master in three phases: without snapshots, while the master takes snapshots
+continuously, and while all members do, sharing this machine's CPUs and disk. Prints a table to
+stderr and JSON to stdout.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Self
 import msgspec
 
 from bench.ours import SETTLE_SECONDS, Cluster
-from bench.processes import BenchError, Child, Order
+from bench.processes import BenchError, Child, Command
 from bench.report import console
 from bench.workload import Load
 
@@ -30,16 +30,16 @@ FILL_SECONDS = 300.0
 
 
 class Taken(msgspec.Struct):
-    """What a member has done between two orders."""
+    """The snapshots that one member took during a measurement."""
 
     snapshots: int
     seconds: float
-    """How long one took on average."""
+    """The mean duration of a snapshot."""
     size_bytes: int
 
 
 class Row(msgspec.Struct):
-    """One phase, over all rounds."""
+    """The results of one phase."""
 
     phase: str
     outstanding: int
@@ -64,10 +64,10 @@ class LargeCluster(Cluster):
             for member_id in self._ports:
                 self.spawn(member_id)
             first = self.members["a"]
-            first.do(Order("init", count=self._keys), FILL_SECONDS)
+            first.do(Command("init", count=self._keys), FILL_SECONDS)
             for member_id in ("b", "c"):
                 port = self._ports[member_id]
-                first.do(Order("add", path=member_id, ports=[port]), FILL_SECONDS)
+                first.do(Command("add", path=member_id, ports=[port]), FILL_SECONDS)
             self.settle()
         except BaseException:
             self.close()
@@ -81,21 +81,21 @@ class LargeCluster(Cluster):
         log = self._directory / f"{member_id}.log"
         child = Child(f"member {member_id}", "snapshots_child", arguments, log)
         self.members[member_id] = child
-        child.do(Order("start"), SETTLE_SECONDS)
+        child.do(Command("start"), SETTLE_SECONDS)
         return child
 
 
 def measure(cluster: LargeCluster, phase: str, outstanding: int, seconds: float) -> Row:
-    """One closed loop on the master, while those whose turn it is take snapshots."""
+    """Measure submits on the master while the members of this phase take snapshots."""
     master, followers = cluster.roles()
     taking = {"without": [], "master": [master], "all": [master, *followers]}[phase]
     for member_id in taking:
-        cluster.members[member_id].do(Order("take"))
+        cluster.members[member_id].do(Command("take"))
     if taking:
-        time.sleep(0.5)  # so that all are at it
-    order = Order("submit", outstanding=outstanding, seconds=seconds)
-    load = cluster.members[master].ask(order, Load, seconds + 60)
-    taken = [cluster.members[member_id].ask(Order("rest"), Taken, 120) for member_id in taking]
+        time.sleep(0.5)  # let the snapshots start
+    command = Command("submit", outstanding=outstanding, seconds=seconds)
+    load = cluster.members[master].call(command, Load, seconds + 60)
+    taken = [cluster.members[member_id].call(Command("rest"), Taken, 120) for member_id in taking]
     cluster.settle()
     if load.failures:
         raise BenchError(f"{load.failures} submits failed, the first with {load.first_error}")
@@ -113,7 +113,7 @@ def measure(cluster: LargeCluster, phase: str, outstanding: int, seconds: float)
 
 
 def summed(rows: list[Row]) -> Row:
-    """The medians of several rounds of one phase."""
+    """Combine the rounds of one phase into their medians."""
     return Row(
         rows[0].phase,
         rows[0].outstanding,
@@ -143,14 +143,14 @@ def print_rows(rows: list[Row]) -> None:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.snapshots", description=__doc__)
-    parser.add_argument("--keys", type=int, default=1_000_000, help="keys of the state")
-    parser.add_argument("--seconds", type=float, default=10.0, help="length of each loop")
+    parser.add_argument("--keys", type=int, default=1_000_000, help="number of keys in the state")
+    parser.add_argument("--seconds", type=float, default=10.0, help="duration of each measurement")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument(
         "--directory",
         type=Path,
         default=Path(),
-        help="where to put the members' directories (a real file system; default: here)",
+        help="directory for the members' data, on a real disk (default: the current one)",
     )
     return parser.parse_args()
 
@@ -162,7 +162,7 @@ def main() -> int:
     found: dict[tuple[str, int], list[Row]] = {}
     try:
         with LargeCluster(directory / "large", arguments.keys) as cluster:
-            # Once for nothing: the first loop opens the session and warms the caches.
+            # A warm-up run opens the session and fills the caches.
             measure(cluster, "without", OUTSTANDING[-1], 1.0)
             for _ in range(arguments.rounds):
                 for outstanding in OUTSTANDING:
@@ -170,7 +170,7 @@ def main() -> int:
                         row = measure(cluster, phase, outstanding, arguments.seconds)
                         found.setdefault((phase, outstanding), []).append(row)
     except (BenchError, OSError) as error:
-        console.print(f"[red]not measured: {error}[/red]")
+        console.print(f"[red]the measurement failed: {error}[/red]")
         return 1
     finally:
         shutil.rmtree(directory, ignore_errors=True)

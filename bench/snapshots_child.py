@@ -1,8 +1,7 @@
 """One member with a large state, as a child process.
 
-The state shows what a large one can do to be saved cheaply: its keys lie in many small dicts, and
-a snapshot takes nothing but the list of these. Whoever changes one of them afterwards copies it
-first.
+The state uses copy-on-write to make snapshots cheap. Its keys are spread over many small dicts, and
+a snapshot copies only the list of them. A later write copies the dict that it changes.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from zlib import crc32
 import msgspec
 
 from bench.ours_child import Host, serve
-from bench.processes import Order, die_with_parent
+from bench.processes import Command, die_with_parent
 from bench.snapshots import Taken
 from bench.workload import VALUE_BYTES
 from clusterconsensus import Context, Member, Participant, TcpTransport
@@ -32,16 +31,16 @@ decode_shard = msgspec.msgpack.Decoder(dict[str, bytes]).decode
 
 
 class Shards:
-    """A replicated dict in parts. Begins with as many keys as ``fill 1000`` says."""
+    """A sharded replicated dict. The initial snapshot ``fill N`` creates N keys."""
 
     def __init__(self) -> None:
         self.clear()
 
     def clear(self) -> None:
-        """Be empty."""
+        """Reset the state to empty."""
         self.shards: list[dict[str, bytes]] = [{} for _ in range(SHARDS)]
         self.shared = bytearray(SHARDS)
-        """1 for each shard that a snapshot may still be read from."""
+        """1 for each shard that a snapshot may still refer to."""
         self.applied = 0
         self.sequence = 0
 
@@ -52,11 +51,11 @@ class Shards:
         self.sequence = context.sequence
 
     def put(self, key: str, value: bytes) -> None:
-        place = crc32(key.encode()) % SHARDS
-        if self.shared[place]:
-            self.shared[place] = 0
-            self.shards[place] = self.shards[place].copy()
-        self.shards[place][key] = value
+        index = crc32(key.encode()) % SHARDS
+        if self.shared[index]:
+            self.shared[index] = 0
+            self.shards[index] = self.shards[index].copy()
+        self.shards[index][key] = value
 
     def snapshot(self) -> Iterable[bytes]:
         self.shared = bytearray(b"\1") * SHARDS
@@ -64,8 +63,8 @@ class Shards:
 
     @staticmethod
     def pieces(shards: list[dict[str, bytes]], *head: int) -> Iterator[bytes]:
-        for piece in (head, *shards):
-            data = encode(piece)
+        for chunk in (head, *shards):
+            data = encode(chunk)
             yield len(data).to_bytes(4, "big") + data
 
     def install(self, snapshot: Readable) -> None:
@@ -78,13 +77,13 @@ class Shards:
             return
         head = msgspec.msgpack.decode(snapshot.read(int.from_bytes(begin, "big")))
         self.applied, self.sequence = head
-        for place in range(SHARDS):
+        for index in range(SHARDS):
             size = int.from_bytes(snapshot.read(4), "big")
-            self.shards[place] = decode_shard(snapshot.read(size))
+            self.shards[index] = decode_shard(snapshot.read(size))
 
 
 class LargeHost(Host):
-    """A participant that obeys the benchmark and takes snapshots only when told to."""
+    """A participant that takes snapshots only at the benchmark's command."""
 
     def __init__(self, member: Member, directory: str) -> None:
         super().__init__(member, directory)
@@ -102,34 +101,34 @@ class LargeHost(Host):
         self._taking: asyncio.Task[None] | None = None
         self._taken: list[tuple[float, int]] = []
 
-    async def handle(self, order: Order) -> object:
-        """Carry out one order."""
-        match order.do:
+    async def handle(self, command: Command) -> object:
+        """Execute a command."""
+        match command.do:
             case "init":
-                await self.participant.init_master(FILL + str(order.count).encode())
+                await self.participant.init_master(FILL + str(command.count).encode())
             case "take":
                 self._taken.clear()
                 self._taking = asyncio.create_task(self.take())
             case "rest":
                 return await self.rest()
             case _:
-                return await super().handle(order)
+                return await super().handle(command)
         return None
 
     async def take(self) -> None:
-        """One snapshot after the other."""
+        """Take snapshots continuously."""
         while True:
             began = time.perf_counter()
             snapshot = await self.participant.snapshot()
             self._taken.append((time.perf_counter() - began, snapshot.size_bytes))
-            # Nothing new would be no new snapshot; on a follower the next entry may take a while.
+            # A new snapshot needs a new entry, which may take a while to reach a follower.
             await asyncio.sleep(0.01)
 
     async def rest(self) -> Taken:
-        """Take no more; what was taken since it began."""
+        """Stop taking snapshots, and return their statistics."""
         if self._taking is not None:
             if self._taking.done():
-                self._taking.result()  # the error that ended it
+                self._taking.result()  # raises the task's error
             self._taking.cancel()
         new = [(seconds, size) for seconds, size in self._taken if seconds > 0.02]
         if not new:
@@ -144,7 +143,7 @@ async def run() -> None:
 
 
 def main() -> None:
-    """``snapshots_child PARENT DIRECTORY ID ADDRESS``"""
+    """Run the child. Its arguments are ``PARENT DIRECTORY ID ADDRESS``."""
     die_with_parent()
     asyncio.run(run())
 

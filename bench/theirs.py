@@ -1,4 +1,4 @@
-"""PySyncObj in the same run, on the same machine, with the same workload."""
+"""Measures PySyncObj with the same workload as the engine."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import msgspec
 
 from bench.figures import Figures, add_idle_cpu
 from bench.network import free_ports
-from bench.processes import BenchError, Child, Order
+from bench.processes import BenchError, Child, Command
 from bench.workload import KEYS, Load
 
 NOTE = (
@@ -24,14 +24,14 @@ SETTINGS: dict[str, bool | int | float] = {
     "connectionRetryTime": 0.2,
     "logCompactionMinEntries": 200_000,
 }
-"""The best throughput that we found; everything else is its default."""
+"""The settings with the best throughput that we found; all others keep their defaults."""
 PROMPT_SETTINGS = {**SETTINGS, "appendEntriesUseBatch": False}
-"""The best latency of a single command: sent at once, at the price of a fifth of the throughput."""
+"""The settings with the lowest latency: no batching, which costs a fifth of the throughput."""
 POINTS = (("leader", 1), ("leader", 64), ("leader", 512), ("follower", 512))
 
 
 class Status(msgspec.Struct):
-    """How a member stands."""
+    """A member's role and progress."""
 
     ready: bool
     leader: bool
@@ -51,10 +51,10 @@ def start_members(
 
 
 def find_leader(children: list[Child]) -> Child:
-    """Wait until one leads and all are ready."""
+    """Wait until all members are ready, and return the leader."""
     deadline = time.monotonic() + 20
     while time.monotonic() < deadline:
-        states = [child.ask(Order("status"), Status) for child in children]
+        states = [child.call(Command("status"), Status) for child in children]
         leaders = [child for child, state in zip(children, states, strict=True) if state.leader]
         if len(leaders) == 1 and all(state.ready for state in states):
             return leaders[0]
@@ -66,13 +66,13 @@ def find_leader(children: list[Child]) -> Child:
 def cluster(
     directory: Path, settings: dict[str, bool | int | float]
 ) -> Iterator[tuple[Child, Child]]:
-    """Three members that hold all keys; yields the leader and one follower."""
+    """Start three members, write all keys, and yield the leader and one follower."""
     directory.mkdir(parents=True)
     children: list[Child] = []
     try:
         start_members(directory, settings, children)
         leader = find_leader(children)
-        leader.ask(Order("fill", outstanding=512, count=KEYS), Load, 60)
+        leader.call(Command("fill", outstanding=512, count=KEYS), Load, 60)
         yield leader, next(child for child in children if child is not leader)
     finally:
         for child in children:
@@ -80,14 +80,14 @@ def cluster(
 
 
 def measure(figures: Figures, directory: Path, *, seconds: float, idle_seconds: float) -> None:
-    """One round on fresh clusters, each small enough that its log is not compacted meanwhile."""
+    """Measure one round on fresh clusters, whose logs stay too short to be compacted."""
     with cluster(directory / "batched", SETTINGS) as (leader, follower):
-        for place, outstanding in POINTS:
-            child = leader if place == "leader" else follower
-            order = Order("submit", outstanding=outstanding, seconds=seconds)
-            load = child.ask(order, Load, seconds + 30)
-            figures.add_load(f"pysyncobj.submit.{place}.{outstanding}", load)
+        for role, outstanding in POINTS:
+            child = leader if role == "leader" else follower
+            command = Command("submit", outstanding=outstanding, seconds=seconds)
+            load = child.call(command, Load, seconds + 30)
+            figures.add_load(f"pysyncobj.submit.{role}.{outstanding}", load)
         add_idle_cpu(figures, "pysyncobj", [leader, follower], ["leader", "follower"], idle_seconds)
     with cluster(directory / "prompt", PROMPT_SETTINGS) as (leader, _):
-        load = leader.ask(Order("submit", outstanding=1, seconds=seconds), Load, seconds + 30)
+        load = leader.call(Command("submit", outstanding=1, seconds=seconds), Load, seconds + 30)
         figures.add_load("pysyncobj_prompt.submit.leader.1", load)

@@ -1,7 +1,7 @@
 """One member of a PySyncObj cluster, as a child process.
 
-The load runs inside PySyncObj's own thread: the callback of one command submits the next. That is
-the quickest way in that its interface offers, with no other thread to hand anything to.
+The load runs in PySyncObj's own thread: each command's callback submits the next. This is its
+fastest interface, because it needs no thread switch.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import time
 import msgspec
 import pysyncobj
 
-from bench.processes import Order, die_with_parent, obey
+from bench.processes import Command, die_with_parent, serve_blocking
 from bench.theirs import Status
 from bench.workload import VALUE, Load, key_of
 
@@ -35,7 +35,7 @@ class Store(pysyncobj.SyncObj):  # type: ignore[misc]  # it carries no types
 def closed_loop(
     store: Store, *, outstanding: int, seconds: float = float("inf"), count: int | None = None
 ) -> Load:
-    """Keep ``outstanding`` commands under way for some seconds, or until ``count`` are begun."""
+    """Keep ``outstanding`` commands in flight for ``seconds``, or until ``count`` have started."""
     numbers = itertools.count() if count is None else iter(range(count))
     latencies: list[float] = []
     failures = 0
@@ -68,12 +68,12 @@ def closed_loop(
     for _ in range(outstanding):
         begin_next()
     if not done.wait(30 if count is not None else seconds + 15):
-        raise TimeoutError(f"{active} of {outstanding} commands were never answered")
+        raise TimeoutError(f"{active} of {outstanding} commands timed out")
     return Load.of(latencies, time.perf_counter() - begin, failures)
 
 
 def main() -> None:
-    """``theirs_child PARENT SETTINGS PREFIX OWN_ADDRESS OTHER_ADDRESS...``"""
+    """Run the child. Its arguments are ``PARENT SETTINGS PREFIX OWN_ADDRESS OTHER_ADDRESS...``."""
     die_with_parent()
     settings, prefix, own, *others = sys.argv[2:]
     conf = pysyncobj.SyncObjConf(
@@ -83,19 +83,19 @@ def main() -> None:
     )
     store = Store(own, others, conf)
 
-    def handle(order: Order) -> object:
-        match order.do:
+    def handle(command: Command) -> object:
+        match command.do:
             case "status":
                 return Status(store.isReady(), store._isLeader(), store.raftLastApplied)
             case "submit":
-                return closed_loop(store, outstanding=order.outstanding, seconds=order.seconds)
+                return closed_loop(store, outstanding=command.outstanding, seconds=command.seconds)
             case "fill":
-                return closed_loop(store, outstanding=order.outstanding, count=order.count)
+                return closed_loop(store, outstanding=command.outstanding, count=command.count)
             case _:
-                raise ValueError(order.do)
+                raise ValueError(command.do)
 
-    obey(handle)
-    os._exit(0)  # its thread has nothing to write that the benchmark needs
+    serve_blocking(handle)
+    os._exit(0)  # do not wait for PySyncObj's thread; its data is no longer needed
 
 
 if __name__ == "__main__":

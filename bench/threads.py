@@ -1,11 +1,11 @@
-"""``python -m bench.threads``: what a submit costs from threads, beside one from the event loop.
+"""``python -m bench.threads``: compare submits from threads with submits from asyncio tasks.
 
 One member runs in one process. Each round gives it the same load twice: from tasks in its own event
 loop, and from as many threads through the blocking wrapper. The CPU time of the process is reported
 too, because it depends less on the machine's other load.
 
-Then one thread submits while others compute and never wait for anything, which is the worst that an
-application can do to the loop's thread.
+Then one thread submits while others are CPU-bound, which is the worst case for the event loop's
+thread.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ from clusterconsensus.sync import LoopThread, Participant
 
 
 class Cost(msgspec.Struct):
-    """What came of one closed loop."""
+    """The throughput and the CPU time per submit of one run."""
 
     per_second: float
     processor_us: float
 
 
 def cost_of(run: Callable[[], int]) -> Cost:
-    """Run a load, which tells how many submits it made."""
+    """Time ``run``, which must return its number of submits."""
     began, worked = time.perf_counter(), time.process_time()
     count = run()
     return Cost(count / (time.perf_counter() - began), (time.process_time() - worked) / count * 1e6)
 
 
 def from_threads(count: int, seconds: float, submit: Callable[[int], object]) -> int:
-    """A closed loop in each of ``count`` threads."""
+    """Submit in a closed loop from ``count`` threads, and return the number of submits."""
     done = [0] * count
     deadline = time.perf_counter() + seconds
 
@@ -60,7 +60,7 @@ def from_threads(count: int, seconds: float, submit: Callable[[int], object]) ->
 
 
 def measure(directory: Path, rounds: int, seconds: float) -> None:
-    """Print a line for each number of callers: medians of the rounds, and of their ratios."""
+    """Print the median throughput, CPU time and CPU ratio for each number of callers."""
     loop_thread = LoopThread()
     participant = Participant(
         cluster="bench",
@@ -95,14 +95,14 @@ def measure(directory: Path, rounds: int, seconds: float) -> None:
                 costs = [costs[place] for costs in found]
                 ratio = median(costs[place].processor_us / costs[0].processor_us for costs in found)
                 print(
-                    f"  {name:12}{median(cost.per_second for cost in costs):9,.0f} /s"
-                    f"{median(cost.processor_us for cost in costs):8.0f} us of a processor each, "
-                    f"{ratio:.1f} times the tasks'"
+                    f"  {name:12}{median(cost.per_second for cost in costs):9,.0f} "
+                    f"/s{median(cost.processor_us for cost in costs):8.0f} us of CPU time each, "
+                    f"{ratio:.1f} times that of tasks"
                 )
 
 
 def median_ms(participant: Participant[Store], seconds: float) -> float:
-    """How long one submit at a time takes."""
+    """Return the median latency of sequential submits."""
     took: list[float] = []
     deadline = time.perf_counter() + seconds
     while (began := time.perf_counter()) < deadline:
@@ -112,7 +112,7 @@ def median_ms(participant: Participant[Store], seconds: float) -> float:
 
 
 def measure_beside_computing(directory: Path, seconds: float) -> None:
-    """Print how long a submit takes while some threads compute, by Python's switch interval."""
+    """Print the submit latency alongside CPU-bound threads, for two GIL switch intervals."""
     usual = sys.getswitchinterval()
     with Participant(
         cluster="bench",
@@ -136,8 +136,8 @@ def measure_beside_computing(directory: Path, seconds: float) -> None:
                 for interval in (usual, usual / 10):
                     sys.setswitchinterval(interval)
                     print(
-                        f"{count} threads compute, switch interval {interval * 1e3:.1f} ms: "
-                        f"{median_ms(participant, seconds):.1f} ms a submit"
+                        f"{count} CPU-bound threads, switch interval {interval * 1e3:.1f} ms: "
+                        f"{median_ms(participant, seconds):.1f} ms per submit"
                     )
             finally:
                 ended.set()
@@ -147,10 +147,10 @@ def measure_beside_computing(directory: Path, seconds: float) -> None:
 
 
 def main() -> None:
-    """Run the program."""
+    """Run both measurements and print the results."""
     parser = argparse.ArgumentParser(prog="python -m bench.threads", description=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=2.0, help="for each way in each round")
+    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         measure(Path(directory) / "a", options.rounds, options.seconds)

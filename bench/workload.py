@@ -1,6 +1,6 @@
-"""The load that both systems get: values of 100 bytes, written over 10,000 keys.
+"""The workload of all systems: values of 100 bytes, written to 10,000 keys.
 
-``bench.level`` asks its children for larger values by the environment.
+An environment variable overrides the value size in child processes.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ VALUE_BYTES = int(os.environ.get(VALUE_BYTES_VARIABLE, "100"))
 VALUE = (bytes(range(256)) * (VALUE_BYTES // 256 + 1))[-VALUE_BYTES:]
 KEY_NAMES = [f"key-{number:05d}" for number in range(KEYS)]
 STRIDE = 7_919
-"""Prime to KEYS: a walk in such strides visits every key, none twice before the others."""
+"""Coprime to ``KEYS``, so that every key is visited before any is repeated."""
 
 
 def key_of(number: int) -> str:
-    """The key that the operation with this number writes."""
+    """Return the key for the operation with this number."""
     return KEY_NAMES[number * STRIDE % KEYS]
 
 
 def percentile(ordered: Sequence[float], share: float) -> float:
-    """The value below which ``share`` of the sorted values lie (nearest rank)."""
+    """Return the nearest-rank quantile ``share`` of sorted values."""
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
 
 
 class Load(msgspec.Struct):
-    """What came of a closed loop: a fixed number of operations under way at any time."""
+    """The results of a closed loop, which keeps a fixed number of operations in flight."""
 
     operations: int
     failures: int
@@ -47,9 +47,9 @@ class Load(msgspec.Struct):
     def of(
         latencies: list[float], elapsed_seconds: float, failures: int = 0, first_error: str = ""
     ) -> Load:
-        """Sum up a run from the seconds that each operation took."""
+        """Summarize a run from its latencies in seconds."""
         if not latencies:
-            return Load(0, failures, 0.0, 0.0, 0.0, first_error or "no operation ended")
+            return Load(0, failures, 0.0, 0.0, 0.0, first_error or "no operation completed")
         latencies.sort()
         return Load(
             operations=len(latencies),
@@ -68,7 +68,7 @@ async def closed_loop(
     seconds: float = float("inf"),
     count: int | None = None,
 ) -> Load:
-    """Keep ``outstanding`` operations under way for some seconds, or until ``count`` are begun."""
+    """Keep ``outstanding`` calls in flight for ``seconds``, or until ``count`` have started."""
     latencies: list[float] = []
     numbers = itertools.count() if count is None else iter(range(count))
     failures = 0
