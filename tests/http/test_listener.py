@@ -478,3 +478,31 @@ def test_stop_aborts_requests_after_grace_period(monkeypatch: pytest.MonkeyPatch
         assert told == ["began", "http.disconnect"]
 
     run(main())
+
+
+def test_joined_response_takes_one_write_and_pipelined_responses_stay_in_order(monkeypatch):
+    writes = []
+    connection_made = connection.HttpConnection.connection_made
+
+    def record_writes(self, transport):
+        write = transport.write
+        transport.write = lambda data: (writes.append(data), write(data))
+        connection_made(self, transport)
+
+    async def app(scope, receive, send):
+        connection.join_head_and_body(scope)
+        await echo(scope, receive, send)
+
+    async def main():
+        async with listening(app) as held, raw(held.address) as client:
+            for bodies in ([b"a"], [b"b", b"c", b"d"]):
+                await client.say(b"".join(map(post, bodies)))
+                for body in bodies:
+                    assert (await client.head()).startswith("HTTP/1.1 200")
+                    assert await client.reader.readexactly(2) == b"/" + body
+            await client.say(GET.replace(b"GET", b"HEAD"))
+            assert (await client.head()).startswith("HTTP/1.1 200")
+
+    monkeypatch.setattr(connection.HttpConnection, "connection_made", record_writes)
+    run(main())
+    assert writes[0].endswith(b"\r\n\r\n/a")

@@ -5,6 +5,7 @@
 
 #define _GNU_SOURCE
 #include <errno.h>
+#include <fcntl.h>
 #include <math.h>
 #include <pthread.h>
 #include <signal.h>
@@ -55,6 +56,21 @@ static void release(struct disk *disk)
     free(disk);
 }
 
+/* Return whether a file has lost its last name.
+
+   Request only the link count. Once a file's timestamps have been read, Linux 6.13 and later update
+   them on the next write, and the following sync may then have to write the inode as well. */
+static int is_deleted(int file)
+{
+#ifdef STATX_NLINK
+    struct statx links;
+    if (statx(file, "", AT_EMPTY_PATH, STATX_NLINK, &links) == 0 && links.stx_mask & STATX_NLINK)
+        return links.stx_nlink == 0;
+#endif
+    struct stat found;
+    return fstat(file, &found) == 0 && found.st_nlink == 0;
+}
+
 /* Write and sync. Return 0 or an errno. Retry short or interrupted calls, never failed ones. */
 static int write_durably(const struct disk *disk)
 {
@@ -71,10 +87,7 @@ static int write_durably(const struct disk *disk)
     while (fdatasync(disk->file) < 0)
         if (errno != EINTR)
             return errno;
-    struct stat found;
-    if (disk->has_links && fstat(disk->file, &found) == 0 && found.st_nlink == 0)
-        return ENOENT;
-    return 0;
+    return disk->has_links && is_deleted(disk->file) ? ENOENT : 0;
 }
 
 static void *run(void *argument)
@@ -94,9 +107,12 @@ static void *run(void *argument)
         disk->error = error;
         disk->seconds = seconds;
         disk->state = FINISHED;
+        /* Wake the event loop only after unlocking, or it would block on the lock at once. */
+        pthread_mutex_unlock(&disk->lock);
         uint64_t one = 1;
         while (write(disk->event, &one, sizeof one) < 0 && errno == EINTR)
             ;
+        pthread_mutex_lock(&disk->lock);
     }
     pthread_mutex_unlock(&disk->lock);
     release(disk);
@@ -170,9 +186,10 @@ int disk_write(struct disk *disk, int file, int has_links, const char *data, siz
         disk->offset = offset;
         disk->size = size;
         disk->state = PENDING;
-        pthread_cond_signal(&disk->wakeup);
     }
     pthread_mutex_unlock(&disk->lock);
+    if (!error)
+        pthread_cond_signal(&disk->wakeup);
     return error;
 }
 
@@ -183,9 +200,8 @@ double disk_take(struct disk *disk)
     uint64_t count;
     double result = NAN;
     pthread_mutex_lock(&disk->lock);
-    if (disk->state == FINISHED) {
-        while (read(disk->event, &count, sizeof count) < 0 && errno == EINTR)
-            ;
+    /* A result is taken only together with its event, so that no stale event remains. */
+    if (disk->state == FINISHED && read(disk->event, &count, sizeof count) > 0) {
         result = disk->error ? (double)-disk->error : disk->seconds;
         disk->state = IDLE;
     }

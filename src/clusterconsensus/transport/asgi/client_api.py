@@ -12,7 +12,13 @@ from contextlib import aclosing, suppress
 
 from clusterconsensus.errors import ConsensusError, OutcomeUnknownError, ParticipantClosedError
 from clusterconsensus.printable import printable
-from clusterconsensus.transport.asgi.connection import caller_of, logger, mark_endless, names_of
+from clusterconsensus.transport.asgi.connection import (
+    caller_of,
+    join_head_and_body,
+    logger,
+    mark_endless,
+    names_of,
+)
 from clusterconsensus.transport.asgi.origin_check import demand_no_page
 from clusterconsensus.transport.base import ClientHandler
 from clusterconsensus.transport.client_protocol import (
@@ -35,6 +41,8 @@ except ModuleNotFoundError as missing:
     raise needs_extra(__name__, missing) from None
 
 MAX_BODY_BYTES = 16 * 1024 * 1024
+SMALL_BODY_BYTES = 16 * 1024
+"""Up to this size, copying a body to its head is cheaper than a second write."""
 MOUNTED_STREAM_SECONDS = 10.0
 """Under another ASGI server a watch stream ends after this long, and the client opens a new one.
 Such a server waits for all responses when it shuts down."""
@@ -86,6 +94,8 @@ class ClientApi:
         start = {"type": "http.response.start", "status": reply.status, "headers": headers}
         if isinstance(reply.content, bytes):
             headers.append((b"content-length", b"%d" % len(reply.content)))
+            if len(reply.content) <= SMALL_BODY_BYTES:
+                join_head_and_body(scope)
             await send(start)
             await send({"type": "http.response.body", "body": reply.content})
             return

@@ -92,6 +92,35 @@ def mark_endless(scope: Mapping[str, Any]) -> bool:
     return True
 
 
+def join_head_and_body(scope: Mapping[str, Any]) -> None:
+    """Send the head of this response together with its body, which must follow at once.
+
+    This saves a system call and a wake-up of the client. Other ASGI servers ignore it.
+    """
+    extension = (scope.get("extensions") or {}).get(EXTENSION) or {}
+    if "join_head_and_body" in extension:
+        extension["join_head_and_body"](scope)
+
+
+class _HeldHead:
+    """A temporary stand-in for a response's transport, which joins its first two writes."""
+
+    def __init__(self, cycle: RequestResponseCycle) -> None:
+        self._cycle: RequestResponseCycle = cycle
+        self._transport = cycle.transport
+        self._head = b""
+
+    def write(self, data: bytes) -> None:
+        if self._head:
+            self._cycle.transport = self._transport
+            self._transport.write(self._head + data)
+        else:
+            self._head = data
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
+
 class HttpConnection(HttpToolsProtocol):
     """An accepted connection.
 
@@ -173,6 +202,7 @@ class HttpConnection(HttpToolsProtocol):
             "caller": caller_in(common_names_in(certificate), names),
             "on_next_request": self._call_on_next,
             "mark_endless": self._mark_endless,
+            "join_head_and_body": self._join_head_and_body,
         }
         self._extensions = {EXTENSION: told}
         self._admission.enter(self)
@@ -183,6 +213,11 @@ class HttpConnection(HttpToolsProtocol):
 
     def _mark_endless(self) -> None:
         self._endless = self.cycle
+
+    def _join_head_and_body(self, scope: object) -> None:
+        cycle = self.cycle  # with pipelining it may belong to a later request
+        if cycle.scope is scope and cycle.scope["method"] != "HEAD":
+            cycle.transport = cast(asyncio.Transport, _HeldHead(cycle))
 
     def _call_on_next(self, call: Callable[[], None] | None) -> None:
         self._on_next = call

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -46,6 +47,7 @@ def demand_no_page(method: str, headers: Headers) -> None:
         raise DeniedError("a browser sent this on behalf of a page, which is not allowed")
 
 
+@lru_cache(maxsize=16)
 def is_loopback(host: str) -> bool:
     """Return whether a host name or address always means the loopback interface."""
     name = host.lower().removesuffix(".")
