@@ -4,15 +4,8 @@ You supply a state (three methods) and changes (any type). The library provides 
 log, networking, membership and failover. Start with ``Participant``.
 """
 
-from clusterconsensus.codec import MsgpackCodec
-from clusterconsensus.consensus.types import (
-    Ballot,
-    Configuration,
-    Member,
-    Role,
-    Seat,
-    Standing,
-)
+from typing import TYPE_CHECKING
+
 from clusterconsensus.errors import (
     ApplyError,
     BlockingCallError,
@@ -51,30 +44,67 @@ from clusterconsensus.errors import (
     WrongDirectoryError,
     WrongLoopError,
 )
-from clusterconsensus.machine import Machine
-from clusterconsensus.participant import Participant
-from clusterconsensus.runtime.status import (
-    BecameMaster,
-    CatchUp,
-    Committed,
-    EventHandler,
-    LostMaster,
-    MasterChanged,
-    MembershipChanged,
-    ParticipantEvent,
-    Recovered,
-    Removed,
-    SnapshotInstalled,
-    SnapshotTaken,
-    Status,
-    Trouble,
-)
-from clusterconsensus.settings import Settings
-from clusterconsensus.state import Codec, Context, Readable, State
-from clusterconsensus.transport.base import Receiver, Transport
-from clusterconsensus.transport.registry import make_transport, transports
-from clusterconsensus.transport.tcp import TcpTransport
-from clusterconsensus.transport.tls import Tls
+from clusterconsensus.lazy import lazy_attributes
+
+if TYPE_CHECKING:
+    from clusterconsensus.codec import MsgpackCodec
+    from clusterconsensus.consensus.types import Ballot, Configuration, Member, Role, Seat, Standing
+    from clusterconsensus.machine import Machine
+    from clusterconsensus.participant import Participant
+    from clusterconsensus.runtime.status import (
+        BecameMaster,
+        CatchUp,
+        Committed,
+        EventHandler,
+        LostMaster,
+        MasterChanged,
+        MembershipChanged,
+        ParticipantEvent,
+        Recovered,
+        Removed,
+        SnapshotInstalled,
+        SnapshotTaken,
+        Status,
+        Trouble,
+    )
+    from clusterconsensus.settings import Settings
+    from clusterconsensus.state import Codec, Context, Readable, State
+    from clusterconsensus.transport.base import Receiver, Transport
+    from clusterconsensus.transport.registry import make_transport, transports
+    from clusterconsensus.transport.tcp import TcpTransport
+    from clusterconsensus.transport.tls import Tls
+else:
+    __getattr__, __dir__ = lazy_attributes(
+        __name__,
+        {
+            "codec": ["MsgpackCodec"],
+            "consensus.types": ["Ballot", "Configuration", "Member", "Role", "Seat", "Standing"],
+            "machine": ["Machine"],
+            "participant": ["Participant"],
+            "runtime.status": [
+                "BecameMaster",
+                "CatchUp",
+                "Committed",
+                "EventHandler",
+                "LostMaster",
+                "MasterChanged",
+                "MembershipChanged",
+                "ParticipantEvent",
+                "Recovered",
+                "Removed",
+                "SnapshotInstalled",
+                "SnapshotTaken",
+                "Status",
+                "Trouble",
+            ],
+            "settings": ["Settings"],
+            "state": ["Codec", "Context", "Readable", "State"],
+            "transport.base": ["Receiver", "Transport"],
+            "transport.registry": ["make_transport", "transports"],
+            "transport.tcp": ["TcpTransport"],
+            "transport.tls": ["Tls"],
+        },
+    )
 
 __version__ = "0.1.0"
 

@@ -8,7 +8,8 @@ from pathlib import Path
 import msgspec
 
 from clusterconsensus import ReadFailedError, SettingsError
-from clusterconsensus.runtime.environment import Environment, boot_seconds
+from clusterconsensus.clock import boot_seconds
+from clusterconsensus.runtime.environment import Environment
 from tests.participant.helpers import FAST, STEADY, Cluster, cluster, error_of, run, until
 
 LEASES = msgspec.structs.replace(STEADY, lease_reads=True)

@@ -33,7 +33,7 @@ EXTRAS = {
     "aiohttp": "cli",
     "starlette": "http",
     "uvicorn": "http",
-    "httptools": "http",
+    "httptools": "cli",
     "cryptography": "certs",
     "cronsim": "cron",
     "hpack": "etcd",
@@ -84,7 +84,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         package = (error.name or "").partition(".")[0]
         if package not in EXTRAS:
             raise
-        remedy = f"needs {package}: pip install 'clusterconsensus[{EXTRAS[package]}]'"
+        extra = EXTRAS[package]
+        if extra == "cli" and options.command == "serve":
+            extra = "http"  # it includes the server's packages too
+        remedy = f"needs {package}: pip install 'clusterconsensus[{extra}]'"
         sys.stderr.write(f"clusterconsensus: {options.command} {remedy}\n")
         return INVALID_OPTIONS
     except KeyboardInterrupt:

@@ -7,24 +7,26 @@ address is tried while the earlier attempt is still pending.
 from __future__ import annotations
 
 import asyncio
+import ssl
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, closing
+from importlib import import_module
 from typing import Any, TypeVar
 from urllib.parse import urlencode
 
-import aiohttp
 import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.calls import Failure
 from clusterconsensus.client import Client
-from clusterconsensus.client.connector import ConnectError
-from clusterconsensus.client.sse import FollowError, follow, reason_of, session_to_members
+from clusterconsensus.client.connector import ConnectError, Response, ResponseLostError
+from clusterconsensus.client.http import NOT_HTTP, HttpConnector
 from clusterconsensus.errors import DeniedError, NotAppliedError, SettingsError
 from clusterconsensus.runtime.logger import duration
-from clusterconsensus.transport.http.paths import KEEP_ALIVE_SECONDS
-from clusterconsensus.transport.tls import Tls
+from clusterconsensus.transport.address import reason_to_fail
+from clusterconsensus.transport.http.paths import JSON_TYPE, KEEP_ALIVE_SECONDS
+from clusterconsensus.transport.tls import Tls, reason_of
 
 NEXT_SECONDS = 1.0
 """Delay before the next address is tried in parallel."""
@@ -32,7 +34,6 @@ SILENT_SECONDS = KEEP_ALIVE_SECONDS + 1.0
 """A member whose event stream is silent for this long is considered frozen."""
 SNAPSHOT_SECONDS = 600.0
 """Maximum time that a member may take to produce a snapshot."""
-CHUNK_BYTES = 256 * 1024
 
 AnswerT = TypeVar("AnswerT")
 StreamEvent = tuple[str, dict[str, Any]]
@@ -41,6 +42,12 @@ StreamEvent = tuple[str, dict[str, Any]]
 
 class NoResponseError(Exception):
     """A listener failed to give a valid response."""
+
+
+class _Served(msgspec.Struct):
+    """The part of a member's status that names its cluster."""
+
+    cluster: str
 
 
 class AdminClient:
@@ -61,19 +68,30 @@ class AdminClient:
     ) -> None:
         self.addresses = addresses
         self.tls = tls
-        self._context = None if tls is None else tls.client_context()
+        self._connector = HttpConnector(addresses, "", tls)
         self._cluster = cluster
         self._timeout = timeout
 
     async def __aenter__(self) -> AdminClient:
-        self._session = session_to_members(self.tls, self._context)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._session.close()
+        await self._connector.aclose()
 
-    def _url(self, address: str, path: str) -> str:
-        return f"{'http' if self.tls is None else 'https'}://{address}/{path}"
+    async def _send(self, address: str, target: str) -> Response:
+        """Send a ``GET``, or raise ``NoResponseError``. The caller must close the response."""
+        try:
+            return await self._connector.get(address, f"/{target}")
+        except ConnectError as error:
+            cause = error.__cause__ or error
+            if isinstance(cause, ssl.SSLError):
+                raise NoResponseError(f"the TLS handshake failed: {reason_of(cause)}") from error
+            raise NoResponseError(reason_to_fail(cause)) from error
+
+    async def _fetch(self, address: str, target: str) -> tuple[Response, bytes]:
+        """Return a complete response and its body, or raise ``NoResponseError``."""
+        with closing(await self._send(address, target)) as response:
+            return response, await _read_all(response)
 
     async def cluster(self) -> str:
         """Return the cluster's name, requesting it from a listener if none was given.
@@ -94,16 +112,12 @@ class AdminClient:
         """Return the names of the clusters that the first responding listener serves."""
 
         async def ask(address: str) -> list[str]:
-            try:
-                async with self._session.get(self._url(address, "status")) as response:
-                    content = await response.read()
-                    if response.status == 200:
-                        return [status["cluster"] for status in msgspec.json.decode(content)]
-                    if response.status == 403:
-                        raise DeniedError(msgspec.json.decode(content)["detail"])
-                    raise NoResponseError(f"HTTP status {response.status}")
-            except (aiohttp.ClientError, ConnectError, OSError, msgspec.MsgspecError) as error:
-                raise NoResponseError(reason_of(error)) from error
+            response, content = await self._fetch(address, "status")
+            if response.status == 200:
+                return [status.cluster for status in _decode(content, list[_Served])]
+            if response.status == 403:
+                raise DeniedError(_decode(content, Failure).detail)
+            raise NoResponseError(f"HTTP status {response.status}")
 
         return await self._first(ask)
 
@@ -117,18 +131,14 @@ class AdminClient:
         target = f"{path}?{urlencode({**query, 'cluster': await self.cluster()})}"
 
         async def ask(address: str) -> AnswerT:
-            try:
-                async with self._session.get(self._url(address, target)) as response:
-                    content = await response.read()
-                if response.status == 200:
-                    return msgspec.json.decode(content, type=kind)
-                if response.status == 404:
-                    raise NoResponseError(f"this member's version has no /{path}; upgrade it")
-                if response.content_type != "application/json":
-                    raise NoResponseError(f"HTTP status {response.status}")
-                refusal = calls.error(msgspec.json.decode(content, type=Failure))
-            except (aiohttp.ClientError, ConnectError, OSError, msgspec.MsgspecError) as error:
-                raise NoResponseError(reason_of(error)) from error
+            response, content = await self._fetch(address, target)
+            if response.status == 200:
+                return _decode(content, kind)
+            if response.status == 404:
+                raise NoResponseError(f"this member's version has no /{path}; upgrade it")
+            if not response.headers.get("content-type", "").startswith(JSON_TYPE):
+                raise NoResponseError(f"HTTP status {response.status}")
+            refusal = calls.error(_decode(content, Failure))
             if isinstance(refusal, (DeniedError, SettingsError)):
                 raise refusal
             raise NoResponseError(str(refusal))
@@ -202,25 +212,26 @@ class AdminClient:
         """
         # moves frozen members to the end, since the snapshot timeout is long
         await self._clusters()
-        asked = {"cluster": await self.cluster()}
-        limits = aiohttp.ClientTimeout(
-            total=None, sock_connect=self._timeout, sock_read=SNAPSHOT_SECONDS
-        )
+        target = f"snapshot?{urlencode({'cluster': await self.cluster()})}"
         reasons = []
         for address in self.addresses:
             begun = False
             try:
-                async with self._session.get(
-                    self._url(address, "snapshot"), params=asked, timeout=limits
-                ) as response:
-                    if response.status != 200:
-                        raise calls.error(msgspec.json.decode(await response.read(), type=Failure))
-                    async for chunk in response.content.iter_chunked(CHUNK_BYTES):
+                async with asyncio.timeout(self._timeout):
+                    response = await self._send(address, target)
+                with closing(response):
+                    while True:
+                        async with asyncio.timeout(SNAPSHOT_SECONDS):
+                            chunk = await _read(response)
+                            if response.status != 200:
+                                content = chunk + await _read_all(response)
+                                raise calls.error(_decode(content, Failure))
+                        if not chunk:
+                            return
                         begun = True
                         yield chunk
-                    return
-            except (aiohttp.ClientError, ConnectError, OSError, msgspec.MsgspecError) as error:
-                reasons.append(f"{address}: {reason_of(error)}")
+            except (NoResponseError, TimeoutError) as error:
+                reasons.append(f"{address}: {reason_to_fail(error)}")
                 if begun:
                     break
         raise NotAppliedError(f"no snapshot was received: {self._describe_failures(reasons)}")
@@ -232,6 +243,7 @@ class AdminClient:
             NotAppliedError: no listener responded, or the stream timed out.
             ConsensusError: the listener rejected the request.
         """
+        import_module("clusterconsensus.client.sse")  # before the timeout starts
         cluster = await self.cluster()
         async with AsyncExitStack() as streams:
 
@@ -257,14 +269,51 @@ class AdminClient:
 
     async def _events(self, address: str, cluster: str) -> AsyncGenerator[StreamEvent]:
         """Yield the events of one listener."""
+        # Imported here because aiohttp takes longer to load than most commands take to run.
+        from clusterconsensus.client.sse import FollowError, follow, session_to_members
+
+        tls = self.tls
+        url = f"{'http' if tls is None else 'https'}://{address}/watch"
+        context = None if tls is None else tls.client_context()
         try:
-            async for event in follow(
-                self._session, self._url(address, "watch"), {"cluster": cluster}
-            ):
-                head, _, data = event.partition(b"\n")
-                name = head.removeprefix(b"event: ").decode()
-                yield name, msgspec.json.decode(data.removeprefix(b"data: "))
+            async with session_to_members(tls, context) as session:
+                async for event in follow(session, url, {"cluster": cluster}):
+                    head, _, data = event.partition(b"\n")
+                    name = head.removeprefix(b"event: ").decode()
+                    yield name, msgspec.json.decode(data.removeprefix(b"data: "))
         except FollowError as error:
             if error.refusal is not None and not error.refusal.retryable:
                 raise error.refusal from None
             raise NoResponseError(str(error)) from error
+
+
+async def _read(response: Response) -> bytes:
+    """Return the next chunk of a body, or raise ``NoResponseError`` with the likely cause."""
+    try:
+        return await response.read()
+    except ResponseLostError as error:
+        if response.status:
+            reason = f"the response is incomplete: {error}"
+        elif str(error).startswith(NOT_HTTP):
+            reason = (
+                "does not speak HTTP: is this the port for members instead of the admin listener?"
+            )
+        else:
+            reason = (
+                "closed the connection without a response: it wants TLS, or another certificate"
+            )
+        raise NoResponseError(reason) from error
+
+
+async def _read_all(response: Response) -> bytes:
+    chunks = []
+    while chunk := await _read(response):
+        chunks.append(chunk)
+    return b"".join(chunks)
+
+
+def _decode(content: bytes, kind: type[AnswerT]) -> AnswerT:
+    try:
+        return msgspec.json.decode(content, type=kind)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise NoResponseError(str(error)) from error

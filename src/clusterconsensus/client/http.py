@@ -30,6 +30,7 @@ except ModuleNotFoundError as missing:
 CONNECT_SECONDS = 2.0
 IDLE_SECONDS = 30.0
 """A connection that was idle for longer is not reused: the server may be about to close it."""
+NOT_HTTP = "the response is not HTTP"
 MAX_HEAD_BYTES = 64 * 1024
 BUFFER_BYTES = 1024 * 1024
 """A connection stops reading while this much of a response waits for its reader."""
@@ -64,6 +65,13 @@ class HttpConnector:
             f"Content-Type: {JSON_TYPE}\r\nContent-Length: {len(body)}\r\n\r\n"
         )
         connection.send(head.encode() + body)
+        return connection
+
+    async def get(self, address: str, target: str) -> Response:
+        """Like ``request``, but send a ``GET`` for an absolute, URL-encoded path."""
+        pool = self._pools[address]
+        connection = pool.take_idle() or await self._connect(pool)
+        connection.send(f"GET {target} HTTP/1.1\r\nHost: {pool.host}\r\n\r\n".encode())
         return connection
 
     async def aclose(self) -> None:
@@ -218,7 +226,7 @@ class _Connection(asyncio.Protocol):
         try:
             self._parser.feed_data(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
-            self.abort(f"the response is not HTTP ({error}); is this a port for clients?")
+            self.abort(f"{NOT_HTTP} ({error}); is this a port for clients?")
             return
         self._buffered += len(data)
         if not self.status and self._buffered > MAX_HEAD_BYTES:

@@ -27,3 +27,10 @@ snapshot transfers. ``membership`` (with ``membership_changes``, ``promotion``,
 ``removal_notices``): reconfiguration. ``sessions``: deduplication. ``tokens``: the token counter.
 ``restart``, ``lost_log`` and ``recovery``: startup, also after corruption. ``replica``: the facade.
 """
+
+from typing import TYPE_CHECKING
+
+from clusterconsensus.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

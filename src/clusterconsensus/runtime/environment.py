@@ -10,20 +10,11 @@ import random
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
 
+from clusterconsensus.clock import boot_seconds
 from clusterconsensus.consensus.replica import Replica
 from clusterconsensus.runtime.worker import ThreadWorker, Worker
 from clusterconsensus.storage.files import Files, RealFiles
-
-boot_seconds: Callable[[], float] = (
-    partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-    if hasattr(time, "clock_gettime")
-    else time.monotonic  # Windows, where no member runs
-)
-"""A monotonic clock that keeps running while the host is suspended, as leases require (L2). Falls
-back to the ordinary monotonic clock if the system has none.
-"""
 
 
 @dataclass(frozen=True)

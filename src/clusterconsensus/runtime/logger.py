@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import MutableMapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from clusterconsensus.consensus.replica_state import ReplicaState
+if TYPE_CHECKING:
+    from clusterconsensus.consensus.replica_state import ReplicaState
 
 
 class MemberLog(logging.LoggerAdapter[logging.Logger]):

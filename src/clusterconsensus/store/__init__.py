@@ -10,13 +10,13 @@ state machine); ``housekeeping`` (the master's background work); ``connection``,
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from clusterconsensus.lazy import lazy_attributes
 from clusterconsensus.store.api import BaseStore
 from clusterconsensus.store.atomic.operations import AddResult
 from clusterconsensus.store.codec import StoreCodec
 from clusterconsensus.store.connection import WatchStream
-from clusterconsensus.store.embedded import Store, StoreOnParticipant
 from clusterconsensus.store.errors import (
     BatchLimitError,
     CompactedError,
@@ -36,7 +36,6 @@ from clusterconsensus.store.errors import (
     UnsupportedOperationError,
     WaitTimeoutError,
 )
-from clusterconsensus.store.housekeeping import HistoryRetention
 from clusterconsensus.store.lease import Lease
 from clusterconsensus.store.operations import (
     Compare,
@@ -78,15 +77,26 @@ from clusterconsensus.store.recipes import (
     Tick,
     WriteLock,
 )
-from clusterconsensus.store.state import StoreState
 
 if TYPE_CHECKING:
     from clusterconsensus.store.client import StoreClient
+    from clusterconsensus.store.embedded import Store, StoreOnParticipant
+    from clusterconsensus.store.housekeeping import HistoryRetention, Window
     from clusterconsensus.store.shared import SharedStore
+    from clusterconsensus.store.state import StoreState
+else:
+    __getattr__, __dir__ = lazy_attributes(
+        __name__,
+        {
+            "client": ["StoreClient"],
+            "embedded": ["Store", "StoreOnParticipant"],
+            "housekeeping": ["HistoryRetention", "Window"],
+            "shared": ["SharedStore"],
+            "state": ["StoreState"],
+        },
+    )
 
-# Released names.
-Verbs = BaseStore
-Window = HistoryRetention
+Verbs = BaseStore  # a released name
 
 __all__ = [
     "AddResult",
@@ -156,16 +166,3 @@ __all__ = [
     "Window",
     "WriteLock",
 ]
-
-
-def __getattr__(name: str) -> Any:
-    """Import ``StoreClient`` and ``SharedStore`` on first use, because they need an extra."""
-    if name == "StoreClient":
-        from clusterconsensus.store.client import StoreClient
-
-        return StoreClient
-    if name == "SharedStore":
-        from clusterconsensus.store.shared import SharedStore
-
-        return SharedStore
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -12,6 +12,7 @@ import msgspec
 from clusterconsensus import calls
 from clusterconsensus.client.channel import TIMEOUT_SECONDS, Channel, http_connector, inherited
 from clusterconsensus.client.connector import Connector
+from clusterconsensus.clock import boot_seconds
 from clusterconsensus.errors import (
     DeniedError,
     NotAppliedError,
@@ -19,7 +20,6 @@ from clusterconsensus.errors import (
     ParticipantClosedError,
     WrongClusterError,
 )
-from clusterconsensus.runtime.environment import boot_seconds
 from clusterconsensus.store.api import BaseStore, Consistency, WatchStream
 from clusterconsensus.store.background import is_background
 from clusterconsensus.store.codec import follow_result

@@ -10,6 +10,7 @@ from os import PathLike
 from typing import TYPE_CHECKING, Any
 
 from clusterconsensus.affinity import LoopAffinity
+from clusterconsensus.clock import boot_seconds
 from clusterconsensus.errors import (
     ApplyError,
     ConsensusError,
@@ -22,7 +23,7 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.participant import Participant
 from clusterconsensus.participant.validation import check_member, listed
-from clusterconsensus.runtime.environment import Environment, boot_seconds
+from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.status import EventHandler
 from clusterconsensus.settings import Settings
 from clusterconsensus.store.api import BaseStore, Consistency, WatchStream

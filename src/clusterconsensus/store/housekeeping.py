@@ -144,3 +144,6 @@ class Housekeeping:
     async def _try(self, change: Change) -> None:
         with contextlib.suppress(ConsensusError):  # proposed again later
             await self._propose(change)
+
+
+Window = HistoryRetention  # a released name

@@ -1,0 +1,56 @@
+"""Clients and commands load only the modules that they need."""
+
+import subprocess
+import sys
+from importlib import import_module
+
+import pytest
+
+from tests.processes.served import Served
+
+MEMBER_ONLY = {
+    f"clusterconsensus.{name}"
+    for name in (
+        *("participant", "machine", "storage", "consensus.replica", "runtime.driver"),
+        *("transport.tcp", "store.state", "simulation", "admin", "etcd"),
+    )
+}
+SLOW_PACKAGES = {"aiohttp", "rich", "uvicorn", "starlette", "grpc", "pydantic", "cryptography"}
+
+
+def modules_after(program, env=None):
+    """Run a program in a new interpreter, and return the modules that it loaded."""
+    command = [sys.executable, "-c", f"{program}\nimport sys; print('', *sys.modules)"]
+    return set(subprocess.check_output(command, env=env, text=True).split())
+
+
+def test_importing_the_package_loads_only_its_errors():
+    loaded = modules_after("import clusterconsensus")
+    own = {name for name in loaded if name.startswith("clusterconsensus.")}
+    assert own == {"clusterconsensus.errors", "clusterconsensus.lazy"}
+
+
+def test_kv_commands_load_no_member_code_and_no_slow_package(tmp_path):
+    program = (
+        "from clusterconsensus.cli import main\n"
+        "assert main(['kv', 'put', 'k', 'v']) == main(['kv', 'get', 'k']) == 0"
+    )
+    with Served(tmp_path, "a") as served:
+        loaded = modules_after(program, served.environment)
+    assert "clusterconsensus.store.client" in loaded
+    assert not loaded & (MEMBER_ONLY | SLOW_PACKAGES)
+
+
+def test_submodules_are_attributes_without_an_explicit_import():
+    names = ["settings", "consensus.types", "runtime.status", "storage.files", "transport.tcp"]
+    loaded = modules_after("import clusterconsensus as c; " + "; ".join(f"c.{n}" for n in names))
+    assert {f"clusterconsensus.{name}" for name in names} <= loaded
+
+
+@pytest.mark.parametrize("name", ["clusterconsensus", "clusterconsensus.store"])
+def test_every_export_resolves_and_unknown_names_do_not(name):
+    package = import_module(name)
+    assert set(package.__all__) <= set(dir(package))
+    assert [each for each in package.__all__ if not hasattr(package, each)] == []
+    for unknown in ("missing", "a.b", "", "__wrapped__"):
+        assert not hasattr(package, unknown)
