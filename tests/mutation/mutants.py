@@ -3,10 +3,12 @@
 import ast
 import copy
 import gc
+import importlib
 from dataclasses import dataclass
 from pathlib import Path
 from types import CodeType, FunctionType
 
+SOURCE_ROOT = Path(__file__).resolve().parents[2] / "src"
 _PAIRS = [
     (ast.Lt, ast.LtE),
     (ast.Gt, ast.GtE),
@@ -50,6 +52,9 @@ class Mutant:
         first_line = min(node.lineno for node in (self.function, *self.function.decorator_list))
         key = (str(self.path), self.function.name, first_line)
         code = next(code for code in _nested_code(module) if _key(code) == key)
+        if self.path.is_relative_to(SOURCE_ROOT):  # some modules are imported only on first use
+            parts = self.path.relative_to(SOURCE_ROOT).with_suffix("").parts
+            importlib.import_module(".".join(parts).removesuffix(".__init__"))
         gc.unfreeze()
         functions = [
             each
@@ -123,6 +128,15 @@ def _replacements(node, function):
             yield node, ast.BinOp(left, SWAPPED[type(op)](), right)
         case ast.Call(ast.Name(name), args, keywords) if name in SWAPPED:
             yield node, ast.Call(ast.Name(SWAPPED[name], ast.Load()), args, keywords)
+        case ast.Call(callee, args, keywords):
+            for keyword in keywords:
+                yield (
+                    node,
+                    ast.Call(callee, args, [each for each in keywords if each is not keyword]),
+                )
+        case ast.List(items, ast.Load()) | ast.Tuple(items, ast.Load()):
+            for item in items:  # such as a comparison that guards a transaction
+                yield node, type(node)([each for each in items if each is not item], ast.Load())
         case ast.Constant(bool(value)):
             yield node, ast.Constant(not value)
         case ast.Constant(int(value)):
