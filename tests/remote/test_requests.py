@@ -14,10 +14,13 @@ from clusterconsensus.errors import (
     OutcomeUnknownError,
     OverloadedError,
     ParticipantClosedError,
+    ReadFailedError,
     SessionExpiredError,
+    SettingsError,
     WrongClusterError,
 )
 from clusterconsensus.participant.client_handler import ParticipantClientHandler
+from clusterconsensus.store import Transaction
 from clusterconsensus.store.errors import (
     FutureRevisionError,
     LeaseNotFoundError,
@@ -355,5 +358,46 @@ def test_custom_transports_and_bare_participants_check_the_content_too(legacy):
         ):
             with pytest.raises(DeniedError):
                 await call
+
+    simulate(main)
+
+
+def test_a_batch_that_begins_with_a_read_is_applied_in_full():
+    async def main(rig):
+        [store], client = await rig.cluster("a"), await rig.client()
+        call = calls.Submit(changes=[Transaction((), (Range(b"k"),)), Put(b"k", b"v")])
+        await client._channel.call(call, client._channel.deadline(None))
+        assert await store.get("k") == b"v"
+
+    simulate(main)
+
+
+def test_a_read_times_out_alone_and_a_renewal_does_not_wait_for_a_watch():
+    async def main(rig):
+        _, client = await rig.cluster("a"), await rig.client()
+        async with client.lease(2) as lease:
+            client.disturb(lambda exchange: "silent" if exchange.verb == "read" else None)
+            patient = asyncio.create_task(client.get("k"))
+            await asyncio.sleep(0)
+            with pytest.raises(ReadFailedError):
+                await client.get("k", timeout=0.5)
+            client.watch("k")
+            await asyncio.sleep(3)
+            assert lease.alive
+            client.disturb(lambda exchange: None)
+            await patient
+
+    simulate(main)
+
+
+def test_a_client_with_a_cluster_id_sends_it_from_the_first_request():
+    async def main(rig):
+        [store], client = await rig.cluster("a"), await rig.client(cluster_id="other")
+        with pytest.raises(WrongClusterError):
+            await client.put("k", "v")
+        assert await store.get("k") is None
+        for invalid in ("a\r\nb", "é"):
+            with pytest.raises(SettingsError):
+                await rig.client(cluster_id=invalid)
 
     simulate(main)

@@ -103,3 +103,33 @@ def test_queue_name_that_cannot_be_indexed_is_rejected():
     check(Claim(b"claims/q", 1, 1, 9))
     with pytest.raises(StoreError, match="must not contain"):
         check(Claim(b"q/claims", 1, 1, 9))
+
+
+def test_indexed_wait_queue_keeps_its_order_and_its_writers(monkeypatch):
+    monkeypatch.setattr(indexes, "WORTH_INDEXING", 2)
+    state = StoreState()
+
+    def join(id, value):
+        return outcome(state, Enqueue(b"l/", b"%d" % id, value, id, 9, 1, value == b"read"), id)
+
+    assert not any(join(id, b"read").blockers for id in range(1, 5))
+    writer = join(5, b"write")
+    assert join(6, b"read").blockers == join(7, b"read").blockers == (b"l/5",)
+    for revision in (0, 3):
+        for bound in (0, writer.token):
+            query = Range(b"l/", b"l0", revision=revision, max_create_revision=bound)
+            assert state.read_ranges([query]) == [state.space.range(query)]
+    outcome(state, Transaction((), (Put(b"l/z", b""), Put(b"l/y", b""))), 8)
+    assert join(9, b"write").blockers == (b"l/z",)
+
+
+def test_indexed_work_queue_finds_returned_and_urgent_entries(monkeypatch):
+    monkeypatch.setattr(indexes, "WORTH_INDEXING", 1)
+    state, queue = StoreState(), b"q"
+    for id in range(1, 5):
+        outcome(state, QueuePut(queue, b"%d" % id), id)
+        outcome(state, Claim(queue, 5, id, 9), id)
+    outcome(state, Settle(queue, b"", 1, Verdict.FAILED), 5)
+    outcome(state, QueuePut(queue, b"urgent", 0), 6)
+    values = [outcome(state, Claim(queue, 5, id, 9), id).value for id in (7, 8, 9)]
+    assert values == [b"urgent", b"1", b""]

@@ -119,3 +119,56 @@ async def test_leftover_timer_neither_takes_a_claim_nor_repeats_an_entry(cluster
     await asyncio.sleep(2)
     assert (await do(store, Claim(b"q", 5, 2, 60))).value == b"second"
     assert [kv.lease for kv in (await store.range(QUEUE.claims)).kvs] == [1, 2]
+
+
+@at_levels(3, 4)
+async def test_consumer_stops_being_idle_when_it_claims(cluster):
+    store = cluster.process()
+    assert (await do(store, Claim(b"q", 5, 1, 60, wait=True))).position
+    await do(store, QueuePut(b"q", b"v"))
+    assert (await do(store, Claim(b"q", 5, 1))).value == b"v"
+    assert not (await store.range(QUEUE.consumers)).kvs
+
+
+@at_levels(3, 4)
+async def test_one_attempt_finds_the_entry_behind_many_dead_letters(cluster):
+    store = cluster.process()
+    queue = store.queue("q", max_tries=1)
+    for id in range(1, 10):
+        await queue.put("failed")
+        await do(store, Claim(b"q", 1, id, 1))
+    await queue.put("good")
+    await asyncio.sleep(5)
+    async with queue.take(timeout=0) as entry:
+        assert entry.value == b"good"
+    assert await queue.dead() == [b"failed"] * 9
+
+
+@at_levels(4)
+async def test_failure_of_a_purged_entry_leaves_no_claim(cluster):
+    store = cluster.process()
+    await do(store, QueuePut(b"q", b"v"))
+    await do(store, Claim(b"q", 5, 1, 60))
+    await store.delete_range(QUEUE.entries)
+    await do(store, Settle(b"q", b"", 1, Verdict.FAILED, 5))
+    assert not (await store.range(QUEUE.claims)).kvs
+
+
+@pytest.mark.parametrize("meanwhile", ["done", "failed", "delayed"])
+@at_levels(3)
+async def test_slow_claim_notices_what_happened_after_its_read(cluster, meanwhile):
+    slow, other = cluster.process(), cluster.process()
+    await do(other, QueuePut(b"q", b"v"))
+
+    async def change_late(change, **options):
+        if not isinstance(change, GrantLease):
+            del slow.change
+            name = (await do(other, Claim(b"q", 5, 2, 60))).name
+            verdict = {"done": Verdict.DONE, "failed": Verdict.FAILED, "delayed": Verdict.UNSEEN}
+            await do(other, Settle(b"q", name, 2, verdict[meanwhile]))
+            if meanwhile == "delayed":
+                await other.put(QUEUE.claims + name, "")
+        return await other.change(change, **options)
+
+    slow.change = change_late
+    assert (await do(slow, Claim(b"q", 5, 1, 60))).tries == (2 if meanwhile == "failed" else 0)

@@ -135,3 +135,17 @@ def test_retention_without_limits_leaves_compaction_to_clients(run):
         manual.running.cancel()
 
     run(main)
+
+
+@pytest.mark.parametrize(("revisions", "compactions"), [(20, [Compact(11)]), (None, [])])
+def test_history_is_limited_by_revisions_alone_or_not_at_all(run, revisions, compactions):
+    async def main(_):
+        master = Master(HistoryRetention(revisions=revisions, seconds=None, bytes=None))
+        for count in (30, 1):  # one more revision is not worth a compaction
+            for _ in range(count):
+                master.store(Put(b"k", b""))
+            await asyncio.sleep(5)
+        assert master.running.cancel()
+        assert master.proposed == compactions
+
+    run(main)

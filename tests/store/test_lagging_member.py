@@ -92,3 +92,12 @@ def test_party_on_lagging_member_passes_a_double_barrier():
 
     simulate(scenario, hangs_after=0.05)
     assert len(entered) == 2
+
+
+def test_watch_on_lagging_member_starts_after_the_callers_own_write():
+    async def write_and_watch(store):
+        await asyncio.sleep(0.1)
+        revision = await store.put("k", "v")
+        assert store.watch("k").next_revision == revision + 1
+
+    simulate(lambda on_master, on_lagging: on_lagging(write_and_watch))

@@ -7,7 +7,7 @@ import pytest
 from clusterconsensus.state import Context
 from clusterconsensus.store import StoreState
 from clusterconsensus.store.lease_expiry import LeaseExpiry
-from clusterconsensus.store.operations import GrantLease, RenewLease, RevokeLease
+from clusterconsensus.store.operations import CheckpointLeases, GrantLease, RenewLease, RevokeLease
 from tests.store.test_legacy import reloaded
 
 
@@ -90,3 +90,20 @@ def test_revoked_leases_leave_no_timers_and_renewed_ones_cause_no_checkpoints():
         assert not cluster.proposals(0)
         cluster.apply(RevokeLease(id))
     assert len(cluster.members[0][1]._due) < 300
+
+
+def test_member_keeps_its_grace_period_until_a_lease_needs_it():
+    cluster = Cluster(2)
+    cluster.apply(GrantLease(1, 10))
+    cluster.proposals(0)
+    cluster.proposals(1)
+    for cluster.now, expires in ((11, False), (13.9, False), (14, True)):
+        assert (RevokeLease in map(type, cluster.proposals(0))) == expires
+
+
+def test_delayed_checkpoint_does_not_make_a_lease_younger():
+    cluster = Cluster(1)
+    cluster.apply(GrantLease(1, 10))
+    for age_ms in (5000, 2000):
+        cluster.apply(CheckpointLeases(((1, 1, 0, age_ms),)))
+    assert cluster.leases[1].age_ms == 5000

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from clusterconsensus import NoMasterError, NotAppliedError
+from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store import InvalidOperationError, LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.operations import RevokeLease
 from tests.store.virtual import at_levels, hold, started
@@ -195,3 +196,73 @@ async def test_early_renewals_keep_a_grace_period_free_during_an_outage(cluster)
                 store.is_partitioned = step < 60
                 await asyncio.sleep(0.1)
                 assert lease.seconds_left > reserve
+
+
+@at_levels(4)
+async def test_expired_lease_is_not_revived_by_a_late_renewal(cluster):
+    store = cluster.process()
+    lease = await store.lease(10).start()
+    store.response_seconds = 0.2
+    await asyncio.sleep(2.6)  # the first renewal is in flight
+    lease.check()
+    store.now = lambda: asyncio.get_running_loop().time() + 8  # the host was suspended
+    assert not lease.alive
+    await asyncio.sleep(0.2)
+    with pytest.raises(LeaseLostError, match="not renewed in time"):
+        lease.check()
+    await lease.end()
+    assert lease.was_lost
+    await asyncio.wait_for(lease.wait_lost(), 1)
+
+
+@pytest.mark.parametrize("seconds", [9.95, 15])
+@at_levels(4)
+async def test_lease_is_not_used_if_every_response_comes_too_late(cluster, seconds):
+    store = cluster.process()
+    store.response_seconds = seconds
+    with pytest.raises(LeaseLostError):
+        await store.lease(10).start()
+    await asyncio.sleep(20)
+    assert not cluster.state.leases
+
+
+@at_levels(4)
+async def test_close_ends_a_lease_that_is_being_granted(cluster):
+    store = cluster.process()
+    store.response_seconds = 0.5
+    starting = await started(store.lease(10).start())
+    await store.aclose()
+    with pytest.raises(ParticipantClosedError):
+        await starting
+    assert not cluster.state.leases
+
+
+@at_levels(4)
+async def test_close_waits_for_a_cancelled_block_and_releases_its_lock(cluster):
+    store = cluster.process()
+
+    async def work():
+        async with store.lock("x"):
+            try:
+                await asyncio.sleep(100)
+            finally:
+                await asyncio.sleep(1)
+
+    task = await started(work())
+    await store.aclose()
+    assert not cluster.state.leases
+    with pytest.raises(LeaseLostError):
+        await task
+
+
+@at_levels(4)
+async def test_ended_lease_is_not_renewed_or_reported_as_lost(cluster):
+    store = cluster.process()
+    async with store.lease(10) as lease:
+        store.is_partitioned = True
+        await asyncio.sleep(3)
+        store.is_partitioned = False
+    await asyncio.sleep(0.1)
+    assert "lease renewal" not in [task.get_name() for task in asyncio.all_tasks()]
+    await store.aclose()
+    assert not lease.was_lost

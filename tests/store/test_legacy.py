@@ -104,3 +104,15 @@ def test_batch_with_thousands_of_large_results_is_applied_with_few_of_them():
     assert 256 < returned < 275
     assert state.query(Range(b"x")).kvs[0].version == 3_000
     assert state.apply(change, OLD).succeeded
+
+
+@pytest.mark.parametrize("limit", [-1, -2])
+@pytest.mark.parametrize("revision", [0, 2, 3])
+def test_negative_limit_fails_only_where_it_failed_in_the_release(limit, revision):
+    state, has_failed = StoreState(), True
+    for key in (b"a", b"b"):
+        state.apply(Put(key), OLD)
+    with suppress(ValueError):
+        state.apply(Transaction((), (Range(b"a", b"z", limit, revision), Put(b"c"))), OLD)
+        has_failed = False
+    assert has_failed == (limit == -2 and revision != 2)

@@ -19,13 +19,14 @@ from clusterconsensus.store import (
     LeaseExistsError,
     LeaseNotFoundError,
     Put,
+    QuotaExceededError,
     Range,
     SortOrder,
     SortTarget,
     StoreState,
     Transaction,
 )
-from clusterconsensus.store.operations import Compact, GrantLease, RenewLease, RevokeLease
+from clusterconsensus.store.operations import Compact, GrantLease, RenewLease, RevokeLease, SetQuota
 from clusterconsensus.store.validation import MAX_KEY_BYTES, MAX_OPERATIONS, MAX_VALUE_BYTES
 
 ALL = Range(b"\0", b"\0")
@@ -214,3 +215,94 @@ def test_a_transaction_that_only_reads_needs_no_log(store):
     assert found.responses[0].kvs[0].value == b"1"
     with pytest.raises(InvalidOperationError, match="through the log"):
         store.state.look(Transaction(success=(Put(b"a"),)))
+
+
+@pytest.mark.parametrize("nested", [False, True])
+@pytest.mark.parametrize("lease", [0, 1])
+def test_put_can_keep_the_value_or_the_lease_of_an_existing_key(store, nested, lease):
+    def put(*arguments, **options):
+        change = Put(b"k", *arguments, **options)
+        store(Transaction((), (change,)) if nested else change)
+        [kv] = store.state.query(ALL).kvs
+        return kv.value, kv.lease
+
+    store(GrantLease(1, 10))
+    for option in ("ignore_value", "ignore_lease"):
+        with pytest.raises(KeyNotFoundError):
+            put(b"", **{option: True})
+    put(b"old", lease)
+    assert put(b"new", ignore_lease=True) == (b"new", lease)
+    assert put(b"", ignore_value=True) == (b"new", 0)
+
+
+@pytest.mark.parametrize(
+    ("put", "error"),
+    [
+        (Put(b"k", b"", 7), LeaseNotFoundError),
+        (Put(b"k", b"", ignore_value=True), KeyNotFoundError),
+        (Put(b"k", b"", ignore_lease=True), KeyNotFoundError),
+    ],
+)
+def test_errors_of_puts_precede_those_of_ranges(store, put, error):
+    with pytest.raises(error):
+        store(Transaction((), (Range(b"k", revision=99), put)))
+
+
+@pytest.mark.parametrize(
+    ("bound", "keys"),
+    [
+        ({"min_create_revision": 3}, b"bc"),
+        ({"max_create_revision": 3}, b"ab"),
+        ({"min_mod_revision": 4}, b"ac"),
+        ({"max_mod_revision": 4}, b"bc"),
+    ],
+)
+def test_revision_filters_include_their_bound(store, bound, keys):
+    for key in (b"a", b"b", b"c", b"a"):
+        store(Put(key, b""))
+    assert b"".join(kv.key for kv in store.state.query(Range(b"a", b"z", **bound)).kvs) == keys
+
+
+def test_transaction_reads_the_current_revision_after_a_compaction(store):
+    store(Compact(store(Put(b"k", b"v")).revision))
+    assert store(Transaction((), (ALL,))).responses[0].count == 1
+
+
+def test_refused_put_does_not_attach_its_key_to_the_lease(store):
+    store(GrantLease(1, 10))
+    store(Put(b"k", b"v"))
+    store(SetQuota(2**20))
+    with pytest.raises(QuotaExceededError):
+        store(Put(b"k", bytes(2**20), 1))
+    store(RevokeLease(1))
+    assert store.values() == {b"k": b"v"}
+
+
+def test_snapshot_of_an_empty_store_keeps_its_quota(store):
+    store(SetQuota(2**20))
+    restored = StoreState()
+    restored.install(io.BytesIO(whole(store.state.snapshot())))
+    assert restored.quota_bytes == 2**20
+
+
+def test_lease_has_no_key_limit_below_level_4(store, monkeypatch):
+    monkeypatch.setattr("clusterconsensus.store.draft.MAX_LEASE_KEYS", 1)
+    for change in (GrantLease(1, 10), Put(b"a", b"", 1), Put(b"b", b"", 1)):
+        store.state.apply(change, Context(1, 0, 0.0, 1, level=3))
+    assert len(store.values()) == 2
+
+
+def test_watch_from_a_future_revision_skips_earlier_ones(store):
+    watch = store.state.watches.open(b"a", b"z", 3)
+    store(Put(b"k", b""))
+    assert watch.poll() is None
+    assert store(Put(b"k", b"")).revision == watch.poll()[0] == 3
+
+
+def test_quiet_watch_survives_a_snapshot_whose_history_begins_with_its_next_revision(store):
+    ahead, watch = Store(), store.state.watches.open(b"k", b"l", 0)
+    for each in (store, store, ahead, ahead):
+        each(Put(b"other", b""))
+    ahead(Compact(ahead(Put(b"k", b"")).revision))
+    store.state.install(io.BytesIO(whole(ahead.state.snapshot())))
+    assert watch.poll()[0] == 4
