@@ -1,4 +1,4 @@
-"""Calls of clients: their form as plain data, what they need, and how they fail."""
+"""Client calls: their JSON form, required permissions, errors and size limits."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from clusterconsensus.errors import (
 )
 
 
-def test_every_call_travels_as_tagged_json_and_needs_a_permission() -> None:
+def test_calls_round_trip_as_tagged_json_and_have_permissions() -> None:
     needed = {kind.__name__: calls.permission(kind) for kind in Call.__args__}
     changing = {name for name, permission in needed.items() if permission is Permission.ADMIN}
     assert changing == {
@@ -42,7 +42,7 @@ def test_every_call_travels_as_tagged_json_and_needs_a_permission() -> None:
     assert calls.permission(call) is Permission.SUBMIT
 
 
-def test_what_is_misspelled_is_refused() -> None:
+def test_unknown_field_is_rejected() -> None:
     with pytest.raises(msgspec.ValidationError, match="forse"):
         msgspec.json.decode(b'{"type": "remove", "id": "c", "forse": true}', type=Call)
 
@@ -56,26 +56,26 @@ def every_error() -> list[type[ConsensusError]]:
 
 
 @pytest.mark.parametrize("kind", every_error(), ids=lambda kind: kind.code)
-def test_an_error_is_told_and_made_again(kind: type[ConsensusError]) -> None:
+def test_every_error_type_round_trips_through_json(kind: type[ConsensusError]) -> None:
     data = msgspec.json.encode(calls.failure(kind("no apples")))
     again = calls.error(msgspec.json.decode(data, type=Failure))
     assert (type(again), str(again), again.outcome) == (kind, "no apples", kind.outcome)
 
 
-def test_an_error_of_the_state_keeps_its_kind() -> None:
+def test_apply_error_keeps_kind_and_detail_through_round_trip() -> None:
     again = calls.error(calls.failure(ApplyError("ValueError", "no apples")))
     assert isinstance(again, ApplyError)
     assert (again.kind, again.detail) == ("ValueError", "no apples")
 
 
-def test_an_error_of_a_later_version_says_what_is_known_of_the_change() -> None:
+def test_unknown_error_code_keeps_its_outcome() -> None:
     unknown = calls.error(Failure(code="new", detail="?", outcome=Outcome.UNKNOWN))
     assert type(unknown) is OutcomeUnknownError
     harmless = calls.error(Failure(code="new", detail="?"))
     assert harmless.outcome is Outcome.NOT_APPLIED
 
 
-def test_a_request_has_only_so_many_lists_and_objects_and_strings_do_not_count() -> None:
+def test_container_limit_ignores_brackets_inside_strings() -> None:
     most = calls.MAX_NESTED
     calls.demand_few(b"[" + b"{}," * (most - 1) + b"]")
     calls.demand_few(b'["' + b'[{\\"' * most + b'"]')
@@ -83,7 +83,7 @@ def test_a_request_has_only_so_many_lists_and_objects_and_strings_do_not_count()
         calls.demand_few(b'["' + b"[{" * most + b'",' + b"[]," * most + b"0]")
 
 
-def test_a_string_without_end_is_gone_through_once() -> None:
+def test_unterminated_string_is_scanned_in_linear_time() -> None:
     begin = time.process_time()
     calls.demand_few(b"[" * 10 + b'"' + b'[\\"' * 1_000_000)
     assert time.process_time() - begin < 5, "a search from each quote would take hours"

@@ -1,4 +1,4 @@
-"""Checksums are the same with and without zlib-ng: members of one cluster may differ in that."""
+"""Checksums are equal with and without zlib-ng, because only some members may have it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from clusterconsensus import checksum
 
 
-def test_both_compute_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_zlib_ng_and_zlib_compute_same_checksum(monkeypatch: pytest.MonkeyPatch) -> None:
     quick = importlib.reload(checksum)._large
     assert quick is not zlib.crc32
     for size in (0, 1, 9, 63, 64, 1_000, 4_095, 4_096, 100_003):

@@ -1,4 +1,4 @@
-"""A wheel carries what was compiled, and is made without a compiler, too."""
+"""The wheel includes the compiled library, and can also be built without a compiler."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def build(checkout: Path, target: str = "wheel", **environment: str) -> tuple[in
 
 
 @needs_compiler
-def test_a_wheel_carries_the_compiled_part_and_names_its_platform(checkout: Path) -> None:
+def test_wheel_includes_compiled_library_and_platform_tag(checkout: Path) -> None:
     status, trouble, [wheel] = build(checkout)
     assert status == 0, trouble
     assert "-py3-none-linux_" in wheel.name
@@ -66,7 +66,7 @@ def test_wheel_is_pure_python_if_the_compiler_fails(checkout: Path, compiler: st
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="nothing is compiled elsewhere")
-def test_who_demands_the_compiled_part_hears_why_there_is_none(checkout: Path) -> None:
+def test_build_fails_with_reason_if_required_compilation_fails(checkout: Path) -> None:
     status, trouble, wheels = build(checkout, CC="/missing/cc", CLUSTERCONSENSUS_COMPILED="1")
     assert status != 0
     assert "disk_thread.c cannot be compiled" in trouble

@@ -1,4 +1,4 @@
-"""Paths that lead to the same place for ever."""
+"""Paths are made absolute, so that they do not depend on the working directory."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from clusterconsensus.errors import SettingsError
 from clusterconsensus.paths import settled
 
 
-def test_a_path_is_settled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relative_path_is_made_absolute(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert settled("data", "it") == str(tmp_path / "data")
     assert settled(Path("../data"), "it") == f"{tmp_path}/../data"
     assert settled("/data", "it") == "/data"
 
 
-def test_what_cannot_be_settled_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_or_unresolvable_path_is_rejected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(SettingsError, match="the path of it is an empty string"):
         settled("", "it")
     gone = tmp_path / "gone"

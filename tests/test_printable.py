@@ -1,4 +1,4 @@
-"""Text from outside cannot forge, command or hide anything."""
+"""Untrusted text is escaped, so that it cannot forge log lines or control a terminal."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from clusterconsensus.printable import MAX_CHARACTERS, printable
         (7, "7"),
     ],
 )
-def test_what_is_shown_stays_on_its_line(text: object, shown: str) -> None:
+def test_control_characters_are_escaped(text: object, shown: str) -> None:
     assert printable(text) == shown
     assert printable(text).isprintable()
 
 
-def test_long_text_is_cut() -> None:
+def test_long_text_is_truncated() -> None:
     assert printable("x" * MAX_CHARACTERS) == "x" * MAX_CHARACTERS
     assert printable("x" * 3_000_000) == "x" * MAX_CHARACTERS + "... (3000000 characters)"
     assert printable("abc", 2) == "ab... (3 characters)"

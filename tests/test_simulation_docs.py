@@ -1,4 +1,4 @@
-"""The pages about the simulator say what it does: the tutorial is followed, lists are complete."""
+"""The simulator's manual is accurate: the tutorial works and its lists are complete."""
 
 from __future__ import annotations
 
@@ -56,14 +56,14 @@ def simulate(directory: Path, *more: str) -> subprocess.CompletedProcess[str]:
     return run(directory, "-m", "clusterconsensus", *command)
 
 
-def test_the_wrong_shop_is_caught_with_the_words_of_the_page(tmp_path: Path) -> None:
+def test_buggy_tutorial_example_fails_with_documented_output(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(WRONG, encoding="utf-8")
     ended = simulate(tmp_path)
     assert ended.returncode == 1, ended.stderr
     assert ended.stdout == SAID[0]
 
 
-def test_the_right_shop_passes(tmp_path: Path) -> None:
+def test_fixed_tutorial_example_passes(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(RIGHT, encoding="utf-8")
     ended = simulate(tmp_path, "--seeds", "2", "--jobs", "1", "--seconds", "2")
     assert ended.returncode == 0, ended.stdout + ended.stderr
@@ -71,7 +71,7 @@ def test_the_right_shop_passes(tmp_path: Path) -> None:
     assert "2 seeds in" in ended.stdout
 
 
-def test_the_tests_of_the_page_pass(tmp_path: Path) -> None:
+def test_tutorial_tests_pass(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(RIGHT, encoding="utf-8")
     fewer = IN_A_TEST
     for old, new in (("range(20)", "range(2)"), ('change")', 'change", hash_seeds=[0])')):
@@ -83,7 +83,7 @@ def test_the_tests_of_the_page_pass(tmp_path: Path) -> None:
     assert "3 passed" in ended.stdout
 
 
-def test_a_cluster_of_wrong_shops_is_caught_too(tmp_path: Path) -> None:
+def test_cluster_simulation_also_catches_buggy_tutorial_example(tmp_path: Path) -> None:
     """Even without the examination: the members' results differ."""
     code = WRONG.replace("return list(self.reserved)", "return [self.changed]")
     (tmp_path / "shop.py").write_text(code, encoding="utf-8")
@@ -96,7 +96,7 @@ def test_a_cluster_of_wrong_shops_is_caught_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", simulation.__all__)
-def test_every_public_name_is_on_the_page(name: str) -> None:
+def test_every_public_name_is_in_the_tutorial(name: str) -> None:
     assert f"`{name}`" in TUTORIAL
 
 

@@ -1,4 +1,4 @@
-"""Windows, where members do not run and clients do: its Python lacks what is taken away here."""
+"""Windows supports clients but not members. It is emulated by removing Unix-only features."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ for module, names in LACKING.items():
 """
 
 
-def test_clients_run_on_windows_and_members_say_that_they_do_not() -> None:
+def test_windows_runs_clients_and_rejects_members() -> None:
     program = """
 import clusterconsensus.cli, clusterconsensus.sync
 from clusterconsensus.client import Client

@@ -1,4 +1,4 @@
-"""Leases and bounded staleness: what a read may skip, and what it may not (L2, L4)."""
+"""Lease reads and reads with bounded staleness (L2, L4)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class MovableClock:
         return boot_seconds() + self.offset_seconds
 
 
-def test_a_lease_read_on_the_master_asks_nobody(tmp_path: Path) -> None:
+def test_lease_read_on_master_sends_no_messages(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=LEASES) as held:
             await held["a"].submit(["x", 7])
@@ -50,7 +50,7 @@ def test_a_lease_read_on_the_master_asks_nobody(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_cut_off_master_serves_no_longer_than_its_lease(tmp_path: Path) -> None:
+def test_partitioned_master_stops_serving_reads_when_lease_expires(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=SHORT) as held:
             await held["a"].submit(["x", 1])
@@ -68,7 +68,7 @@ def test_a_cut_off_master_serves_no_longer_than_its_lease(tmp_path: Path) -> Non
     run(main())
 
 
-def test_a_machine_that_slept_and_a_clock_that_goes_back_have_no_lease(tmp_path: Path) -> None:
+def test_suspend_or_backward_clock_step_ends_lease(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, settings=SHORT) as held:
             clock = MovableClock()
@@ -111,7 +111,7 @@ def test_a_lease_ends_before_the_mastership_is_handed_over(tmp_path: Path) -> No
     run(main())
 
 
-def test_without_the_setting_a_lease_is_refused(tmp_path: Path) -> None:
+def test_lease_read_is_rejected_if_lease_reads_are_disabled(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
             error = await error_of(held["a"].read(len_of, consistency="lease"))
@@ -124,7 +124,7 @@ def test_without_the_setting_a_lease_is_refused(tmp_path: Path) -> None:
     run(main())
 
 
-def test_one_member_without_leases_is_not_counted_for_one(tmp_path: Path) -> None:
+def test_follower_with_leases_disabled_grants_no_lease(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, settings=LEASES) as held:
             await held.start("a")
@@ -139,7 +139,7 @@ def test_one_member_without_leases_is_not_counted_for_one(tmp_path: Path) -> Non
     run(main())
 
 
-def test_a_local_read_is_as_old_as_it_may_be(tmp_path: Path) -> None:
+def test_local_read_respects_max_staleness(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=STEADY) as held:
             await held["a"].submit(["x", 1])

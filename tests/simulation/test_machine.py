@@ -1,4 +1,4 @@
-"""Simulated machines run the real participant; what they lose is what a real one would."""
+"""Simulated hosts run the real participant, and lose the same data in a fault as real hosts."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def total(machine: Machine) -> int:
     return int(machine.witness.state.query(("get",)))
 
 
-def test_a_cluster_of_real_participants_on_virtual_time() -> None:
+def test_real_participants_replicate_on_virtual_time() -> None:
     cluster = make()
 
     async def main() -> list[int]:
@@ -62,7 +62,7 @@ def test_a_cluster_of_real_participants_on_virtual_time() -> None:
     assert cluster.world.now < 10
 
 
-def test_the_master_is_killed_and_another_goes_on() -> None:
+def test_failover_after_process_kill_is_immediate() -> None:
     cluster = make()
 
     async def main() -> float:
@@ -77,7 +77,7 @@ def test_the_master_is_killed_and_another_goes_on() -> None:
     assert cluster.ghost.sometimes["mastership"] == 2
 
 
-def test_a_master_that_is_closing_still_leads() -> None:
+def test_closing_master_counts_as_leader_until_successor_is_elected() -> None:
     """E11: asked to lead in that moment it may say that it does."""
     cluster = make()
 
@@ -96,7 +96,7 @@ def test_a_master_that_is_closing_still_leads() -> None:
     cluster.run(main())
 
 
-def test_a_machine_without_power_is_silent() -> None:
+def test_failover_after_power_failure_waits_for_election_timeout() -> None:
     cluster = make()
 
     async def main() -> float:
@@ -112,7 +112,7 @@ def test_a_machine_without_power_is_silent() -> None:
 
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(2, 8)))
-def test_whatever_the_power_takes_nothing_acknowledged_is_lost(seed: int) -> None:
+def test_acknowledged_writes_survive_power_failure_of_all_members(seed: int) -> None:
     cluster = make(seed)
 
     async def main() -> int:
@@ -136,7 +136,7 @@ def test_whatever_the_power_takes_nothing_acknowledged_is_lost(seed: int) -> Non
     assert cluster.machines["a"].starts == 4
 
 
-def test_who_waits_at_a_process_that_dies_does_not_know() -> None:
+def test_call_on_killed_process_raises_gone_error() -> None:
     cluster = make()
 
     async def main() -> None:
@@ -156,7 +156,7 @@ def test_who_waits_at_a_process_that_dies_does_not_know() -> None:
     cluster.run(main())
 
 
-def test_power_fails_in_the_middle_of_a_write() -> None:
+def test_member_restarts_after_power_failure_during_write() -> None:
     cluster = make()
 
     async def main() -> None:
@@ -174,7 +174,7 @@ def test_power_fails_in_the_middle_of_a_write() -> None:
     assert cluster.sometimes["power failure in the middle of an operation"] == 1
 
 
-def test_a_hung_disk_costs_the_mastership_and_comes_back() -> None:
+def test_master_with_hung_disk_steps_down_and_later_recovers() -> None:
     cluster = make()
 
     async def main() -> None:
@@ -192,7 +192,7 @@ def test_a_hung_disk_costs_the_mastership_and_comes_back() -> None:
     assert cluster.sometimes["stepped down for a hung disk"] == 1
 
 
-def test_damage_is_repaired_by_the_others() -> None:
+def test_corrupt_member_is_repaired_from_others() -> None:
     cluster = make()
 
     async def main() -> None:
@@ -216,7 +216,7 @@ def test_damage_is_repaired_by_the_others() -> None:
     assert cluster.sometimes["recovering left"] == 1
 
 
-def test_a_sound_disk_must_not_be_taken_for_a_damaged_one() -> None:
+def test_checker_flags_corruption_that_was_not_injected() -> None:
     cluster = make()
 
     async def main() -> None:
@@ -236,7 +236,7 @@ def test_a_sound_disk_must_not_be_taken_for_a_damaged_one() -> None:
         cluster.run(main())
 
 
-def test_a_disk_that_does_not_tell_what_was_promised_is_replaced() -> None:
+def test_member_with_unrecoverable_promise_is_replaced() -> None:
     cluster = make()
     operators = Operators(cluster, 10.0)
 
@@ -285,7 +285,7 @@ async def leave_behind(cluster: Cluster) -> Machine:
     return c
 
 
-def test_who_was_away_too_long_gets_a_snapshot() -> None:
+def test_member_behind_compacted_log_installs_snapshot() -> None:
     cluster = make(settings=SMALL)
 
     async def main() -> int:
@@ -309,7 +309,7 @@ def test_who_was_away_too_long_gets_a_snapshot() -> None:
     assert machine.snapshots.newest() == min(each.seq for each in found if each)
 
 
-def test_a_snapshot_with_another_label_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_snapshot_with_wrong_sequence(monkeypatch: pytest.MonkeyPatch) -> None:
     real = ClusterChecker.count_up_to
     cluster = make(settings=SMALL)
     monkeypatch.setattr(ClusterChecker, "count_up_to", lambda self, seq: real(self, seq - 1))
@@ -317,7 +317,7 @@ def test_a_snapshot_with_another_label_is_caught(monkeypatch: pytest.MonkeyPatch
         cluster.run(leave_behind(cluster))
 
 
-def test_a_copy_that_a_snapshot_did_not_make_whole_is_caught(
+def test_checker_detects_wrong_state_after_snapshot_install(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def install(self: CounterState, snapshot: Readable) -> None:
@@ -334,7 +334,7 @@ def test_a_copy_that_a_snapshot_did_not_make_whole_is_caught(
         cluster.run(main())
 
 
-def test_the_power_fails_in_the_middle_of_a_snapshot() -> None:
+def test_member_restarts_after_power_failure_during_snapshot() -> None:
     cluster = make(settings=SMALL)
 
     async def main() -> None:
@@ -354,7 +354,7 @@ def test_the_power_fails_in_the_middle_of_a_snapshot() -> None:
 # -- operators
 
 
-def test_operators_are_told_the_truth() -> None:
+def test_simulated_operator_changes_membership() -> None:
     cluster = make()
     operators = Operators(cluster, 10.0)
 
@@ -383,7 +383,7 @@ def test_operators_are_told_the_truth() -> None:
     assert cluster.sometimes["handed over"] >= 2
 
 
-def test_operators_do_not_ask_for_the_end() -> None:
+def test_simulated_operator_avoids_changes_that_lose_quorum() -> None:
     cluster = make()
     operators = Operators(cluster, 10.0)
 
@@ -402,7 +402,9 @@ def test_operators_do_not_ask_for_the_end() -> None:
     cluster.run(main())
 
 
-def test_an_achievement_that_is_none_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_membership_change_that_falsely_reports_success(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     cluster = make()
     operators = Operators(cluster, 10.0)
 
@@ -424,7 +426,7 @@ def test_an_achievement_that_is_none_is_caught(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("leases", [False, True])
-def test_where_leases_are_relied_on_the_clock_goes_on_in_a_freeze(leases: bool) -> None:
+def test_clock_advances_during_freeze_only_with_lease_reads(leases: bool) -> None:
     cluster = make(settings=Settings(segment_bytes=64 * KIB, lease_reads=leases))
 
     async def main() -> tuple[float, float, float]:
@@ -445,7 +447,7 @@ def test_where_leases_are_relied_on_the_clock_goes_on_in_a_freeze(leases: bool) 
     assert cluster.run(main()) == pytest.approx((passed, passed, passed + 2.0 + 10.0))
 
 
-def test_a_wiped_machine_is_nobody() -> None:
+def test_wiped_member_restarts_unjoined() -> None:
     cluster = make()
 
     async def main() -> None:
@@ -466,7 +468,7 @@ def test_a_wiped_machine_is_nobody() -> None:
     cluster.run(main())
 
 
-def test_the_platter_is_what_the_journal_made_durable() -> None:
+def test_durable_view_matches_journal_state() -> None:
     cluster = make()
 
     async def main() -> None:
@@ -489,7 +491,7 @@ def test_the_platter_is_what_the_journal_made_durable() -> None:
         assert again.promised == life.durable_view.promised
 
 
-def test_a_lying_disk_is_seen_through() -> None:
+def test_checker_detects_disk_that_ignores_syncs() -> None:
     """The ghost reads the platter, not what the journal says of itself."""
     cluster = make()
 
@@ -502,7 +504,7 @@ def test_a_lying_disk_is_seen_through() -> None:
         cluster.run(main())
 
 
-def test_a_worker_takes_its_time_and_keeps_its_order() -> None:
+def test_simulated_worker_runs_calls_in_order_with_delays() -> None:
     world = World()
     loop = world.make_loop("a")
     times = iter((1.0, 2.0, float("inf"), 0.5))
@@ -522,7 +524,7 @@ def test_a_worker_takes_its_time_and_keeps_its_order() -> None:
     assert told[2:] == [(10.5, "third")]
 
 
-def test_a_worker_whose_disk_loses_power_tells_nobody_but_the_machine() -> None:
+def test_power_failure_in_worker_kills_host_without_callbacks() -> None:
     world = World()
     loop = world.make_loop("a")
     died: list[float] = []

@@ -1,4 +1,4 @@
-"""Every replicated state against its specification."""
+"""Each built-in state machine is checked against its sequential model."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def travelled(value: Any) -> Any:
 
 
 @pytest.mark.parametrize("name", PAIRS)
-def test_state_does_what_its_model_says(name: str) -> None:
+def test_state_machine_matches_its_model(name: str) -> None:
     model, new_state, new_call = PAIRS[name]
     seen: set[tuple[str, bool]] = set()
     for seed in range(20):
@@ -93,7 +93,7 @@ def test_state_does_what_its_model_says(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", PAIRS)
-def test_snapshot_replaces_everything(name: str) -> None:
+def test_installing_snapshot_replaces_entire_state(name: str) -> None:
     _, new_state, new_call = PAIRS[name]
     for seed in range(50):
         random = Random(f"{name} {seed}")
@@ -121,13 +121,13 @@ def test_equal_maps_have_equal_snapshots() -> None:
     assert one.snapshot() == other.snapshot()
 
 
-def test_what_is_read_does_not_alter_the_bank() -> None:
+def test_mutating_query_result_does_not_alter_bank() -> None:
     bank = BankState(2, 10)
     bank.query(["balances"])[0] = 1_000
     assert bank.query(["balances"]) == [10, 10]
 
 
-def test_only_the_map_has_keys() -> None:
+def test_only_map_model_partitions_operations_by_key() -> None:
     assert MapModel().key(("put", "x", 1)) == MapModel().key(("get", "x")) == "x"
     assert CounterModel().key(("add", 1)) is None
     assert BankModel().key(("balances",)) is None

@@ -1,4 +1,4 @@
-"""The simulated network: order, faults, connections, and who is told that they broke."""
+"""The simulated network: ordering, faults, connections and disconnect notifications."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def numbered(count: int) -> list[bytes]:
     return [b"\0\0\x90" + str(number).encode() for number in range(count)]
 
 
-def test_messages_arrive_whole_and_in_order() -> None:
+def test_messages_arrive_intact_and_in_order() -> None:
     net = Net()
     net.send("a", B, *numbered(50), b"x" * 300_000)
     net.send("c", B, b"from c")
@@ -86,7 +86,7 @@ def test_messages_arrive_whole_and_in_order() -> None:
     assert net.boxes["a"].got == []
 
 
-def test_lost_repeated_and_overtaken() -> None:
+def test_network_can_drop_duplicate_and_reorder_messages() -> None:
     net = Net()
     net.network.loss = 0.5
     net.send("a", B, *numbered(200))
@@ -105,7 +105,7 @@ def test_lost_repeated_and_overtaken() -> None:
     assert sorted(net.boxes["a"].got) == sorted(numbered(100))
 
 
-def test_a_cut_works_in_one_direction_and_loses_what_is_under_way() -> None:
+def test_link_cut_is_one_way_and_drops_messages_in_flight() -> None:
     net = Net()
     net.send("a", B, b"under way")
     net.network.cuts.add(("a", "b"))
@@ -121,7 +121,7 @@ def test_a_cut_works_in_one_direction_and_loses_what_is_under_way() -> None:
     assert net.boxes["b"].got == [b"again"]
 
 
-def test_garbled_frames_are_noticed_and_cost_the_connection() -> None:
+def test_corrupt_frame_breaks_connection() -> None:
     net = Net()
     net.network.garble = 1.0
     net.send("a", B, b"\0\0\x90never")
@@ -134,7 +134,7 @@ def test_garbled_frames_are_noticed_and_cost_the_connection() -> None:
     assert net.boxes["b"].got == [b"whole"]
 
 
-def test_no_garbled_frame_is_ever_believed() -> None:
+def test_corrupt_frame_is_never_delivered() -> None:
     net = Net()
     net.network.garble = 0.3
     sent = numbered(400)
@@ -145,7 +145,7 @@ def test_no_garbled_frame_is_ever_believed() -> None:
     assert net.network.counts["garbled"] > 50
 
 
-def test_a_dead_process_is_news_and_a_dead_machine_is_silence() -> None:
+def test_process_exit_reports_disconnect_but_power_loss_does_not() -> None:
     net = Net()
     net.send("a", B, b"1")
     net.rest()
@@ -172,7 +172,7 @@ def test_a_dead_process_is_news_and_a_dead_machine_is_silence() -> None:
     assert net.boxes["c"].got == [b"a new one"]
 
 
-def test_what_was_sent_to_one_process_never_reaches_the_next() -> None:
+def test_message_to_old_process_never_reaches_restarted_one() -> None:
     """A late message of an earlier connection could be taken for a new one (X4)."""
     net = Net()
     net.network.late, net.network.late_seconds = 1.0, 50.0
@@ -190,7 +190,7 @@ def test_what_was_sent_to_one_process_never_reaches_the_next() -> None:
     assert set(net.boxes["b"].got) == {b"new"}
 
 
-def test_replays_and_misdeliveries_are_what_was_sent_once() -> None:
+def test_replay_and_misdelivery_use_only_previously_sent_messages() -> None:
     net = Net()
     net.send("a", B, b"\0\0\x90old")
     net.rest()
@@ -207,7 +207,7 @@ def test_replays_and_misdeliveries_are_what_was_sent_once() -> None:
     assert net.boxes["c"].got
 
 
-def test_an_address_is_its_own_and_a_cluster_is_attached_once() -> None:
+def test_attach_rejects_foreign_address_and_duplicate_cluster() -> None:
     net = Net()
     end = net.ends["a"]
     with pytest.raises(TransportError, match="already attached"):

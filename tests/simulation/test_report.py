@@ -1,4 +1,4 @@
-"""The page of a failing run: one file, whatever is in the recording; and what is recorded."""
+"""The recorder, and the self-contained HTML report of a failing run."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def recording(request: pytest.FixtureRequest) -> Recording:
     return RECORDINGS[name]()
 
 
-def test_a_page_refers_to_nothing_outside_of_itself(recording: Recording) -> None:
+def test_report_has_no_external_references(recording: Recording) -> None:
     text = render(recording)
     page = Page(text)
     assert not [
@@ -101,7 +101,7 @@ def test_a_page_refers_to_nothing_outside_of_itself(recording: Recording) -> Non
     )
 
 
-def test_the_policy_allows_this_script_and_style_only(recording: Recording) -> None:
+def test_content_security_policy_allows_only_own_script_and_style(recording: Recording) -> None:
     page = Page(render(recording))
     policy = next(found["content"] for tag, found in page.elements if "http-equiv" in found)
     assert policy is not None
@@ -112,7 +112,7 @@ def test_the_policy_allows_this_script_and_style_only(recording: Recording) -> N
     assert "unsafe" not in policy
 
 
-def test_hostile_texts_end_no_element(recording: Recording) -> None:
+def test_hostile_text_cannot_inject_html(recording: Recording) -> None:
     text = render(recording)
     page = Page(text)
     assert [tag for tag, _ in page.elements].count("script") == 2
@@ -122,7 +122,7 @@ def test_hostile_texts_end_no_element(recording: Recording) -> None:
     assert "<" not in page.texts["data"]
 
 
-def test_the_data_of_a_page_is_the_recording(recording: Recording) -> None:
+def test_report_embeds_complete_recording(recording: Recording) -> None:
     found = json.loads(Page(render(recording)).texts["data"])
     assert msgspec.convert(found["recording"], Recording) == recording
     assert found["verdict"] == verdict(recording.violation, recording.axis)
@@ -132,7 +132,7 @@ def test_the_data_of_a_page_is_the_recording(recording: Recording) -> None:
         assert set(found["explanation"]) == {"promise", "meaning", "place"}
 
 
-def test_a_recording_survives_json(recording: Recording) -> None:
+def test_recording_round_trips_through_json(recording: Recording) -> None:
     decoded = msgspec.json.decode(msgspec.json.encode(recording), type=Recording)
     assert decoded == recording
 
@@ -141,7 +141,7 @@ def test_the_same_recording_gives_the_same_page() -> None:
     assert render(lost_write()) == render(lost_write())
 
 
-def test_verdicts() -> None:
+def test_verdict_text_describes_violation_crash_or_success() -> None:
     safety = Finding(rule="I-4", kind="safety", text="", at=12.3451, members=[])
     crash = Finding(rule="KeyError", kind="crash", text="", at=7, members=[])
     assert verdict(safety, "seconds") == "I-4 violated at 12.345 s"
@@ -153,7 +153,7 @@ def test_verdicts() -> None:
 # -- the recorder
 
 
-def test_the_latest_messages_are_kept_and_the_others_counted() -> None:
+def test_recorder_keeps_only_latest_messages() -> None:
     recorder = Recorder(max_messages=10, max_others=3)
     for step in range(35):
         number = recorder.sent(step, "accept", "a", "b", f"text {step}")
@@ -172,7 +172,7 @@ def test_the_latest_messages_are_kept_and_the_others_counted() -> None:
     assert recording.begins == 0
 
 
-def test_a_message_that_was_dropped_may_still_arrive() -> None:
+def test_arrival_of_evicted_message_is_ignored() -> None:
     recorder = Recorder(max_messages=2)
     numbers = [recorder.sent(step, "accept", "a", "b", str(step)) for step in range(9)]
     before = recorder.recording().messages
@@ -185,14 +185,14 @@ def test_a_message_that_was_dropped_may_still_arrive() -> None:
 
 
 @pytest.mark.parametrize("fate", ["lost", "cut"])
-def test_what_is_lost_has_no_time_of_arrival(fate: str) -> None:
+def test_lost_message_has_no_arrival_time(fate: str) -> None:
     recorder = Recorder()
     recorder.arrived(recorder.sent(1.0, "accept", "a", "b"), 1.0, fate)  # type: ignore[arg-type]  # two of the fates
     (message,) = recorder.recording().messages
     assert (message.fate, message.arrived_at) == (fate, None)
 
 
-def test_texts_are_made_only_for_what_is_kept() -> None:
+def test_message_text_is_built_only_for_retained_messages() -> None:
     made: list[int] = []
 
     def text_of(step: int) -> str:
@@ -207,7 +207,7 @@ def test_texts_are_made_only_for_what_is_kept() -> None:
     assert made == [6, 7]
 
 
-def test_spans_and_cuts_end_where_they_are_ended() -> None:
+def test_spans_and_partitions_record_start_and_end_times() -> None:
     recorder = Recorder(members=["b"])
     recorder.span_begins(1.0, "a", "master", "1:a")
     recorder.span_begins(2.0, "a", "master", "2:a")
@@ -226,7 +226,7 @@ def test_spans_and_cuts_end_where_they_are_ended() -> None:
     assert (recording.begins, recording.ends) == (1.0, 9.0)
 
 
-def test_the_first_finding_stays() -> None:
+def test_only_first_violation_is_recorded() -> None:
     recorder = Recorder()
     recorder.violated(1.0, "I-4", "safety", "lost", ["a"])
     recorder.violated(2.0, "I-1", "safety", "so they differ", ["a"])
@@ -235,7 +235,7 @@ def test_the_first_finding_stays() -> None:
     )
 
 
-def test_calls_are_open_until_they_return() -> None:
+def test_recorded_call_stays_open_until_it_returns() -> None:
     recorder = Recorder()
     first = recorder.invoked(1.0, "c1", "a", "put x=1")
     second = recorder.invoked(2.0, "c2", "a", "get x")
@@ -250,7 +250,7 @@ def test_calls_are_open_until_they_return() -> None:
 
 
 @pytest.mark.parametrize("limits", [{"max_messages": 0}, {"max_others": 0}])
-def test_a_recorder_keeps_something(limits: dict[str, int]) -> None:
+def test_zero_recorder_limit_is_rejected(limits: dict[str, int]) -> None:
     with pytest.raises(ValueError, match="at least 1"):
         Recorder(**limits)  # type: ignore[arg-type]  # the names are in the dict
 
@@ -264,7 +264,7 @@ def test_every_invariant_of_the_protocol_is_explained() -> None:
     assert sorted(INVARIANTS) == [int(number) for number in named]
 
 
-def test_rules_without_an_explanation_get_one_of_their_section() -> None:
+def test_rule_without_explanation_falls_back_to_its_section() -> None:
     assert "electing a master" in explain("E5").promise
     assert "E5" in explain("E5").place
     assert "“I-99” is a check" in explain("I-99").promise
@@ -283,7 +283,7 @@ def chromium() -> str | None:
 
 @pytest.mark.skipif(chromium() is None, reason="there is no chromium")
 @pytest.mark.parametrize("name", ["lost_write", "hostile", "nothing", "long"])
-def test_the_script_draws_in_a_browser(name: str, tmp_path: Path) -> None:
+def test_report_renders_in_browser(name: str, tmp_path: Path) -> None:
     recording = long_run(20_000) if name == "long" else RECORDINGS[name]()
     path = tmp_path / "report.html"
     path.write_text(render(recording), "utf-8")

@@ -1,4 +1,4 @@
-"""Many seeds over several processes: nothing is lost, and nothing depends on how many there are."""
+"""Running many seeds in worker processes: results are complete and independent of worker count."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_the_first_seed_that_fails_ends_the_run(jobs: int, states: str) -> None:
     assert summary.failures[0].violation.rule == "SystemExit"
 
 
-def test_a_seed_that_kills_its_process_is_a_crash_of_that_seed(states: str) -> None:
+def test_killed_worker_is_reported_as_crash_of_its_seed(states: str) -> None:
     options = msgspec.structs.replace(QUICK, state=f"{states}:Killed", changes=f"{states}:nine")
     summary = run_seeds([7, 8], options, jobs=2, keep_going=True)
     assert [failure.seed for failure in summary.failures] == [7, 8]
@@ -125,7 +125,7 @@ def test_a_seed_that_kills_its_process_is_a_crash_of_that_seed(states: str) -> N
         assert "the last words" in failure.violation.text
 
 
-def test_a_seed_that_never_ends_is_a_crash(states: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_seed_times_out_as_crash(states: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker_pool, "MAX_SEED_SECONDS", 1.5)
     options = msgspec.structs.replace(QUICK, state=f"{states}:Hangs", changes=f"{states}:nine")
     summary = run_seeds([7], options, jobs=2)
@@ -135,7 +135,7 @@ def test_a_seed_that_never_ends_is_a_crash(states: str, monkeypatch: pytest.Monk
     assert "timed out after 1.5 s" in violation.text
 
 
-def test_leaving_the_crew_ends_every_process() -> None:
+def test_closing_worker_pool_ends_every_process() -> None:
     with WorkerPool(QUICK, 2) as together:
         together.run(itertools.count(), lambda result: result.seed < 1)
         processes = [worker.process for worker in together._workers]
@@ -144,7 +144,7 @@ def test_leaving_the_crew_ends_every_process() -> None:
     assert all(process.returncode is not None for process in processes)
 
 
-def test_a_worker_ends_when_its_orders_end(states: str) -> None:
+def test_worker_exits_when_its_command_pipe_closes(states: str) -> None:
     """In the middle of a seed too, so that nothing is left behind by who was killed."""
     options = msgspec.structs.replace(QUICK, state=f"{states}:Hangs", changes=f"{states}:nine")
     worker = worker_pool.Worker(options)
@@ -157,7 +157,9 @@ def test_a_worker_ends_when_its_orders_end(states: str) -> None:
         worker.close()
 
 
-def test_a_users_own_state_is_simulated(states: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_custom_state_machine_is_simulated_in_workers(
+    states: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     options = msgspec.structs.replace(QUICK, state=f"{states}:Fine", changes=f"{states}:add")
     alone: list[Result] = []
     together: list[Result] = []
@@ -168,7 +170,7 @@ def test_a_users_own_state_is_simulated(states: str, capsys: pytest.CaptureFixtu
     assert alone[0].operations > 5
 
 
-def test_no_seed_begins_after_the_time_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_seed_starts_after_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = itertools.count(100)  # the clock goes on by a second whenever somebody looks
     monkeypatch.setattr(runner, "time", SimpleNamespace(monotonic=lambda: next(looks)))
     told: list[Result] = []
@@ -177,7 +179,7 @@ def test_no_seed_begins_after_the_time_is_over(monkeypatch: pytest.MonkeyPatch) 
     assert run_seeds(itertools.count(), QUICK, seconds=0).seeds == 0
 
 
-def test_the_gravest_failure_comes_first() -> None:
+def test_summary_picks_most_severe_failure() -> None:
     summary = Summary(Options())
     result = run_seed(0, QUICK)
     for seed, kind in enumerate(("liveness", "crash", "safety", "safety")):
@@ -188,7 +190,7 @@ def test_the_gravest_failure_comes_first() -> None:
     assert [failure.seed for failure in summary.failures] == [0, 1, 2, 3]
 
 
-def test_what_was_never_reached_is_missing() -> None:
+def test_summary_lists_unreached_paths_as_missing() -> None:
     summary = Summary(Options())
     assert summary.missing == REQUIRED
     assert summary.gravest is None
@@ -200,7 +202,7 @@ def test_what_was_never_reached_is_missing() -> None:
     assert summary.missing == ("adoption",)
 
 
-def test_healing_is_measured_in_election_timeouts() -> None:
+def test_recovery_time_is_measured_in_election_timeouts() -> None:
     summary = Summary(QUICK)
     result = run_seed(1, QUICK)
     timeout = QUICK.plan(1).settings.election_timeout_seconds
@@ -210,7 +212,7 @@ def test_healing_is_measured_in_election_timeouts() -> None:
     assert summary.share_of_few_ballots == pytest.approx(2 / 3)
 
 
-def test_a_violation_of_a_run_is_told_with_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exception_in_run_is_reported_with_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object, **__: object) -> Result:
         raise MemoryError("none left")
 
@@ -235,7 +237,7 @@ def test_a_violation_of_a_run_is_told_with_its_seed(monkeypatch: pytest.MonkeyPa
         Options(state="shop:Stock", changes="shop:any_change"),
     ],
 )
-def test_the_command_gives_the_same_plan(options: Options) -> None:
+def test_replay_command_parses_back_to_same_options(options: Options) -> None:
     command = shlex.split(options.command(2))
     assert command[:4] == ["clusterconsensus", "simulate", "--seed", "2"]
     parsed = build_parser().parse_args(command[1:])
@@ -254,7 +256,7 @@ def test_the_command_gives_the_same_plan(options: Options) -> None:
     assert msgspec.json.decode(msgspec.json.encode(options), type=Options) == options
 
 
-def test_the_command_names_what_a_smaller_plan_leaves() -> None:
+def test_replay_command_includes_actions_of_shrunk_plan() -> None:
     options = Options(seconds=8.0)
     plan = options.plan(2)
     smaller = shortened(plan.only(frozenset({1, 3})), 2.5)
@@ -265,7 +267,7 @@ def test_the_command_names_what_a_smaller_plan_leaves() -> None:
     assert options.command(2, plan) == "clusterconsensus simulate --seed 2 --seconds 8"
 
 
-def test_an_earlier_end_leaves_out_what_comes_later() -> None:
+def test_shortened_plan_drops_later_actions() -> None:
     plan = draw(0)
     until = plan.actions[9].at
     shorter = shortened(plan, until)
@@ -274,7 +276,7 @@ def test_an_earlier_end_leaves_out_what_comes_later() -> None:
     assert shortened(plan, plan.seconds + 1) == plan
 
 
-def test_what_there_is_not_is_an_error() -> None:
+def test_unknown_fault_action_state_or_mutant_raises() -> None:
     with pytest.raises(ValueError, match="unknown fault 'rain'"):
         run_seeds([1], Options(faults=("rain",)))
     with pytest.raises(ValueError, match="has no action 999; it has 1 to"):
@@ -285,7 +287,7 @@ def test_what_there_is_not_is_an_error() -> None:
         run_seed(1, Options(hunks=(Hunk("nowhere.py", "gone", ("-pass",)),)))
 
 
-def test_default_options_are_known_as_such() -> None:
+def test_are_default_is_true_only_for_default_options() -> None:
     assert Options().are_default
     assert not QUICK.are_default
     assert runner.default_jobs() >= 1

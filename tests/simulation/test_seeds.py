@@ -1,4 +1,6 @@
-"""Whole seeds: one seed is one trace, the faults are what the plan says, and wrong is noticed."""
+"""Complete simulation runs: a seed determines the trace, faults follow the plan, and bugs are
+detected.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,7 @@ def rules_broken(seeds: Iterable[int], *faults: str) -> Iterator[str]:
             yield violation.rule
 
 
-def test_one_seed_is_one_trace_with_or_without_a_recorder() -> None:
+def test_seed_gives_same_trace_with_and_without_recorder() -> None:
     first = sound(draw(28))
     again = run(draw(28), recorder=Recorder(seed=28))
     other = sound(draw(9, members=3, seconds=1.0))
@@ -58,7 +60,7 @@ def test_one_seed_is_one_trace_with_or_without_a_recorder() -> None:
 
 
 @pytest.mark.parametrize("seed", [0, 8])
-def test_a_master_at_rest_would_have_done_nothing(
+def test_idle_master_fast_path_does_not_change_trace(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rests = 0
@@ -79,7 +81,7 @@ def test_a_master_at_rest_would_have_done_nothing(
 
 @pytest.mark.search
 @pytest.mark.parametrize("name", LIKELY[:: how_many(8, 1)])
-def test_every_fault_alone_is_survived_and_happens(name: str) -> None:
+def test_each_fault_is_injected_and_survived_in_isolation(name: str) -> None:
     happened = 0
     for seed in range(3):
         seconds = 12.0 if IS_FULL or seed else 2.0
@@ -92,7 +94,7 @@ def test_every_fault_alone_is_survived_and_happens(name: str) -> None:
     assert happened
 
 
-def test_a_plan_is_drawn_before_anything_happens() -> None:
+def test_fault_plan_is_determined_by_seed_and_options() -> None:
     plan = draw(11)
     assert plan == draw(11)
     assert plan != draw(12)
@@ -108,7 +110,7 @@ def test_a_plan_is_drawn_before_anything_happens() -> None:
         draw(1, faults=("kil",))
 
 
-def test_leaving_a_fault_out_does_not_move_the_others() -> None:
+def test_omitting_a_fault_keeps_timing_of_other_faults() -> None:
     both = {(a.at, a.fault) for a in draw(3, faults=("kill", "cut")).actions}
     one = {(a.at, a.fault) for a in draw(3, faults=("cut",)).actions}
     assert one < both
@@ -122,7 +124,7 @@ def test_every_workload_is_used_and_checked(workload: str) -> None:
     assert result.sometimes["call ok"] > 5
 
 
-def test_old_clients_go_on_with_a_restored_cluster() -> None:
+def test_existing_clients_continue_against_restored_cluster() -> None:
     found: Counter[str] = Counter()
     for seed in (10, 13):
         plan = draw(seed, members=3, seconds=1.0, faults=("outside", "restore"))
@@ -130,7 +132,7 @@ def test_old_clients_go_on_with_a_restored_cluster() -> None:
     assert found["restored"] == 2
 
 
-def test_the_membership_goes_from_one_to_all_and_back() -> None:
+def test_membership_fault_grows_cluster_fully_and_shrinks_it_to_one() -> None:
     found: Counter[str] = Counter()
     for seed in known(1, of=8):
         plan = draw(seed, members=1, seconds=15.0, faults=("membership",))
@@ -145,7 +147,7 @@ def test_the_membership_goes_from_one_to_all_and_back() -> None:
     assert found["master removed"]
 
 
-def test_snapshots_are_drawn_so_small_that_they_are_taken_and_sent() -> None:
+def test_random_plans_have_varied_valid_settings() -> None:
     plans = [draw(seed) for seed in range(40)]
     assert len({plan.settings.snapshot_entries for plan in plans}) > 3
     assert {plan.settings.lease_reads for plan in plans} == {False, True}
@@ -171,7 +173,7 @@ def test_all_faults_are_described() -> None:
     ],
     ids=["old-image", "lying-disk"],
 )
-def test_faults_that_no_cluster_survives_are_noticed(
+def test_unsurvivable_faults_are_reported_as_safety_violations(
     fault: str, seeds: tuple[int, ...], rules: str
 ) -> None:
     found = []
@@ -190,13 +192,13 @@ def test_faults_that_no_cluster_survives_are_noticed(
     ("mutant", "first"),
     [("accept-below-promise", 1), ("nothing-is-adopted", 2), ("journal-not-synced", 0)],
 )
-def test_deliberate_bugs_of_the_core_show_in_whole_clusters(mutant: str, first: int) -> None:
+def test_core_mutants_are_caught_by_cluster_simulation(mutant: str, first: int) -> None:
     with apply(mutant):
         violations = (run(draw(seed)).violation for seed in known(first, of=20))
         assert any(each is not None and each.kind == "safety" for each in violations)
 
 
-def test_members_that_elect_another_while_a_lease_lasts_are_caught(
+def test_election_during_active_lease_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def soon(self: ReplicaState) -> float:
@@ -207,7 +209,7 @@ def test_members_that_elect_another_while_a_lease_lasts_are_caught(
     assert "I-18" in rules_broken(known(5, of=6), "lease-clock", "isolate-master")
 
 
-def test_a_member_that_votes_before_it_is_whole_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_voting_before_recovery_completes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def at_once(self: Recovery) -> None:
         if self._local.recovering and not self._ticket:
             self._ticket = self._local.persist(recovering=False)
@@ -233,7 +235,7 @@ def test_a_change_that_is_applied_twice_is_caught(monkeypatch: pytest.MonkeyPatc
     assert violation.rule in ("I-15", "I-10")
 
 
-def test_an_unknown_outcome_that_is_called_refused_is_caught(
+def test_unknown_outcome_reported_as_not_applied_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Unknown must never be reported as a failure (X4)."""
@@ -283,14 +285,14 @@ def test_a_snapshot_that_does_not_restore_is_caught() -> None:
     assert violation.rule == "I-14"
 
 
-def test_a_users_own_state_runs_under_faults() -> None:
+def test_custom_state_machine_passes_under_faults() -> None:
     own = OwnWorkload(MapState, lambda chance: ["put", "x", chance.randrange(10)])
     result = run(draw(28), workload=own)
     assert result.violation is None
     assert result.workload == "own"
 
 
-def test_orders_that_contradict_the_log_are_found() -> None:
+def test_history_contradicting_log_order_is_detected() -> None:
     history = History()
     first = history.begin("c1", ("put", "x", 1), 0.0)
     history.end(first, 1.0, "ok", None)

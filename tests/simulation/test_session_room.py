@@ -1,4 +1,4 @@
-"""Which sessions end to make room, and which never do (X2)."""
+"""Which sessions are expired or evicted, and which never are (X2)."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def sessions(machine: Machine) -> int:
 
 
 @pytest.mark.parametrize("seconds_ahead", [0.0, 86_400.0])
-def test_a_busy_client_is_never_disturbed(seconds_ahead: float) -> None:
+def test_active_session_survives_while_idle_sessions_expire(seconds_ahead: float) -> None:
     """Nor do idle sessions stay for ever, though a clock was a day ahead for one change."""
     cluster = Cluster(World(1), Tally, SMALL)
 
@@ -71,7 +71,7 @@ def test_a_busy_client_is_never_disturbed(seconds_ahead: float) -> None:
     cluster.run(main(), until=2000)
 
 
-def test_many_that_come_and_go_crowd_out_neither_members_nor_clients_that_stay() -> None:
+def test_short_lived_sessions_do_not_evict_members_or_returning_clients() -> None:
     cluster = Cluster(World(1), Tally, SMALL)
 
     async def main() -> None:
@@ -91,7 +91,7 @@ def test_many_that_come_and_go_crowd_out_neither_members_nor_clients_that_stay()
     cluster.run(main(), until=1000)
 
 
-def test_what_sessions_remember_is_bounded() -> None:
+def test_cached_session_results_are_bounded() -> None:
     settings = Settings(segment_bytes=64 * KIB, max_session_bytes=64 * KIB)
     cluster = Cluster(World(1), Padded, settings)
 

@@ -1,4 +1,4 @@
-"""Changes of every shape: what arrives means what was given, and nothing else is taken."""
+"""Random changes of every type keep their meaning through the codec; invalid ones are rejected."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def kinds(value: Any) -> Counter[str]:
     return found
 
 
-def test_every_value_arrives_as_what_it_means() -> None:
+def test_random_values_keep_normalized_form_through_codec() -> None:
     chance, codec, seen = Random(1), MsgpackCodec(), Counter[str]()
     for _ in range(2_000):
         value = draw_value(chance)
@@ -34,13 +34,13 @@ def test_every_value_arrives_as_what_it_means() -> None:
 
 
 @pytest.mark.parametrize("number", range(len(REFUSED)))
-def test_what_no_change_may_hold_is_refused(number: int) -> None:
+def test_unsupported_values_are_rejected(number: int) -> None:
     value = REFUSED[number](Random(number))
     with pytest.raises((TypeError, ValueError, OverflowError)):
         MsgpackCodec().encode_change(["keep", "k", 1, value])
 
 
-def test_different_values_mean_different_things() -> None:
+def test_normalized_form_distinguishes_different_values() -> None:
     assert shown([1, 2]) != shown([1, 3])
     assert shown({"a": 1}) != shown({"a": "1"})
     assert shown(0.0) != shown(-0.0)

@@ -1,4 +1,4 @@
-"""From a failing plan to a smaller one that fails in the same way."""
+"""Shrinking a failing plan to a smaller one with the same violation."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def numbers_of(plan: Plan) -> list[int]:
     return [action.number for action in plan.actions]
 
 
-def test_what_is_not_needed_is_left_out(plan: Plan) -> None:
+def test_shrinking_removes_irrelevant_actions(plan: Plan) -> None:
     pretended = Pretended(plan, {5, 18}, 11.0)
     smaller, result = shrink(plan, BROKEN, pretended)
     assert numbers_of(smaller) == [5, 18]
@@ -58,37 +58,37 @@ def test_what_is_not_needed_is_left_out(plan: Plan) -> None:
     assert len(pretended.tried) <= BUDGET_RUNS
 
 
-def test_it_does_the_same_again(plan: Plan) -> None:
+def test_shrinking_is_deterministic(plan: Plan) -> None:
     one, other = Pretended(plan, {2, 9, 30}, 0.0), Pretended(plan, {2, 9, 30}, 0.0)
     assert shrink(plan, BROKEN, one)[0] == shrink(plan, BROKEN, other)[0]
     assert one.tried == other.tried
 
 
-def test_a_failure_that_needs_no_fault_is_left_with_none(plan: Plan) -> None:
+def test_failure_independent_of_faults_shrinks_to_no_actions(plan: Plan) -> None:
     smaller, _ = shrink(plan, BROKEN, Pretended(plan, set(), 0.0))
     assert smaller.actions == ()
     assert smaller.faults == ()
     assert smaller.seconds < 2.0
 
 
-def test_another_violation_does_not_count(plan: Plan) -> None:
+def test_shrinking_fails_if_plan_shows_different_violation(plan: Plan) -> None:
     with pytest.raises(ValueError, match="did not reproduce the violation of I-1"):
         shrink(plan, OTHER, Pretended(plan, {5}, 0.0))
 
 
-def test_a_plan_that_does_not_fail_again_is_an_error(plan: Plan) -> None:
+def test_shrinking_fails_if_plan_passes_on_rerun(plan: Plan) -> None:
     with pytest.raises(ValueError, match="the run passed"):
         shrink(plan, BROKEN, Pretended(plan, {99}, 0.0))
 
 
-def test_the_budget_of_runs_is_kept(plan: Plan) -> None:
+def test_shrinking_respects_run_budget(plan: Plan) -> None:
     pretended = Pretended(plan, {5, 18}, 11.0)
     smaller, _ = shrink(plan, BROKEN, pretended, budget_runs=7)
     assert len(pretended.tried) == 7
     assert {5, 18} <= set(numbers_of(smaller))
 
 
-def test_without_time_the_plan_stays(plan: Plan) -> None:
+def test_zero_time_budget_leaves_plan_unshrunk(plan: Plan) -> None:
     pretended = Pretended(plan, {5}, 0.0)
     smaller, result = shrink(plan, BROKEN, pretended, budget_seconds=0.0)
     assert smaller == in_use(plan)
@@ -96,7 +96,7 @@ def test_without_time_the_plan_stays(plan: Plan) -> None:
     assert result.violation == BROKEN
 
 
-def test_a_planted_bug_fails_with_less_too() -> None:
+def test_shrunk_plan_reproduces_injected_bug() -> None:
     """Promises are not written: whoever is elected anew shows it."""
     options = Options(
         members=3,

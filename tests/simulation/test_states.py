@@ -1,4 +1,6 @@
-"""The kit finds each defect of ``wrong_states``, says where and what to do, and spares the rest."""
+"""``check_state`` reports each defect in ``wrong_states`` with its location and a remedy, and
+passes correct state machines.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +72,7 @@ def line_of(function: Callable[..., Any]) -> str:
 
 
 @pytest.mark.parametrize("name", ["Bank", "Pieces"])
-def test_a_right_state_is_spared(name: str) -> None:
+def test_correct_state_machine_has_no_findings(name: str) -> None:
     findings = check_everywhere(name)
     assert findings.ok, findings.describe()
     assert len(findings) == 0, findings.describe()
@@ -79,7 +81,7 @@ def test_a_right_state_is_spared(name: str) -> None:
     assert findings.describe().endswith("no errors, no warnings")
 
 
-def test_what_cannot_be_checked_is_said() -> None:
+def test_skipped_checks_are_reported() -> None:
     findings = check_here(wrong_states.Map)
     assert not findings.errors
     assert not findings.ok
@@ -90,7 +92,7 @@ def test_what_cannot_be_checked_is_said() -> None:
 # -- processes
 
 
-def test_order_of_a_set() -> None:
+def test_dependence_on_set_order_is_detected() -> None:
     # Fresh processes find the class by itself, too.
     finding = only(check_state(wrong_states.SetOrder, workload, changes=80, hash_seeds=(0, 4242)))
     assert (finding.rule, finding.severity) == ("determinism", "error")
@@ -100,7 +102,7 @@ def test_order_of_a_set() -> None:
     assert finding.change.startswith("change ")
 
 
-def test_a_machine_with_a_set() -> None:
+def test_machine_with_set_fails_only_if_result_depends_on_order() -> None:
     findings = check_state(wrong_states.Names, wrong_states.names, changes=80, hash_seeds=(0, 1))
     assert len(findings) == 0, findings.describe()
     findings = check_state(
@@ -111,14 +113,14 @@ def test_a_machine_with_a_set() -> None:
     assert findings.errors[0].where.endswith(f"{FILE}:{line}"), "not where the library applies"
 
 
-def test_a_hash_that_decides() -> None:
+def test_dependence_on_hash_value_is_detected() -> None:
     finding = only(check_everywhere("HashValue"))
     assert finding.rule == "determinism"
     assert f"hash() is called at tests/simulation/{FILE}:" in finding.advice
     assert finding.change.startswith("change 1 of seed 1: ['put', 'pear', 97]")
 
 
-def test_an_address() -> None:
+def test_dependence_on_object_id_is_detected() -> None:
     findings = check_everywhere("Address", hash_seeds=(0,))
     finding = only(findings)
     assert finding.rule == "determinism"
@@ -128,13 +130,13 @@ def test_an_address() -> None:
 
 
 @pytest.mark.parametrize("name", ["LocalDay", "HiddenClock"])
-def test_what_only_another_place_and_time_show(name: str) -> None:
+def test_dependence_on_time_zone_or_hidden_clock_is_detected(name: str) -> None:
     finding = only(check_everywhere(name, hash_seeds=(0,)))
     assert finding.rule == "determinism"
     assert "The hash seeds were equal" in finding.advice
 
 
-def test_snapshots_of_another_order_are_a_warning() -> None:
+def test_snapshot_with_varying_order_is_a_warning() -> None:
     findings = check_everywhere("SetSnapshot")
     assert not findings.errors, findings.describe()
     assert findings.warnings[0].rule == "snapshot"
@@ -142,12 +144,12 @@ def test_snapshots_of_another_order_are_a_warning() -> None:
     assert findings.ok
 
 
-def test_a_process_that_dies() -> None:
+def test_exit_of_check_subprocess_is_reported() -> None:
     finding = only(check_everywhere("DiesInChild", hash_seeds=(0,)))
     assert "exited with code 9" in finding.seen
 
 
-def test_a_process_that_takes_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timeout_of_check_subprocess_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(determinism, "TIMEOUT_SECONDS", 0.01)
     finding = only(check_everywhere("Map", hash_seeds=(0,)))
     assert "timed out after 0.01 seconds" in finding.seen
@@ -156,25 +158,25 @@ def test_a_process_that_takes_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
 # -- the workload
 
 
-def test_a_workload_with_a_hash_seed_of_its_own() -> None:
+def test_workload_depending_on_hash_seed_is_reported() -> None:
     findings = check_everywhere("Map", "set_order")
     assert [finding.rule for finding in findings.errors] == ["workload"]
     assert "sort sets" in findings.errors[0].advice
 
 
-def test_a_workload_that_is_not_repeated() -> None:
+def test_nondeterministic_workload_is_reported() -> None:
     findings = check_state(lambda: wrong_states.Map(), wrong_states.noise, changes=20)
     assert only(findings).rule == "workload"
     assert "same seed" in only(findings).seen
 
 
-def test_a_workload_that_the_codec_does_not_take() -> None:
+def test_unencodable_workload_is_reported() -> None:
     findings = check_state(lambda: wrong_states.Map(), wrong_states.unencodable, changes=20)
     assert "cannot encode a change" in only(findings).seen
     assert findings.not_checked
 
 
-def test_a_workload_that_raises() -> None:
+def test_exception_in_workload_is_reported() -> None:
     def broken(chance: random.Random) -> Any:
         raise IndexError("nothing")
 
@@ -182,7 +184,7 @@ def test_a_workload_that_raises() -> None:
     assert finding.seen == "the workload raised: IndexError: nothing"
 
 
-def test_changes_that_are_all_refused() -> None:
+def test_workload_whose_changes_all_fail_is_a_warning() -> None:
     finding = only(check_here(wrong_states.AlwaysRaises))
     assert (finding.rule, finding.severity) == ("workload", "warning")
     assert "ValueError: no" in finding.seen
@@ -208,7 +210,7 @@ ASKING = {
 
 
 @pytest.mark.parametrize("name", ASKING)
-def test_who_asks_the_world(name: str) -> None:
+def test_forbidden_call_in_apply_is_reported_with_location(name: str) -> None:
     factory = getattr(wrong_states, name)
     finding = only(check_here(factory, changes=10))
     called, advice = ASKING[name]
@@ -224,13 +226,13 @@ def test_who_asks_the_world(name: str) -> None:
     assert advice in finding.advice
 
 
-def test_a_snapshot_is_listened_to() -> None:
+def test_clock_call_in_snapshot_is_detected() -> None:
     finding = only(check_here(wrong_states.AsksInSnapshot))
     assert finding.seen == "snapshot calls time.time, a clock"
     assert finding.where.endswith(line_here(wrong_states.AsksInSnapshot.snapshot))
 
 
-def test_a_watched_state_raises_what_nobody_swallows() -> None:
+def test_forbidden_call_error_cannot_be_swallowed_by_state() -> None:
     state = watched(wrong_states.Swallows())
     with pytest.raises(ForbiddenCallError) as caught:
         state.apply(["put", "pear", 1], CONTEXT)
@@ -239,12 +241,12 @@ def test_a_watched_state_raises_what_nobody_swallows() -> None:
     assert "context.time" in str(caught.value)
 
 
-def test_a_watched_state_that_raises_has_asked_all_the_same() -> None:
+def test_forbidden_call_is_reported_even_if_apply_raises() -> None:
     with pytest.raises(ForbiddenCallError, match=r"apply calls time\.time"):
         watched(wrong_states.AsksAndRaises()).apply(["put", "pear", 1], CONTEXT)
 
 
-def test_a_watched_state_is_the_state() -> None:
+def test_watched_wrapper_behaves_like_wrapped_state() -> None:
     state: Any = watched(wrong_states.Map())
     assert state.apply(["put", "pear", 1], CONTEXT) == 1
     with pytest.raises(KeyError):
@@ -255,7 +257,7 @@ def test_a_watched_state_is_the_state() -> None:
     assert other.snapshot() == b'{"pear": 1}'
 
 
-def test_listening_ends() -> None:
+def test_call_detector_stops_recording_after_exception() -> None:
     watch = CallDetector()
     with pytest.raises(ZeroDivisionError):
         watch.run(lambda: 1 // 0)
@@ -264,7 +266,7 @@ def test_listening_ends() -> None:
     assert watch.calls == []
 
 
-def test_memory_is_no_file(tmp_path: Path) -> None:
+def test_call_detector_flags_file_io_but_not_in_memory_io(tmp_path: Path) -> None:
     def in_memory() -> None:
         import csv
         import io
@@ -292,7 +294,7 @@ def test_memory_is_no_file(tmp_path: Path) -> None:
 # -- snapshots
 
 
-def test_a_forgotten_field() -> None:
+def test_field_missing_from_snapshot_is_detected() -> None:
     finding = only(check_here(wrong_states.ForgetsField))
     assert (finding.rule, finding.severity) == ("install", "error")
     assert "returned 1, but the original returned 21" in finding.seen
@@ -302,7 +304,7 @@ def test_a_forgotten_field() -> None:
     assert finding.where.endswith(line_of(wrong_states.Map.install))
 
 
-def test_an_install_that_merges() -> None:
+def test_install_that_merges_with_old_state_is_detected() -> None:
     finding = only(check_here(wrong_states.Merges))
     assert (finding.rule, finding.severity) == ("install", "error")
     assert "a state with another history" in finding.change
@@ -310,13 +312,13 @@ def test_an_install_that_merges() -> None:
     assert finding.where.endswith(line_of(wrong_states.Merges.install))
 
 
-def test_an_install_that_raises() -> None:
+def test_exception_in_install_is_reported() -> None:
     finding = only(check_here(wrong_states.InstallRaises))
     assert finding.seen == "install raised RuntimeError: not written yet"
     assert finding.where.endswith(line_of(wrong_states.InstallRaises.install))
 
 
-def test_a_snapshot_of_text() -> None:
+def test_snapshot_returning_str_is_reported() -> None:
     findings = check_here(wrong_states.SnapshotOfText)
     finding = only(findings)
     assert finding.seen == "snapshot returned '{}', a str, instead of bytes or an iterable of bytes"
@@ -324,14 +326,14 @@ def test_a_snapshot_of_text() -> None:
     assert any("depend on snapshot" in text for text in findings.not_checked)
 
 
-def test_pieces_are_looked_at_while_apply_goes_on() -> None:
+def test_concurrent_apply_check_runs_only_for_chunked_snapshots() -> None:
     said = "snapshot chunks, produced in another thread while apply continues"
     assert said in check_here(wrong_states.Pieces).checked
     assert said not in check_here(wrong_states.Map).checked
 
 
 @pytest.mark.parametrize("name", ["LivePieces", "LateCopy", "LiveLists"])
-def test_pieces_of_what_apply_changes(name: str) -> None:
+def test_snapshot_chunks_that_read_live_state_are_detected(name: str) -> None:
     finding = only(check_here(getattr(wrong_states, name)))
     assert (finding.rule, finding.severity) == ("snapshot", "error")
     assert "read while apply continues" in finding.seen or "changed size" in finding.seen
@@ -340,17 +342,17 @@ def test_pieces_of_what_apply_changes(name: str) -> None:
     assert FILE in finding.where
 
 
-def test_pieces_that_alter_the_state() -> None:
+def test_snapshot_chunks_that_mutate_state_are_detected() -> None:
     finding = only(check_here(wrong_states.PiecesTakeAway))
     assert "after a lazy snapshot" in finding.seen
 
 
-def test_pieces_of_text() -> None:
+def test_snapshot_chunk_of_type_str_is_reported() -> None:
     finding = only(check_here(wrong_states.PiecesOfText))
     assert finding.seen == "chunk 0 of a snapshot is '{}', a str, instead of bytes"
 
 
-def test_pieces_are_listened_to() -> None:
+def test_clock_call_in_snapshot_chunk_is_detected() -> None:
     finding = only(check_here(wrong_states.AsksInPieces))
     assert finding.seen == "snapshot calls time.time, a clock"
     assert finding.where.endswith(line_here(wrong_states.AsksInPieces.pieces))
@@ -359,25 +361,25 @@ def test_pieces_are_listened_to() -> None:
         whole(taken)
 
 
-def test_an_install_that_wants_bytes() -> None:
+def test_install_expecting_bytes_instead_of_stream_is_reported() -> None:
     finding = only(check_here(wrong_states.TakesBytes))
     assert finding.rule == "install"
     assert "install raised TypeError" in finding.seen
     assert "snapshot.read() returns everything" in finding.advice
 
 
-def test_a_snapshot_that_raises() -> None:
+def test_exception_in_snapshot_is_reported() -> None:
     finding = only(check_here(wrong_states.SnapshotRaises))
     assert finding.seen.startswith("snapshot raised ValueError")
     assert finding.change == "before the first change"
 
 
-def test_a_snapshot_that_counts() -> None:
+def test_differing_consecutive_snapshots_are_detected() -> None:
     finding = only(check_here(wrong_states.SnapshotCounts))
     assert finding.seen == "two snapshots in a row differ: b'1' and b'2'"
 
 
-def test_a_snapshot_that_takes_away() -> None:
+def test_snapshot_that_mutates_state_is_detected() -> None:
     finding = only(check_here(wrong_states.SnapshotTakesAway))
     assert finding.rule == "snapshot"
     assert "must not alter the state" in finding.advice
@@ -387,28 +389,28 @@ def test_a_snapshot_that_takes_away() -> None:
 # -- results and exceptions
 
 
-def test_a_live_result_is_a_warning() -> None:
+def test_result_aliasing_live_state_is_a_warning() -> None:
     finding = only(check_here(wrong_states.ReturnsLive))
     assert (finding.rule, finding.severity) == ("results", "warning")
     assert "Return a copy" in finding.advice
     assert "its result is altered by change 2 of seed 1" in finding.change
 
 
-def test_a_large_result() -> None:
+def test_oversized_result_is_reported() -> None:
     finding = only(check_here(wrong_states.ReturnsMuch, changes=20))
     assert (finding.rule, finding.severity) == ("results", "error")
     assert "MAX_RESULT_BYTES is 4194304" in finding.seen
     assert "'plum'" in finding.change
 
 
-def test_a_result_that_does_not_encode() -> None:
+def test_unencodable_result_is_reported() -> None:
     finding = only(check_here(wrong_states.ReturnsObject))
     assert (finding.rule, finding.severity) == ("results", "error")
     assert "cannot be encoded" in finding.seen
     assert "plain data" in finding.advice
 
 
-def test_half_done_is_a_warning() -> None:
+def test_mutation_before_exception_is_a_warning() -> None:
     finding = only(check_here(wrong_states.HalfDone))
     assert (finding.rule, finding.severity) == ("raising", "warning")
     assert "raised KeyError" in finding.seen
@@ -416,13 +418,13 @@ def test_half_done_is_a_warning() -> None:
     assert "['take', " in finding.change
 
 
-def test_what_is_no_answer() -> None:
+def test_system_exit_in_apply_is_reported() -> None:
     findings = check_here(wrong_states.Leaves)
     assert "apply raised SystemExit, which stops every member" in only(findings).seen
     assert findings.not_checked
 
 
-def test_what_instances_share(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_shared_between_instances_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wrong_states.Shared, "shared", [])
     finding = only(check_here(wrong_states.Shared))
     assert finding.rule == "determinism"
@@ -447,13 +449,13 @@ def test_what_instances_share(monkeypatch: pytest.MonkeyPatch) -> None:
         (f"{MODULE}:BadCodec", "has no encode_change"),
     ],
 )
-def test_what_is_no_state(name: str, says: str) -> None:
+def test_invalid_state_reference_raises_load_error(name: str, says: str) -> None:
     with pytest.raises(LoadError) as caught:
         load_state(name)
     assert says in str(caught.value)
 
 
-def test_what_is_no_workload() -> None:
+def test_invalid_workload_reference_raises_load_error() -> None:
     with pytest.raises(LoadError, match="has no default"):
         load_workload("")
     with pytest.raises(LoadError, match="cannot be called"):
@@ -461,7 +463,7 @@ def test_what_is_no_workload() -> None:
     assert load_workload(f"{MODULE}:workload") is workload
 
 
-def test_the_current_directory_is_looked_in(
+def test_state_module_is_imported_from_current_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "broken_here.py").write_text("import no_such_thing_at_all\n")
@@ -474,11 +476,11 @@ def test_the_current_directory_is_looked_in(
         load_state("raises_here:X")
 
 
-def test_the_codec_is_an_attribute() -> None:
+def test_loaded_state_uses_its_codec_attribute() -> None:
     assert load_state(f"{MODULE}:Bank").codec is wrong_states.Bank.codec
 
 
-def test_nothing_to_check() -> None:
+def test_too_few_changes_or_hash_seeds_are_rejected() -> None:
     with pytest.raises(ValueError, match="at least 2"):
         check_state(wrong_states.Map, workload, changes=1)
     with pytest.raises(ValueError, match="hash_seeds"):
@@ -505,7 +507,7 @@ class Littering:
         self.total = int(snapshot.read())
 
 
-def test_what_the_collector_calls_is_not_the_states_doing() -> None:
+def test_gc_callback_is_not_reported_as_forbidden_call() -> None:
     def on_collection(phase: str, info: dict[str, int]) -> None:
         time.perf_counter()
 

@@ -1,7 +1,7 @@
-"""State machines with one defect each, and some without: what the kit is tried on.
+"""State machines with one defect each, and some correct ones, for testing ``check_state``.
 
-All share a workload: ``["put", name, number]`` and ``["take", name]``. A line that ends with
-``# here`` is the one that a sentinel must name.
+All share a workload: ``["put", name, number]`` and ``["take", name]``. A line that ends with ``#
+here`` is the location that the call detector must report.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the tests of storage have in common."""
+"""Shared helpers for the storage tests."""
 
 from __future__ import annotations
 

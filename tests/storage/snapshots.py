@@ -1,4 +1,4 @@
-"""What the tests of snapshots have in common."""
+"""Shared helpers for the snapshot storage tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Backups, restoring, and the last resort: what is kept, what is told, and what a crash leaves."""
+"""Backup, restore and disaster recovery: contents, reports and crash safety."""
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ def recovered(files: Disk, directory: str = NEW) -> Rebuilt:
 # -- saving
 
 
-def test_a_backup_is_the_newest_snapshot_and_what_is_chosen_behind_it() -> None:
+def test_backup_holds_newest_snapshot_and_later_committed_entries() -> None:
     files = made(snapshots=(3, 5))
     before = content(files, PATH)
     touched: set[str] = set()
@@ -178,7 +178,7 @@ def test_a_backup_is_the_newest_snapshot_and_what_is_chosen_behind_it() -> None:
     assert inspect_backup(after_power_failure(files), FILE) == report
 
 
-def test_without_a_snapshot_the_backup_is_the_log() -> None:
+def test_backup_without_snapshot_holds_entire_committed_log() -> None:
     files = made()
     report = save(files, PATH, FILE)
     assert (report.snapshot_seq, report.entries, report.last_seq) == (0, 10, 10)
@@ -189,7 +189,7 @@ def test_without_a_snapshot_the_backup_is_the_log() -> None:
     assert list(history.entries()) == list(log_entries(PATH, files))[:10]
 
 
-def test_a_running_member_can_be_saved() -> None:
+def test_running_member_can_be_backed_up() -> None:
     files = made(snapshots=(5,), running=True)
     locks = set(files.locks)
     assert save(files, PATH, FILE).last_seq == 10
@@ -197,7 +197,7 @@ def test_a_running_member_can_be_saved() -> None:
 
 
 @pytest.mark.parametrize("reads", range(0, 40, 3))
-def test_what_a_running_member_removes_meanwhile_is_read_again(reads: int) -> None:
+def test_backup_retries_if_running_member_deletes_a_file(reads: int) -> None:
     files = made(snapshots=(3, 5), running=True)
 
     class Racing(Disk):
@@ -214,7 +214,7 @@ def test_what_a_running_member_removes_meanwhile_is_read_again(reads: int) -> No
     assert save(racing, PATH, FILE).last_seq == 10
 
 
-def test_of_a_member_that_does_not_run_the_first_failure_is_told() -> None:
+def test_backup_of_corrupt_stopped_member_fails() -> None:
     files = made(snapshots=(5,))
     files.flip(segment_path(PATH, 1), 4096 + 300, 1)
     with pytest.raises(DamagedError, match=r"journal-00000001\.log"):
@@ -222,7 +222,7 @@ def test_of_a_member_that_does_not_run_the_first_failure_is_told() -> None:
     assert FILE not in files.paths()
 
 
-def test_a_damaged_newest_snapshot_costs_nothing() -> None:
+def test_backup_falls_back_to_older_snapshot_if_newest_is_corrupt() -> None:
     files = made(snapshots=(3, 5))
     files.flip(snapshot_path(PATH, 5), 300, 1)
     report = save(files, PATH, FILE)
@@ -231,7 +231,7 @@ def test_a_damaged_newest_snapshot_costs_nothing() -> None:
 
 
 @pytest.mark.parametrize(("seq", "instance"), [(20, 1), (12, 2), (11, 3)])
-def test_where_log_and_snapshot_differ_the_snapshot_is_right(seq: int, instance: int) -> None:
+def test_backup_prefers_snapshot_over_conflicting_log(seq: int, instance: int) -> None:
     files = made()
     snapshot(files, seq, instance)
     report = save(files, PATH, FILE)
@@ -239,7 +239,7 @@ def test_where_log_and_snapshot_differ_the_snapshot_is_right(seq: int, instance:
     assert restored(files).last_seq == seq + 2
 
 
-def test_the_log_may_begin_behind_the_snapshot() -> None:
+def test_backup_of_compacted_log_requires_covering_snapshot() -> None:
     files = made(snapshots=(5,))
     journal = open_journal(files)
     snapshot(files, 20, 2)
@@ -256,7 +256,7 @@ def test_the_log_may_begin_behind_the_snapshot() -> None:
         save(files, PATH, f"{FILE}2")
 
 
-def test_what_cannot_be_saved() -> None:
+def test_backup_rejects_invalid_source_or_existing_target() -> None:
     files = made()
     with pytest.raises(StorageError, match="/var/nothing cannot be read"):
         save(files, "/var/nothing", FILE)
@@ -279,7 +279,7 @@ def test_what_cannot_be_saved() -> None:
 
 
 @pytest.mark.parametrize("operation", ["create", "pwrite", "datasync", "rename", "sync_directory"])
-def test_a_backup_that_fails_leaves_nothing(operation: str) -> None:
+def test_failed_backup_leaves_no_partial_file(operation: str) -> None:
     files = made(snapshots=(5,))
     before = files.paths()
     for number, error in ((errno.EIO, SnapshotError), (errno.ENOSPC, DiskFullError)):
@@ -293,7 +293,7 @@ def test_a_backup_that_fails_leaves_nothing(operation: str) -> None:
     assert save(files, PATH, FILE).last_seq == 10
 
 
-def test_any_damage_of_a_backup_is_found() -> None:
+def test_corruption_of_any_backup_byte_is_detected() -> None:
     files = made(snapshots=(5,))
     report = save(files, PATH, FILE)
     for offset in range(report.size_bytes):
@@ -306,7 +306,7 @@ def test_any_damage_of_a_backup_is_found() -> None:
         inspect_backup(files, "/var/none")
 
 
-def test_entries_that_make_no_log_are_found() -> None:
+def test_backup_with_invalid_entry_sequence_is_detected() -> None:
     files = made(snapshots=(5,))
     history = directory_history(files, PATH)
     good = model.entry(6)
@@ -365,7 +365,7 @@ def check_new(files: Disk, last: int, snapshot_seq: int, directory: str = NEW) -
 
 
 @pytest.mark.parametrize("snapshots", [(), (3,), (3, 5)])
-def test_a_restored_directory_goes_on_where_the_backup_ends(snapshots: tuple[int, ...]) -> None:
+def test_restored_log_continues_from_end_of_backup(snapshots: tuple[int, ...]) -> None:
     files = made(snapshots=snapshots)
     save(files, PATH, FILE)
     found = restored(files)
@@ -395,7 +395,7 @@ def test_a_snapshot_file_can_be_restored_too() -> None:
     assert len(list(log_entries(NEW, files))) == 2
 
 
-def test_large_histories_are_written_in_units() -> None:
+def test_large_history_is_restored_in_multiple_batches() -> None:
     files = made(last=7, commit=7)
     journal = open_journal(files)
     journal.append([Persist(3, None, None, model.entries(8, 60, 1, 50_000), 60)])
@@ -421,7 +421,7 @@ def test_removed_incarnations_are_remembered_within_the_limit() -> None:
     assert decoded.removed[-2:] == (removed[-1], f"a@{DISK}")
 
 
-def test_where_nothing_is_restored() -> None:
+def test_restore_rejects_invalid_source_or_unusable_target() -> None:
     files = made(snapshots=(5,))
     save(files, PATH, FILE)
     before = content(files, PATH)
@@ -458,7 +458,7 @@ def test_a_file_without_members_is_not_restored() -> None:
     assert not files.is_directory(NEW)
 
 
-def test_a_disk_that_was_a_member_before_is_refused() -> None:
+def test_restore_with_previously_used_disk_id_is_refused() -> None:
     files = made()
     save(files, PATH, FILE)
     with pytest.raises(BrokenInvariantError, match="has been a member before"):
@@ -475,7 +475,7 @@ def test_a_disk_that_was_a_member_before_is_refused() -> None:
     assert content(files, NEW) == {}
 
 
-def test_a_full_disk_leaves_an_empty_directory() -> None:
+def test_restore_on_full_disk_leaves_empty_directory() -> None:
     files = made(snapshots=(5,))
     save(files, PATH, FILE)
     used = sum(len(data) for data in content(files, "").values())
@@ -513,7 +513,7 @@ def failing_at(operation: int, error: BaseException) -> Callable[[str, str], Non
     return before
 
 
-def test_whichever_operation_fails_nothing_half_done_is_left() -> None:
+def test_io_error_at_any_step_of_restore_leaves_empty_directory() -> None:
     failures = 0
     while True:
         files = made(snapshots=(5,))
@@ -531,7 +531,7 @@ def test_whichever_operation_fails_nothing_half_done_is_left() -> None:
     assert failures > 15
 
 
-def test_a_crash_leaves_a_directory_that_is_finished_or_refused_or_empty() -> None:
+def test_crash_during_restore_leaves_complete_rejected_or_empty_directory() -> None:
     outcomes = {"finished": 0, "refused": 0, "empty": 0}
     operation = 0
     finished = False
@@ -574,7 +574,7 @@ def test_a_crash_leaves_a_directory_that_is_finished_or_refused_or_empty() -> No
 # -- recovering
 
 
-def test_a_whole_directory_is_recovered_with_what_may_not_have_been_chosen() -> None:
+def test_recovery_of_intact_directory_keeps_uncommitted_entries() -> None:
     files = made(snapshots=(5,))
     before = content(files, PATH)
     found = survey(files, PATH)
@@ -605,7 +605,7 @@ def test_a_whole_directory_is_recovered_with_what_may_not_have_been_chosen() -> 
     check_new(files, 14, 5)
 
 
-def test_the_new_ballot_is_above_every_promise() -> None:
+def test_recovered_ballot_exceeds_previous_promise() -> None:
     files = made()
     open_journal(files).append([Persist(3, ballot(77, "z"))])
     recovered(files)
@@ -627,7 +627,7 @@ def damaged(snapshots: tuple[int, ...] = ()) -> Disk:
 
 
 @pytest.mark.parametrize("snapshots", [(), (5,)])
-def test_of_a_damaged_directory_what_is_whole_before_the_damage_is_kept(
+def test_recovery_keeps_entries_before_corruption(
     snapshots: tuple[int, ...],
 ) -> None:
     files = damaged(snapshots)
@@ -639,7 +639,7 @@ def test_of_a_damaged_directory_what_is_whole_before_the_damage_is_kept(
     check_new(files, 31, snapshots[0] if snapshots else 0)
 
 
-def test_a_snapshot_behind_the_damage_is_worth_more_than_the_log() -> None:
+def test_recovery_prefers_snapshot_newer_than_corrupt_entry() -> None:
     files = damaged()
     snapshot(files, 35)
     found = survey(files, PATH)
@@ -649,7 +649,7 @@ def test_a_snapshot_behind_the_damage_is_worth_more_than_the_log() -> None:
     check_new(files, 37, 35)
 
 
-def test_chosen_entries_that_are_missing_are_told() -> None:
+def test_recovery_reports_missing_committed_entries() -> None:
     files = made(snapshots=(5,), commit=12)
     # The journal begins anew behind a snapshot that is damaged.
     snapshot(files, 20, 2)
@@ -664,14 +664,14 @@ def test_chosen_entries_that_are_missing_are_told() -> None:
     assert recovered(files).last_seq == 7
 
 
-def test_entries_behind_another_history_are_not_taken_for_damage() -> None:
+def test_log_conflicting_with_snapshot_is_not_reported_as_corrupt() -> None:
     files = made()
     snapshot(files, 11, 3)
     found = survey(files, PATH)
     assert (found.last_seq, found.unknown, found.damage) == (11, 0, [])
 
 
-def test_an_entry_that_was_damaged_before_it_was_written_ends_the_history() -> None:
+def test_recovery_stops_at_entry_with_bad_checksum() -> None:
     files = made(last=12, commit=12)
     good = model.entry(13)
     bad = msgspec.structs.replace(good, crc=good.crc ^ 1)
@@ -683,7 +683,7 @@ def test_an_entry_that_was_damaged_before_it_was_written_ends_the_history() -> N
     assert recovered(files).last_seq == 14
 
 
-def test_without_identity_or_journal_the_rest_still_serves() -> None:
+def test_recovery_works_without_identity_or_journal() -> None:
     files = made(snapshots=(5,))
     files.remove(f"{PATH}/identity")
     found = survey(files, PATH)
@@ -698,7 +698,7 @@ def test_without_identity_or_journal_the_rest_still_serves() -> None:
     assert recovered(files).last_seq == 7
 
 
-def test_a_member_that_was_being_repaired_is_told() -> None:
+def test_recovery_reports_that_member_was_under_repair() -> None:
     files = made()
     open_journal(files).append([Persist(3, recovering=True)])
     files.after_process_crash()
@@ -708,7 +708,7 @@ def test_a_member_that_was_being_repaired_is_told() -> None:
     assert not inspect(NEW, files).recovering
 
 
-def test_of_a_living_member_nothing_is_recovered() -> None:
+def test_recovery_of_running_member_is_refused() -> None:
     files = made(running=True)
     for call in (survey, lambda files, path: recovered(files)):
         with pytest.raises(DirectoryInUseError, match="stop the member first"):
@@ -716,7 +716,7 @@ def test_of_a_living_member_nothing_is_recovered() -> None:
     assert not files.is_directory(NEW)
 
 
-def test_of_nothing_nothing_is_recovered() -> None:
+def test_recovery_fails_without_usable_data() -> None:
     files = Disk()
     files.make_directory("/var")
     open_directory(files, PATH, "shop", "a", DISK).close()
@@ -750,7 +750,7 @@ def test_inspecting_a_directory_lists_its_snapshots() -> None:
     assert (report.snapshots[0].seq, report.snapshots[1].damage) == (5, "")
 
 
-def test_a_log_that_no_snapshot_reaches_is_damage() -> None:
+def test_compacted_log_without_covering_snapshot_is_corrupt() -> None:
     files = made()
     snapshot(files, 20, 2)
     base = Position(ballot(2), 20)
@@ -762,7 +762,7 @@ def test_a_log_that_no_snapshot_reaches_is_damage() -> None:
     assert "starts after sequence 20, and no valid snapshot" in report.damage[0]
 
 
-def test_snapshots_that_cannot_be_read_are_told_or_passed_over() -> None:
+def test_inspect_reports_unreadable_snapshot_and_skips_deleted_one() -> None:
     files = made(snapshots=(5,))
     path = snapshot_path(PATH, 5)
     for error, count in (
@@ -783,7 +783,9 @@ def test_snapshots_that_cannot_be_read_are_told_or_passed_over() -> None:
         assert all("permission denied" in damage for damage in report.damage)
 
 
-def test_the_command_shows_snapshots(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_inspect_command_lists_snapshots(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     files = made(snapshots=(3, 5))
     for path in files.paths():
         (tmp_path / path.rpartition("/")[2]).write_bytes(files.content(path).cached)

@@ -1,4 +1,4 @@
-"""What a journal forgets on purpose, what is begun anew, and what is read again to find damage."""
+"""Journal compaction, reset, salvage and scrubbing, and the golden journal files."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def salvage(files: Disk, base: Position = NOWHERE) -> Journal:
 # -- compaction
 
 
-def test_whole_segments_are_forgotten_and_the_rest_stays() -> None:
+def test_compaction_removes_only_entire_segments() -> None:
     files, journal = long_journal()
     before = journal.statistics()
     assert len(numbers(files)) > 4
@@ -91,21 +91,21 @@ def test_whole_segments_are_forgotten_and_the_rest_stays() -> None:
     assert [found.seq for found in read_all(again)] == [*range(base + 1, 62)]
 
 
-def test_everything_can_be_forgotten_but_the_segment_in_use() -> None:
+def test_full_compaction_keeps_active_segment() -> None:
     files, journal = long_journal()
     journal.compact(60)
     assert len(numbers(files)) <= 2  # the one in use, and one made ahead
     assert open_journal(after_power_failure(files)).recovered.last_seq == 60
 
 
-def test_a_segment_that_cannot_be_removed_stops_the_journal() -> None:
+def test_failed_segment_removal_poisons_journal() -> None:
     files, journal = long_journal()
     files.before = failing("remove", OSError(errno.EIO, "broken"))
     with pytest.raises(StoragePoisonedError):
         journal.compact(30)
 
 
-def test_a_removal_that_a_power_failure_interrupts_leaves_a_journal_without_a_gap() -> None:
+def test_power_failure_during_compaction_leaves_no_gap() -> None:
     files, journal = long_journal()
     seen: set[int] = set()
 
@@ -123,7 +123,7 @@ def test_a_removal_that_a_power_failure_interrupts_leaves_a_journal_without_a_ga
     assert max(seen) <= base
 
 
-def test_a_process_that_dies_while_it_compacts_leaves_a_journal() -> None:
+def test_compaction_can_be_repeated_after_process_crash() -> None:
     """The removals that came through, in any number; the rest is done by the next call."""
     _, journal = long_journal()
     base = journal.compact(30)
@@ -149,7 +149,7 @@ def test_a_process_that_dies_while_it_compacts_leaves_a_journal() -> None:
 # -- a log that gives way to a snapshot
 
 
-def test_a_base_gives_up_the_log_and_keeps_the_promise() -> None:
+def test_new_base_discards_log_and_keeps_promise() -> None:
     files, journal = long_journal()
     base = Position(ballot(3), 100)
     journal.append([Persist(70, ballot(4), None, entries(101, 2, 4), 100, base)])
@@ -162,14 +162,14 @@ def test_a_base_gives_up_the_log_and_keeps_the_promise() -> None:
     assert again.configurations == []
 
 
-def test_a_base_below_what_is_chosen_is_refused() -> None:
+def test_base_below_commit_is_refused() -> None:
     _, journal = long_journal()
     with pytest.raises(BrokenInvariantError):
         journal.append([Persist(70, None, None, (), 0, Position(ballot(1), 10))])
     assert journal.read(60, 60, 1_000)
 
 
-def test_recovering_is_kept_until_it_is_taken_back() -> None:
+def test_recovering_flag_persists_until_cleared() -> None:
     files, journal = long_journal(5)
     journal.append([Persist(70, recovering=True)])
     assert open_journal(after_power_failure(files)).recovered.recovering
@@ -182,7 +182,7 @@ def test_recovering_is_kept_until_it_is_taken_back() -> None:
 # -- salvage
 
 
-def test_a_damaged_journal_begins_anew_with_its_promise() -> None:
+def test_salvaged_journal_keeps_its_promise() -> None:
     files, _ = long_journal()
     damaged = flipped(files, segment_path(PATH, 2), 4_500)
     with pytest.raises(DamagedError, match="journal-00000002"):
@@ -203,7 +203,7 @@ def test_a_damaged_journal_begins_anew_with_its_promise() -> None:
     assert not [name for name in damaged.list_directory(PATH) if name.startswith("damaged-")]
 
 
-def test_a_promise_that_may_be_hidden_by_damage_is_not_guessed() -> None:
+def test_salvage_is_refused_if_corruption_may_hide_a_promise() -> None:
     """W6: what the last writes held is not known, and one of them may have been a promise."""
     files, journal = long_journal(3)
     path = segment_path(PATH, 1)
@@ -245,7 +245,7 @@ def test_scrubbing_reads_all_but_the_last_segment_and_finds_a_flipped_bit() -> N
     assert sum(journal.scrub(1_000)) < sum(steps)  # gone with the segment
 
 
-def test_scrubbing_goes_on_beside_appends_and_compaction() -> None:
+def test_scrubbing_tolerates_concurrent_append_and_compaction() -> None:
     _, journal = long_journal()
     steps = journal.scrub(500)
     for number in range(6):

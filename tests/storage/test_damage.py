@@ -1,4 +1,4 @@
-"""Damage is detected and named, never believed; what a crash tears is no damage (W3)."""
+"""Journal corruption is detected and reported; a write torn by a crash is not corruption (W3)."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def used(files: Disk, path: str) -> int:
     return next(segment.used_bytes for segment in scan.segments if segment.path == path)
 
 
-def test_a_flip_in_the_last_write_looks_torn_unless_paranoid() -> None:
+def test_bit_flip_in_last_write_counts_as_torn_unless_paranoid() -> None:
     files = made(close=False)
     end = used(files, SECOND)
     for offset in range(end - 700, end, 7):
@@ -107,7 +107,7 @@ def test_a_flip_in_the_last_write_looks_torn_unless_paranoid() -> None:
         assert Expected(UNITS[:-1]).matches(journal)
 
 
-def test_damage_names_file_offset_and_sequence() -> None:
+def test_corruption_error_names_file_offset_and_sequence() -> None:
     files = made()
     data = files.read(FIRST)
     third = data.index(MAGIC, data.index(MAGIC, HEADER_BYTES + 300) + 1)
@@ -159,7 +159,7 @@ def test_a_misdirected_write_is_noticed() -> None:
         read_all(open_journal(same, paranoid=True))
 
 
-def test_a_stale_record_at_its_own_place_does_not_continue_the_chain() -> None:
+def test_stale_record_at_correct_offset_is_detected() -> None:
     # Two histories that differ only in one early entry: the later record of the one, at its own
     # offset in the other, has a good checksum of its own.
     disks = []
@@ -182,7 +182,7 @@ def test_a_stale_record_at_its_own_place_does_not_continue_the_chain() -> None:
         open_journal(changed(disks[0], FIRST, second, stale))
 
 
-def test_a_torn_write_may_leave_its_end_but_not_its_beginning() -> None:
+def test_torn_write_missing_its_beginning_is_discarded() -> None:
     # Three batches of one write: the first is lost, the last is whole. Nobody was told (W3).
     files = Disk()
     make_directory(files)
@@ -207,7 +207,7 @@ def test_a_torn_write_may_leave_its_end_but_not_its_beginning() -> None:
     assert open_journal(copy(torn)).recovered.promised == ballot(4)
 
 
-def test_a_torn_write_still_proves_what_was_durable_before_it() -> None:
+def test_corruption_before_torn_write_is_detected() -> None:
     # The last write lost its trailer, yet its first record is whole and says where it began.
     files = Disk()
     make_directory(files)
@@ -223,7 +223,7 @@ def test_a_torn_write_still_proves_what_was_durable_before_it() -> None:
         open_journal(changed(torn, FIRST, start + 20, b"\xff"))
 
 
-def test_a_commit_hint_beyond_the_log_is_damage() -> None:
+def test_commit_hint_beyond_log_is_corruption() -> None:
     # C-7: the journal writes no such thing, so it is put together by hand.
     files = Disk()
     make_directory(files)
@@ -239,7 +239,7 @@ def test_a_commit_hint_beyond_the_log_is_damage() -> None:
         open_journal(damaged)
 
 
-def test_a_missing_segment_is_damage() -> None:
+def test_missing_middle_segment_is_corruption() -> None:
     files = made()
     third = copy(files)
     journal = open_journal(third)
@@ -256,7 +256,7 @@ def test_a_missing_segment_is_damage() -> None:
     assert open_journal(files).recovered.base.seq > 0
 
 
-def test_a_shortened_segment_is_damage() -> None:
+def test_truncated_segment_is_corruption() -> None:
     files = made()
     del files.names[FIRST].cached[-100:]
     with pytest.raises(DamagedError, match="by its header"):
@@ -280,7 +280,7 @@ def test_segments_of_another_version_are_refused(
         open_journal(changed(files, FIRST, 0, page))
 
 
-def test_damage_is_noticed_when_reading() -> None:
+def test_corruption_after_open_is_detected_on_read() -> None:
     files = made()
     journal = open_journal(files)
     sixth = files.read(SECOND).index(Expected(UNITS).log.entries[5].payload)
@@ -291,7 +291,7 @@ def test_damage_is_noticed_when_reading() -> None:
         read_all(journal)
 
 
-def test_a_read_error_is_damage() -> None:
+def test_read_error_is_reported_as_corruption() -> None:
     files = made()
     journal = open_journal(files)
 
@@ -305,14 +305,14 @@ def test_a_read_error_is_damage() -> None:
         open_journal(files)
 
 
-def test_a_damaged_identity_is_refused() -> None:
+def test_corrupt_identity_file_is_rejected() -> None:
     files = made()
     files.names[f"{PATH}/{IDENTITY}"].cached[12] ^= 1
     with pytest.raises(DamagedError, match="identity is corrupt"):
         open_directory(files, PATH, "shop", "a", DISK)
 
 
-def test_damage_before_a_segment_whose_first_write_was_torn() -> None:
+def test_corruption_is_detected_before_segment_with_torn_first_write() -> None:
     """The torn write came after all before it was durable; so what is missing there was."""
     files = Disk()
     make_directory(files)
@@ -353,7 +353,7 @@ FORGED: dict[str, tuple[str, Callable[[Encoder], None]]] = {
 
 
 @pytest.mark.parametrize("what", FORGED)
-def test_a_whole_record_that_belongs_elsewhere_is_damage(what: str) -> None:
+def test_misplaced_record_with_valid_checksum_is_corruption(what: str) -> None:
     """Each has a good checksum; the journal writes no such thing, so it is put together by hand."""
     files = Disk()
     make_directory(files)
@@ -383,7 +383,9 @@ def test_a_whole_record_that_belongs_elsewhere_is_damage(what: str) -> None:
     ("number", "with_start", "problem"),
     [(0, True, ""), (5, True, "continues from batch 5"), (0, False, "exactly one START")],
 )
-def test_the_first_segment_begins_with_nothing(number: int, with_start: bool, problem: str) -> None:
+def test_first_segment_must_start_at_batch_zero(
+    number: int, with_start: bool, problem: str
+) -> None:
     files = Disk()
     make_directory(files)
     open_journal(files)
@@ -400,7 +402,7 @@ def test_the_first_segment_begins_with_nothing(number: int, with_start: bool, pr
         assert open_journal(forged).recovered.promised == ballot(1)
 
 
-def test_a_scan_tells_each_whole_batch() -> None:
+def test_scan_reports_each_complete_batch() -> None:
     told: list[tuple[str, int, int, int]] = []
     files = made()
     Scan(
@@ -421,7 +423,7 @@ def test_a_scan_tells_each_whole_batch() -> None:
     ]
 
 
-def test_a_flip_in_a_journal_that_begins_later_is_never_believed() -> None:
+def test_bit_flip_in_compacted_journal_never_yields_wrong_data() -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files)

@@ -1,4 +1,6 @@
-"""The compiled thread that writes and syncs: real files, real errors; and what is without it."""
+"""The compiled thread that writes and syncs, with real files and errors, and loading its
+library.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +49,7 @@ def started() -> tuple[DiskThread, asyncio.Queue]:
 
 
 @compiled
-def test_it_writes_where_it_is_told_and_tells_how_long_it_took(tmp_path: Path) -> None:
+def test_disk_thread_writes_at_offset_and_reports_duration(tmp_path: Path) -> None:
     async def main() -> None:
         file = opened(tmp_path / "f")
         disk, outcomes = started()
@@ -63,7 +65,7 @@ def test_it_writes_where_it_is_told_and_tells_how_long_it_took(tmp_path: Path) -
 
 
 @compiled
-def test_each_failure_has_its_number(tmp_path: Path) -> None:
+def test_write_failure_reports_its_errno(tmp_path: Path) -> None:
     async def main() -> None:
         disk, outcomes = started()
         for_reading = opened(tmp_path / "f", os.O_RDONLY | os.O_CREAT)
@@ -83,7 +85,7 @@ def test_each_failure_has_its_number(tmp_path: Path) -> None:
 
 
 @compiled
-def test_a_second_write_is_refused_while_one_is_under_way(tmp_path: Path) -> None:
+def test_second_write_is_refused_while_one_is_in_flight(tmp_path: Path) -> None:
     async def main() -> None:
         disk, outcomes = started()
         reading, writing = os.pipe()  # pwrite to a pipe fails at once, and is taken by nobody yet
@@ -99,7 +101,7 @@ def test_a_second_write_is_refused_while_one_is_under_way(tmp_path: Path) -> Non
 
 
 @compiled
-def test_many_come_and_go_without_a_trace(tmp_path: Path) -> None:
+def test_closed_disk_threads_leak_no_threads_or_descriptors(tmp_path: Path) -> None:
     async def main() -> None:
         before, descriptors = threads(), len(os.listdir("/proc/self/fd"))
         file = opened(tmp_path / "f")
@@ -116,7 +118,7 @@ def test_many_come_and_go_without_a_trace(tmp_path: Path) -> None:
 
 
 @compiled
-def test_signals_go_to_the_program(tmp_path: Path) -> None:
+def test_disk_thread_blocks_sigint_and_sigterm(tmp_path: Path) -> None:
     async def main() -> None:
         before = set(os.listdir("/proc/self/task"))
         file = opened(tmp_path / "f")
@@ -132,7 +134,7 @@ def test_signals_go_to_the_program(tmp_path: Path) -> None:
     run(main())
 
 
-def test_what_is_no_library_of_this_version_is_not_used(tmp_path: Path) -> None:
+def test_invalid_or_missing_library_is_not_loaded(tmp_path: Path) -> None:
     garbage = tmp_path / "garbage.so"
     garbage.write_bytes(b"\x7fELF, but of another machine")
     assert disk_thread._load(str(garbage)) is None
@@ -150,7 +152,7 @@ def test_a_library_with_another_interface_is_not_used(monkeypatch: pytest.Monkey
 
 
 @compiled
-def test_the_environment_switches_it_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variable_disables_disk_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(disk_thread.VARIABLE, raising=False)
     assert disk_thread.library() is not None
     monkeypatch.setenv(disk_thread.VARIABLE, "0")
@@ -158,7 +160,7 @@ def test_the_environment_switches_it_off(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @compiled
-def test_a_forked_child_leaves_it_alone(tmp_path: Path) -> None:
+def test_forked_child_does_not_touch_parents_disk_thread(tmp_path: Path) -> None:
     """In the child the thread is missing, and may have held the lock."""
     program = """
 import asyncio, os, sys

@@ -1,4 +1,4 @@
-"""The operating system's files, when the operating system does less than it was asked for."""
+"""``RealFiles``: short reads and writes, space reservation, locks and operating system errors."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_short_write_is_continued(path: str, view: bool, monkeypatch: pytest.M
     assert asked == [10, 110, 210]
 
 
-def test_a_large_write_goes_in_pieces(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_write_is_split_into_chunks(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     pwrite = os.pwrite
     asked: list[int] = []
 
@@ -73,7 +73,9 @@ def test_a_large_write_goes_in_pieces(path: str, monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("trouble", [None, errno.EOPNOTSUPP, errno.ENOSPC])
-def test_space_is_reserved(path: str, trouble: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reserve_allocates_space_with_or_without_fallocate(
+    path: str, trouble: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Where the file system cannot reserve it, by writing zeros."""
 
     def allocate(descriptor: int, offset: int, size: int) -> None:
@@ -118,7 +120,7 @@ def test_a_short_read_is_continued(path: str, monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("what", ["file", "lock"])
-def test_letting_go_twice_closes_nobody_elses_file(path: str, what: str) -> None:
+def test_double_close_does_not_close_reused_descriptor(path: str, what: str) -> None:
     files = RealFiles()
     let_go = files.create(path).close if what == "file" else files.lock(path).release
     let_go()
@@ -130,7 +132,7 @@ def test_letting_go_twice_closes_nobody_elses_file(path: str, what: str) -> None
     assert files.read(path) == DATA
 
 
-def test_names_come_and_go(tmp_path: Path, path: str) -> None:
+def test_files_can_be_created_renamed_listed_and_removed(tmp_path: Path, path: str) -> None:
     files = RealFiles()
     assert files.make_directory(f"{tmp_path}/deep")
     assert not files.make_directory(f"{tmp_path}/deep")
@@ -149,7 +151,7 @@ def test_names_come_and_go(tmp_path: Path, path: str) -> None:
         files.open(path)
 
 
-def test_a_lock_tells_its_holder(path: str) -> None:
+def test_lock_error_names_holder_pid(path: str) -> None:
     files = RealFiles()
     lock = files.lock(path)
     with pytest.raises(LockHeldError) as raised:
@@ -159,7 +161,7 @@ def test_a_lock_tells_its_holder(path: str) -> None:
     files.lock(path).release()
 
 
-def test_a_lock_needs_no_space(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_can_be_acquired_on_full_disk(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A member whose disk is full can start: only its process's id is not told."""
 
     def fail(*_: object) -> None:
@@ -177,7 +179,7 @@ def test_a_lock_needs_no_space(path: str, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.parametrize("step", ["flock", "ftruncate", "pwrite"])
-def test_a_lock_that_cannot_be_taken_is_not_kept(
+def test_failed_lock_attempt_closes_its_descriptors(
     path: str, step: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     opened: list[int] = []
@@ -200,7 +202,7 @@ def test_a_lock_that_cannot_be_taken_is_not_kept(
 
 
 @pytest.mark.parametrize("written", ["this process", "1\n", "9" * 40, "", "\xff someone"])
-def test_what_is_written_in_a_lock_holds_nothing(path: str, written: str) -> None:
+def test_stale_lock_file_content_does_not_hold_lock(path: str, written: str) -> None:
     """A process id is given to somebody else when its process is dead."""
     files = RealFiles()
     Path(path).write_text(written.replace("this process", f"{os.getpid()}\n"))
@@ -210,7 +212,7 @@ def test_what_is_written_in_a_lock_holds_nothing(path: str, written: str) -> Non
 
 
 @pytest.mark.parametrize("written", [b"", b"\xff someone", b"12\x1b[2J"])
-def test_a_lock_is_held_whatever_is_written_in_it(path: str, written: bytes) -> None:
+def test_held_lock_with_invalid_content_has_unknown_holder(path: str, written: bytes) -> None:
     with open(path, "w+b") as held:
         held.write(written)
         held.flush()
@@ -220,7 +222,7 @@ def test_a_lock_is_held_whatever_is_written_in_it(path: str, written: bytes) -> 
             RealFiles().lock(path)
 
 
-def test_whoever_looks_at_a_lock_is_in_nobodys_way(path: str) -> None:
+def test_lock_inspection_does_not_make_acquisition_fail(path: str) -> None:
     """To look at a lock is to share it for a moment; a member that starts just then waits."""
     Path(path).touch()
     with open(path, "rb") as looked_at:
@@ -243,7 +245,9 @@ def test_a_lock_holds_though_its_file_is_deleted(path: str) -> None:
     RealFiles().lock(path).release()
 
 
-def test_a_lock_settles_its_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_locked_directory_stays_in_use_after_rename(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Whatever becomes of its name: the files stay together, and others' are not touched."""
     files = RealFiles()
     directory = tmp_path / "directory"
@@ -274,7 +278,7 @@ def test_a_lock_settles_its_directory(tmp_path: Path, monkeypatch: pytest.Monkey
     other.release()
 
 
-def test_a_file_that_somebody_deletes_is_not_durable(path: str) -> None:
+def test_sync_of_deleted_file_raises(path: str) -> None:
     file = RealFiles().create(path)
     file.pwrite(DATA, 0)
     file.datasync()
@@ -285,7 +289,7 @@ def test_a_file_that_somebody_deletes_is_not_durable(path: str) -> None:
 
 
 @pytest.mark.parametrize("trouble", [errno.EMFILE, errno.ENFILE])
-def test_reading_a_held_directory_waits_for_an_open_file(
+def test_read_in_locked_directory_retries_when_out_of_descriptors(
     path: str, trouble: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = RealFiles()
@@ -327,7 +331,7 @@ def test_reading_a_held_directory_waits_for_an_open_file(
     lock.release()
 
 
-def test_a_limit_for_the_size_of_files_is_named(path: str) -> None:
+def test_file_size_limit_error_mentions_ulimit(path: str) -> None:
     file = RealFiles().create(path)
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, before[1]))
@@ -344,7 +348,7 @@ def test_a_limit_for_the_size_of_files_is_named(path: str) -> None:
         file.close()
 
 
-def test_which_errors_mean_a_full_disk() -> None:
+def test_enospc_and_edquot_count_as_disk_full() -> None:
     assert is_full(OSError(errno.ENOSPC, "full"))
     assert is_full(OSError(errno.EDQUOT, "no more for you"))
     assert not is_full(OSError(errno.EIO, "broken"))
@@ -362,5 +366,5 @@ def test_which_errors_mean_a_full_disk() -> None:
         (".", "."),
     ],
 )
-def test_the_directory_that_a_path_is_in(path_given: str, parent: str) -> None:
+def test_parent_of_returns_containing_directory(path_given: str, parent: str) -> None:
     assert parent_of(path_given) == parent

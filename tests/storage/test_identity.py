@@ -1,4 +1,4 @@
-"""Who a directory is, and who holds it."""
+"""The identity file and the lock of a data directory."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_new_directory_keeps_its_identity(tmp_path: Path) -> None:
     assert read_identity(files, path) == again.identity
 
 
-def test_a_founder_is_remembered() -> None:
+def test_founder_flag_survives_power_failure() -> None:
     files = Disk()
     directory = open_directory(files, PATH, "shop", "a", DISK)
     open_journal(files)
@@ -68,14 +68,16 @@ def test_a_founder_is_remembered() -> None:
     assert open_directory(after, PATH, "shop", "a", "").identity.founder
 
 
-def test_a_relative_path_is_fine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relative_directory_path_is_accepted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     directory = open_directory(RealFiles(), "here", "shop", "a", DISK)
     directory.close()
     assert (tmp_path / "here" / IDENTITY).exists()
 
 
-def test_a_misspelled_cluster_is_corrected_while_there_is_none() -> None:
+def test_cluster_name_can_be_corrected_before_joining() -> None:
     files = Disk()
     open_directory(files, PATH, "shpo", "a", DISK).close()
     open_directory(files, PATH, "shop", "a", "other").close()
@@ -126,7 +128,7 @@ def test_a_member_of_a_cluster_without_journal_is_refused() -> None:
         open_directory(files, PATH, "shop", "a", DISK)
 
 
-def test_another_version_is_refused() -> None:
+def test_unknown_identity_format_version_is_refused() -> None:
     files = Disk()
     directory = open_directory(files, PATH, "shop", "a", DISK)
     directory.close()
@@ -137,7 +139,7 @@ def test_another_version_is_refused() -> None:
 
 
 @pytest.mark.parametrize("operation", ["datasync", "rename", "sync_directory", "pwrite"])
-def test_a_failed_write_of_the_identity(operation: str) -> None:
+def test_failed_identity_write_poisons_directory(operation: str) -> None:
     files = Disk()
     directory = open_directory(files, PATH, "shop", "a", DISK)
     open_journal(files)
@@ -154,7 +156,7 @@ def test_a_failed_write_of_the_identity(operation: str) -> None:
     assert again.identity.cluster_id in ("", "c1")
 
 
-def test_no_space_for_the_identity() -> None:
+def test_full_disk_during_identity_write_is_retryable() -> None:
     files = Disk()
     files.capacity_bytes = 50
     with pytest.raises(DiskFullError):
@@ -163,13 +165,13 @@ def test_no_space_for_the_identity() -> None:
     assert open_directory(files, PATH, "shop", "a", DISK).identity.disk_id == DISK
 
 
-def test_a_path_that_cannot_be_used(tmp_path: Path) -> None:
+def test_file_in_place_of_directory_raises_storage_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StorageError, match="cannot be opened"):
         open_directory(RealFiles(), str(tmp_path / "file"), "shop", "a", DISK)
 
 
-def test_a_directory_is_held_by_one(tmp_path: Path) -> None:
+def test_directory_cannot_be_opened_twice(tmp_path: Path) -> None:
     files, path = RealFiles(), str(tmp_path)
     directory = open_directory(files, path, "shop", "a", DISK)
     with pytest.raises(DirectoryInUseError, match=f"{path} is in use by process {os.getpid()}"):
@@ -181,7 +183,9 @@ def test_a_directory_is_held_by_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM, None])
-def test_the_lock_dies_with_its_process(tmp_path: Path, how: signal.Signals | None) -> None:
+def test_directory_lock_is_released_when_process_exits(
+    tmp_path: Path, how: signal.Signals | None
+) -> None:
     path = str(tmp_path / "member")
     holder = subprocess.Popen(
         [sys.executable, "-c", HOLDER, path], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -210,7 +214,7 @@ def test_the_lock_dies_with_its_process(tmp_path: Path, how: signal.Signals | No
     directory.close()
 
 
-def test_nobody_is_without_a_name() -> None:
+def test_empty_disk_id_or_cluster_id_is_rejected() -> None:
     files = Disk()
     with pytest.raises(BrokenInvariantError, match="disk id must not be empty"):
         open_directory(files, PATH, "shop", "a", "")
@@ -223,7 +227,7 @@ def test_nobody_is_without_a_name() -> None:
 
 
 @pytest.mark.parametrize("operation", ["make_directory", "lock"])
-def test_no_space_for_the_directory(operation: str) -> None:
+def test_full_disk_during_directory_creation_is_retryable(operation: str) -> None:
     files = Disk()
     files.before = failing(operation, OSError(errno.ENOSPC, "full"))
     with pytest.raises(DiskFullError, match="full"):
@@ -232,7 +236,7 @@ def test_no_space_for_the_directory(operation: str) -> None:
     open_directory(files, PATH, "shop", "a", DISK)
 
 
-def test_an_identity_that_cannot_be_made_durable_is_not_believed() -> None:
+def test_open_fails_if_identity_cannot_be_synced() -> None:
     """It may stand in the page cache only: a crash came before the directory was synced (C-6)."""
     files = Disk()
     open_directory(files, PATH, "shop", "a", DISK).close()
@@ -243,7 +247,7 @@ def test_an_identity_that_cannot_be_made_durable_is_not_believed() -> None:
     assert open_directory(files, PATH, "shop", "a", "").identity.disk_id == DISK
 
 
-def test_an_identity_that_cannot_be_read() -> None:
+def test_unreadable_identity_raises_storage_error() -> None:
     files = Disk()
     open_directory(files, PATH, "shop", "a", DISK).close()
     files.fail_next("read", OSError(errno.EIO, "broken"))
@@ -254,7 +258,7 @@ def test_an_identity_that_cannot_be_read() -> None:
         read_identity(files, "/nowhere")
 
 
-def test_an_identity_that_reads_back_otherwise_is_not_used() -> None:
+def test_identity_failing_read_back_check_is_not_installed() -> None:
     class Forgetful(Disk):
         def read(self, path: str, offset: int = 0, size: int | None = None) -> bytes:
             data = super().read(path, offset, size)
@@ -266,14 +270,14 @@ def test_an_identity_that_reads_back_otherwise_is_not_used() -> None:
     assert IDENTITY not in files.list_directory(PATH)
 
 
-def test_a_path_that_leads_nowhere_ends_the_search_for_its_beginning() -> None:
+def test_path_without_existing_ancestor_raises_storage_error() -> None:
     files = Disk()
     files.directories.clear()
     with pytest.raises(StorageError, match="cannot be opened"):
         open_directory(files, PATH, "shop", "a", DISK)
 
 
-def test_a_well_sealed_identity_of_another_shape_is_damage() -> None:
+def test_identity_with_valid_checksum_but_wrong_schema_is_corrupt() -> None:
     files = Disk()
     open_directory(files, PATH, "shop", "a", DISK).close()
     line = b'{"format_version":1,"cluster":5}\n'

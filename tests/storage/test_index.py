@@ -1,4 +1,4 @@
-"""Finding entries by their sequences: points, walks, and what a reader finds."""
+"""The sparse journal index, and scanning records to find an entry by sequence."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def points(index: Index) -> list[tuple[int, int, int, int]]:
     return sorted({index.find(seq)[:4] for seq in range(1, index.last_seq + 1)})
 
 
-def test_points_stand_far_apart_and_in_every_segment() -> None:
+def test_index_points_are_sparse_and_cover_every_segment() -> None:
     index = Index()
     index.add(1, 1, 4096)
     index.add(2, 1, 4096 + SPACING_BYTES - 1)
@@ -34,7 +34,7 @@ def test_points_stand_far_apart_and_in_every_segment() -> None:
     ]
 
 
-def test_what_comes_behind_a_cut_gets_a_point_of_its_own() -> None:
+def test_first_entry_after_truncation_gets_index_point() -> None:
     index = Index()
     for seq in range(1, 6):
         index.add(seq, 1, 4096 + 100 * seq)
@@ -47,7 +47,7 @@ def test_what_comes_behind_a_cut_gets_a_point_of_its_own() -> None:
     assert (len(index), index.last_seq) == (0, 0)
 
 
-def test_a_cut_behind_the_end_changes_nothing() -> None:
+def test_truncation_beyond_end_leaves_index_unchanged() -> None:
     index = Index()
     index.add(1, 1, 4096)
     index.truncate(2)
@@ -66,7 +66,7 @@ def walk(files: Disk, end: int, ahead_bytes: int) -> list[tuple[int, int, bytes]
     return [(record.kind, record.seq, bytes(record.payload)) for record in found]
 
 
-def test_a_window_of_any_size_shows_the_same_records() -> None:
+def test_read_ahead_size_does_not_affect_scanned_records() -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -84,7 +84,7 @@ def test_a_window_of_any_size_shows_the_same_records() -> None:
 
 
 @pytest.mark.parametrize("left", [0, 1, 50, 90])
-def test_a_file_may_end_before_it_was_said_to(left: int) -> None:
+def test_scan_stops_at_unexpected_end_of_file(left: int) -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -98,7 +98,7 @@ def test_a_file_may_end_before_it_was_said_to(left: int) -> None:
     assert len(found) <= 1
 
 
-def test_what_is_forgotten_leaves_no_points() -> None:
+def test_compaction_and_reset_remove_index_points() -> None:
     index = Index()
     for seq, number in ((1, 1), (2, 1), (3, 2), (4, 2), (5, 3)):
         index.add(seq, number, 4096 + 100 * seq)
@@ -116,7 +116,7 @@ def test_what_is_forgotten_leaves_no_points() -> None:
     assert index.find(11) == (11, 3, 5100, 11, SPACING_BYTES)
 
 
-def test_a_log_knows_the_ballots_of_what_it_holds_and_of_its_base() -> None:
+def test_log_tracks_ballots_of_entries_and_base() -> None:
     log = Extent()
     for seq, instance in ((1, 1), (2, 1), (3, 2), (4, 2), (5, 3)):
         log.add(seq, ballot(instance))
@@ -139,7 +139,7 @@ def test_a_log_knows_the_ballots_of_what_it_holds_and_of_its_base() -> None:
     assert (other.runs, other.last) == ([], Position(ballot(3), 5))
 
 
-def test_a_log_begins_at_the_last_segment_that_restates_what_is_still_its_own() -> None:
+def test_compaction_point_is_last_segment_with_valid_start_position() -> None:
     points = CompactionPoints()
     assert points.find(100) == (0, None)
     for number, seq in ((1, 0), (2, 10), (3, 20), (4, 30)):

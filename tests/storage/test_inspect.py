@@ -1,4 +1,4 @@
-"""Looking at a directory without touching it."""
+"""Read-only inspection of a data directory."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def content(path: Path) -> dict[str, tuple[bytes, int]]:
     }
 
 
-def test_a_whole_directory(tmp_path: Path) -> None:
+def test_intact_directory_is_reported_and_left_unchanged(tmp_path: Path) -> None:
     directory, journal = made(str(tmp_path))
     journal.close(9)
     directory.close()
@@ -71,7 +71,7 @@ def test_a_whole_directory(tmp_path: Path) -> None:
     assert [found.seq for found in entries(str(tmp_path))] == list(range(1, 11))
 
 
-def test_a_directory_in_use(tmp_path: Path) -> None:
+def test_directory_in_use_can_be_inspected(tmp_path: Path) -> None:
     directory, journal = made(str(tmp_path))
     report = inspect(str(tmp_path))
     assert report.in_use_by == str(os.getpid())
@@ -82,7 +82,7 @@ def test_a_directory_in_use(tmp_path: Path) -> None:
     directory.close()
 
 
-def test_a_torn_write_is_told_and_left(tmp_path: Path) -> None:
+def test_torn_write_is_reported_but_not_repaired(tmp_path: Path) -> None:
     directory, _ = made(str(tmp_path))
     directory.close()
     file = tmp_path / "journal-00000002.log"
@@ -98,7 +98,9 @@ def test_a_torn_write_is_told_and_left(tmp_path: Path) -> None:
     assert main(["inspect", str(tmp_path)]) == 0
 
 
-def test_a_damaged_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_corrupt_directory_is_reported_with_exit_code_1(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     directory, _ = made(str(tmp_path))
     directory.close()
     file = tmp_path / "journal-00000001.log"
@@ -114,7 +116,7 @@ def test_a_damaged_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str])
     assert "damaged" in capsys.readouterr().out
 
 
-def test_without_its_identity(tmp_path: Path) -> None:
+def test_missing_identity_is_reported_and_log_is_still_shown(tmp_path: Path) -> None:
     directory, journal = made(str(tmp_path))
     journal.close(0)
     directory.close()
@@ -126,7 +128,9 @@ def test_without_its_identity(tmp_path: Path) -> None:
     assert len(list(entries(str(tmp_path)))) == 10
 
 
-def test_not_ours(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_foreign_directory_is_reported_with_exit_code_2(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "notes.txt").write_text("mine")
     assert inspect(str(tmp_path)).verdict == FOREIGN
     assert inspect(str(tmp_path / "missing")).verdict == FOREIGN
@@ -135,7 +139,7 @@ def test_not_ours(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert "neither an identity nor a journal" in capsys.readouterr().out.replace("\n", " ")
 
 
-def test_printed_and_as_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_inspect_prints_text_and_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory, journal = made(str(tmp_path))
     journal.close(10)
     directory.close()
@@ -179,7 +183,7 @@ class Restless(Disk):
 
 
 @pytest.mark.parametrize("readings", [0, LIVE_ATTEMPTS - 1, LIVE_ATTEMPTS])
-def test_beside_a_running_member_a_bad_picture_is_taken_again(readings: int) -> None:
+def test_inspect_retries_inconsistent_read_of_running_member(readings: int) -> None:
     files = Restless()
     held(files)
     files.readings = readings
@@ -189,7 +193,7 @@ def test_beside_a_running_member_a_bad_picture_is_taken_again(readings: int) -> 
     assert len(report.damage) == (readings == LIVE_ATTEMPTS)
 
 
-def test_of_a_directory_at_rest_one_picture_is_enough() -> None:
+def test_inspect_does_not_retry_for_stopped_member() -> None:
     files = Restless()
     held(files)
     files.locks.clear()
@@ -209,7 +213,7 @@ class Failing(Disk):
         return super().read(path, offset, size)
 
 
-def test_wherever_reading_fails_the_report_says_so() -> None:
+def test_read_error_at_any_step_is_reported() -> None:
     files = Failing()
     held(files)
     files.locks.clear()
@@ -230,7 +234,7 @@ def test_wherever_reading_fails_the_report_says_so() -> None:
     assert inspect(PATH, files).last_seq == 5
 
 
-def test_an_entry_that_was_damaged_before_it_was_written() -> None:
+def test_entry_with_bad_checksum_is_reported_as_corrupt() -> None:
     files = Disk()
     journal = held(files)
     good = model.entry(6)
@@ -240,7 +244,7 @@ def test_an_entry_that_was_damaged_before_it_was_written() -> None:
     assert "sequence 6 was already corrupt" in report.damage[0]
 
 
-def test_what_this_version_does_not_know_is_shown_as_it_is() -> None:
+def test_unknown_entry_kinds_are_listed_without_failing() -> None:
     files = Disk()
     journal = held(files)
     future = Entry.make(6, ballot(1), cast("EntryKind", 77), 1.0)

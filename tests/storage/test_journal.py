@@ -1,4 +1,6 @@
-"""The journal: what goes in comes out, failures poison, a full disk does not."""
+"""The journal: round trips, segments and errors. An I/O error poisons it (all later calls fail),
+but a full disk does not.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +84,7 @@ def test_a_new_journal_is_empty(place: tuple[Files, str]) -> None:
     assert open_journal(*place).recovered.clean
 
 
-def test_everything_comes_back_after_reopening(place: tuple[Files, str]) -> None:
+def test_journal_contents_survive_reopening(place: tuple[Files, str]) -> None:
     units = [
         Persist(1, ballot(3, "b")),
         Persist(2, None, None, (configuration(1), *entries(2, 5, 1)), 4),
@@ -131,7 +133,7 @@ def test_the_index_is_sparse(place: tuple[Files, str]) -> None:
     assert statistics["index_points"] <= limit
 
 
-def test_a_unit_larger_than_a_segment_gets_one_of_its_own(place: tuple[Files, str]) -> None:
+def test_oversized_write_gets_its_own_segment(place: tuple[Files, str]) -> None:
     files, path = place
     journal = open_journal(files, path)
     large = tuple(entry(seq, 1, os.urandom(50_000)) for seq in (2, 3))
@@ -169,7 +171,7 @@ def test_one_append_is_one_write_and_one_sync() -> None:
     assert len(operations) == 2
 
 
-def test_a_prepared_segment_costs_an_append_nothing() -> None:
+def test_append_into_prepared_segment_is_one_write_and_one_sync() -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -184,7 +186,7 @@ def test_a_prepared_segment_costs_an_append_nothing() -> None:
     assert read_all(open_journal(files)) == list(entries(1, 8, 1, 400))
 
 
-def test_preparing_goes_in_slices() -> None:
+def test_segment_is_prepared_in_several_steps() -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files, segment_bytes=4096 * KIB)
@@ -195,7 +197,7 @@ def test_preparing_goes_in_slices() -> None:
     assert slices == 4
 
 
-def test_for_large_writes_a_segment_is_only_reserved(place: tuple[Files, str]) -> None:
+def test_segment_for_large_writes_is_reserved_in_one_step(place: tuple[Files, str]) -> None:
     """Which takes one step, and gives a segment like any other."""
     journal = open_journal(*place, segment_bytes=4096 * KIB)
     large = [entry(seq, 1, bytes([seq]) * 600 * KIB) for seq in range(1, 11)]
@@ -212,9 +214,7 @@ def test_for_large_writes_a_segment_is_only_reserved(place: tuple[Files, str]) -
 
 
 @pytest.mark.parametrize("size", [1 * KIB, 900 * KIB])
-def test_reading_the_log_reads_little_more_than_the_log(
-    size: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_read_amplification_is_bounded(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files, segment_bytes=4096 * KIB)
@@ -234,7 +234,7 @@ def test_reading_the_log_reads_little_more_than_the_log(
 
 
 @pytest.mark.parametrize("prepared", [False, True])
-def test_a_half_made_segment_is_finished_or_cleaned_up(prepared: bool) -> None:
+def test_partially_prepared_segment_is_finished_or_removed(prepared: bool) -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files, segment_bytes=2048 * KIB)
@@ -258,7 +258,7 @@ def test_a_half_made_segment_is_finished_or_cleaned_up(prepared: bool) -> None:
         (Persist(2, None, None, (*entries(6, 1), *entries(8, 1))), "I-9"),
     ],
 )
-def test_units_that_break_the_log_are_refused(unit: Persist, rule: str) -> None:
+def test_append_violating_log_invariant_is_refused(unit: Persist, rule: str) -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -270,7 +270,7 @@ def test_units_that_break_the_log_are_refused(unit: Persist, rule: str) -> None:
     journal.append([Persist(3, ballot(2), 4, entries(4, 1))])
 
 
-def test_what_cannot_be_written_down_is_refused() -> None:
+def test_unencodable_entry_is_refused() -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -282,7 +282,7 @@ def test_what_cannot_be_written_down_is_refused() -> None:
 
 
 @pytest.mark.parametrize("operation", ["pwrite", "datasync"])
-def test_a_failed_write_or_sync_poisons_for_ever(operation: str) -> None:
+def test_failed_write_or_sync_poisons_journal_permanently(operation: str) -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -304,7 +304,7 @@ def test_a_failed_write_or_sync_poisons_for_ever(operation: str) -> None:
 
 
 @pytest.mark.parametrize("operation", ["pwrite", "datasync", "rename", "sync_directory", "create"])
-def test_failing_to_make_a_segment_poisons(operation: str) -> None:
+def test_failed_segment_creation_poisons_journal(operation: str) -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -319,7 +319,7 @@ def test_failing_to_make_a_segment_poisons(operation: str) -> None:
 
 
 @pytest.mark.parametrize("honest", [True, False])
-def test_a_full_disk_is_a_refusal_and_the_journal_goes_on(honest: bool) -> None:
+def test_journal_stays_usable_after_disk_full_error(honest: bool) -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -345,7 +345,7 @@ def test_a_full_disk_is_a_refusal_and_the_journal_goes_on(honest: bool) -> None:
     assert read_all(again) == list(entries(1, 5, 1, 1000))
 
 
-def test_closing_needs_no_space() -> None:
+def test_close_succeeds_on_full_disk() -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -358,7 +358,7 @@ def test_closing_needs_no_space() -> None:
     assert open_journal(files).recovered.clean
 
 
-def test_opening_on_a_full_disk_is_a_refusal() -> None:
+def test_creating_journal_on_full_disk_raises_disk_full() -> None:
     files = Disk()
     make_directory(files)
     files.capacity_bytes = 1000
@@ -385,7 +385,7 @@ def tiny_disk(tmp_path: Path) -> Iterator[Path]:
         subprocess.run(["umount", str(target)], check=True)
 
 
-def test_a_really_full_disk_is_a_refusal(tiny_disk: Path) -> None:
+def test_real_full_file_system_raises_disk_full_without_data_loss(tiny_disk: Path) -> None:
     files, path = RealFiles(), str(tiny_disk / "member")
     make_directory(files, path)
     journal = open_journal(files, path, segment_bytes=64 * KIB)
@@ -404,7 +404,7 @@ def test_a_really_full_disk_is_a_refusal(tiny_disk: Path) -> None:
     journal.close(appended)
 
 
-def test_a_closed_journal_says_so() -> None:
+def test_append_after_close_raises() -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -413,14 +413,14 @@ def test_a_closed_journal_says_so() -> None:
         journal.append([Persist(1, ballot(1))])
 
 
-def test_segments_must_have_a_sensible_size() -> None:
+def test_too_small_segment_size_is_rejected() -> None:
     files = Disk()
     make_directory(files)
     with pytest.raises(BrokenInvariantError, match="segment_bytes is 100"):
         open_journal(files, segment_bytes=100)
 
 
-def test_reading_while_another_thread_appends(tmp_path: Path) -> None:
+def test_reads_are_consistent_while_another_thread_appends(tmp_path: Path) -> None:
     files, path = RealFiles(), str(tmp_path / "member")
     make_directory(files, path)
     journal = open_journal(files, path, segment_bytes=64 * KIB)
@@ -484,7 +484,7 @@ steps = st.lists(
 @pytest.mark.search
 @settings(max_examples=how_many(30, 80), deadline=None)
 @given(steps, st.integers(0, 1 << 30))
-def test_any_history_comes_back(
+def test_random_histories_survive_reopening_and_power_failures(
     history: list[tuple[str, list[tuple[int, int, list[int]]]]], seed: int
 ) -> None:
     """Batches of random sizes, truncations, reopening, and power failures in the middle."""
@@ -553,7 +553,7 @@ def unfinished(files: Disk) -> list[str]:
     return [name for name in files.names if name.endswith(".new")]
 
 
-def test_a_segment_that_is_made_too_small_is_made_anew(half_made: tuple[Disk, Journal]) -> None:
+def test_prepared_segment_is_recreated_if_too_small(half_made: tuple[Disk, Journal]) -> None:
     files, journal = half_made
     seq = journal.statistics()["last_sequence"] + 1
     large = entry(seq, 1, bytes(3000 * KIB))
@@ -563,14 +563,14 @@ def test_a_segment_that_is_made_too_small_is_made_anew(half_made: tuple[Disk, Jo
     assert open_journal(files).read(seq, seq, 1) == [large]
 
 
-def test_closing_leaves_nothing_half_made(half_made: tuple[Disk, Journal]) -> None:
+def test_close_removes_partially_prepared_segment(half_made: tuple[Disk, Journal]) -> None:
     files, journal = half_made
     journal.close(1)
     assert unfinished(files) == []
     assert open_journal(files).recovered.clean
 
 
-def test_a_poisoned_journal_that_holds_no_file_is_let_go_of() -> None:
+def test_poisoned_journal_without_open_file_can_be_closed() -> None:
     """The first segment was replaced by a larger one, which could not be opened."""
     files = Disk()
     make_directory(files)

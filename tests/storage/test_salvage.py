@@ -1,4 +1,4 @@
-"""No damage makes a member forget what it promised: it is known for certain, or it is refused."""
+"""Salvaging a corrupt journal either recovers the promised ballot with certainty or is refused."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def salvaged() -> Expected:
 
 
 @pytest.mark.search
-def test_any_flip_leaves_the_promise_or_a_refusal() -> None:
+def test_salvage_keeps_promise_after_any_single_bit_flip() -> None:
     every = how_many(21, 3)
     image, _, used = made()
     assert len(used) == 2
@@ -113,7 +113,7 @@ def test_any_flip_leaves_the_promise_or_a_refusal() -> None:
 
 
 @pytest.mark.search
-def test_damage_in_many_places_leaves_the_promise_or_a_refusal() -> None:
+def test_salvage_after_multiple_corruptions_keeps_promise_or_refuses() -> None:
     tries = how_many(200, 600)
     image, (last_path, last_start, last_end), used = made()
     chance = random.Random(1)
@@ -150,7 +150,7 @@ def test_damage_in_many_places_leaves_the_promise_or_a_refusal() -> None:
     assert counts["refused"] > 0
 
 
-def test_paranoid_does_not_take_a_damaged_last_write_for_torn() -> None:
+def test_paranoid_salvage_refuses_corrupt_last_write() -> None:
     image, (path, _, end), _ = made()
     files = Disk(image)
     files.flip(path, end - 10, 1)  # in its trailer, which would tell the promise
@@ -162,7 +162,7 @@ def test_paranoid_does_not_take_a_damaged_last_write_for_torn() -> None:
     assert salvage(files).recovered.promised == ballot(5)
 
 
-def test_a_missing_segment_is_no_secret_if_the_next_one_is_whole() -> None:
+def test_salvage_succeeds_if_earlier_segment_is_missing() -> None:
     image, _, used = made()
     first, second = sorted(used)
     for gone, is_refused in ((first, False), (second, True)):
@@ -177,7 +177,7 @@ def test_a_missing_segment_is_no_secret_if_the_next_one_is_whole() -> None:
             assert salvaged().matches(salvage(files))
 
 
-def test_a_shortened_or_unreadable_end_is_refused() -> None:
+def test_salvage_refuses_truncated_or_zeroed_last_segment() -> None:
     image, (path, _, end), _ = made()
     shortened = {**image.files, path: image.files[path][: end - 400]}
     files = Disk(Image(image.directories, shortened))
@@ -189,7 +189,7 @@ def test_a_shortened_or_unreadable_end_is_refused() -> None:
         salvage(files)
 
 
-def test_a_full_disk_changes_nothing() -> None:
+def test_salvage_on_full_disk_changes_nothing() -> None:
     image, _, _ = made()
     files = Disk(image)
     files.flip(segment_path(PATH, 1), HEADER_BYTES + 300, 1)
@@ -202,7 +202,7 @@ def test_a_full_disk_changes_nothing() -> None:
     assert salvaged().matches(salvage(files))
 
 
-def test_salvaged_again_it_still_knows_the_promise() -> None:
+def test_second_salvage_keeps_promise() -> None:
     image, _, _ = made()
     files = Disk(image)
     files.flip(segment_path(PATH, 1), HEADER_BYTES + 300, 1)
@@ -222,7 +222,7 @@ def test_salvaged_again_it_still_knows_the_promise() -> None:
         ]
 
 
-def test_what_was_set_aside_is_removed_by_the_next_start_too() -> None:
+def test_corrupt_segments_are_deleted_on_start_after_recovery() -> None:
     image, _, _ = made()
     files = Disk(image)
     files.flip(segment_path(PATH, 1), HEADER_BYTES + 300, 1)
@@ -241,7 +241,7 @@ def test_what_was_set_aside_is_removed_by_the_next_start_too() -> None:
     assert (report.first_seq, report.last_seq) == (1, 2)
 
 
-def test_the_newest_configuration_that_can_be_read_is_still_known() -> None:
+def test_salvage_keeps_newest_readable_configuration() -> None:
     """M8: so that who lost its log knows whom to ask whether it was removed meanwhile."""
     files = Disk()
     make_directory(files)
@@ -263,7 +263,7 @@ def test_the_newest_configuration_that_can_be_read_is_still_known() -> None:
         assert read_remains(damaged, PATH, DISK).configuration == configuration(found)
 
 
-def test_a_journal_of_which_only_what_was_set_aside_is_left_is_damaged() -> None:
+def test_journal_with_only_set_aside_segments_fails_to_open() -> None:
     image, _, _ = made()
     files = Disk(image)
     files.flip(segment_path(PATH, 1), HEADER_BYTES + 300, 1)
@@ -273,7 +273,7 @@ def test_a_journal_of_which_only_what_was_set_aside_is_left_is_damaged() -> None
         open_journal(files)
 
 
-def test_the_judge_reads_the_same_from_the_platter() -> None:
+def test_simulator_durable_view_matches_salvaged_journal() -> None:
     image, _, _ = made()
     files = Disk(image)
     platter = DurableView(PATH, DISK)

@@ -1,6 +1,8 @@
-"""A disk that is full in the middle of a write, as those are that write everything to a new place
-(btrfs, ZFS), and a process that can open no more files: what was acknowledged stays, nothing is
-poisoned, and the same is written when there is space."""
+"""Running out of file descriptors, or of space in the middle of a write, as on copy-on-write file
+systems (btrfs, ZFS).
+
+Acknowledged data survives, the journal stays usable, and the write is repeated when there is space.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,7 @@ class CrowdedFile(DiskFile):
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_what_was_acknowledged_stays(seed: int) -> None:
+def test_acknowledged_entries_survive_random_disk_full_errors(seed: int) -> None:
     chance = Random(seed)
     files = Crowded()
     make_directory(files)
@@ -105,7 +107,7 @@ def test_what_was_acknowledged_stays(seed: int) -> None:
     assert len(read_all(open_journal(files))) == len(found) + 3
 
 
-def test_what_ran_out_of_space_half_way_is_repeated_first() -> None:
+def test_write_interrupted_by_full_disk_must_be_retried_first() -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -120,7 +122,7 @@ def test_what_ran_out_of_space_half_way_is_repeated_first() -> None:
     journal.append([Persist(3, ballot(2))])
 
 
-def test_a_file_that_cannot_be_opened_is_no_poison() -> None:
+def test_descriptor_exhaustion_does_not_poison_journal() -> None:
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -133,7 +135,7 @@ def test_a_file_that_cannot_be_opened_is_no_poison() -> None:
     assert len(read_all(journal)) == 3
 
 
-def test_segments_that_cannot_be_removed_go_the_next_time() -> None:
+def test_failed_segment_removal_is_retried_at_next_compaction() -> None:
     """To remove a file takes space, where nothing is written in its place."""
     files = Disk()
     make_directory(files)
@@ -153,7 +155,7 @@ def test_segments_that_cannot_be_removed_go_the_next_time() -> None:
 
 
 @pytest.mark.parametrize("operation", ["create", "pwrite", "datasync", "rename", "sync_directory"])
-def test_an_identity_that_has_no_space_is_written_later(operation: str) -> None:
+def test_identity_write_can_be_retried_after_full_disk(operation: str) -> None:
     files = Disk()
     directory = open_directory(files, PATH, "shop", "a", DISK)
     open_journal(files)
@@ -168,7 +170,7 @@ def test_an_identity_that_has_no_space_is_written_later(operation: str) -> None:
     assert found.cluster_id == "c1"
 
 
-def test_compaction_holds_though_an_append_waits_for_space() -> None:
+def test_compaction_works_while_append_waits_for_space() -> None:
     disk = Disk()
     open_directory(disk, DIRECTORY, "shop", "a", DISK_ID)
     journal = Journal.open(disk, DIRECTORY, disk_id=DISK_ID, segment_bytes=SEGMENT_BYTES)

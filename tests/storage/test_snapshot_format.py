@@ -1,4 +1,4 @@
-"""The bytes of a snapshot file: whatever is changed in them is found."""
+"""The snapshot file format: its bytes are stable, and any modification is detected."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def pieces_of(data: bytes) -> tuple[bytes, list[bytes]]:
     return start, found
 
 
-def test_a_lost_repeated_swapped_or_foreign_piece_is_found() -> None:
+def test_missing_duplicate_reordered_or_foreign_chunk_is_detected() -> None:
     state = bytes(3 * PIECE_BYTES)  # three equal pieces
     start, pieces = pieces_of(file_bytes(7, state))
     _, others = pieces_of(file_bytes(8, state))
@@ -101,7 +101,7 @@ def test_a_lost_repeated_swapped_or_foreign_piece_is_found() -> None:
     examine(files, path)
 
 
-def test_the_state_is_cut_the_same_however_it_is_handed_out() -> None:
+def test_encoding_is_independent_of_input_chunk_sizes() -> None:
     state = bytes(range(251)) * 4000
     whole = b"".join(encode(head(7), SESSIONS, state))
     for size in (1000, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, len(state)):
@@ -131,7 +131,7 @@ def test_large_sessions_and_entries_are_split_and_joined() -> None:
         ] == list(large)
 
 
-def test_a_format_of_the_future_is_refused_and_left_alone(
+def test_newer_format_version_is_refused_and_file_is_kept(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     files = disk()
@@ -145,7 +145,7 @@ def test_a_format_of_the_future_is_refused_and_left_alone(
     assert files.list_directory(PATH) == [path.rpartition("/")[2]]
 
 
-def test_bytes_that_fit_their_checksum_and_make_no_sense(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_content_with_valid_checksum_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     files = disk()
     path = f"{PATH}/some.snap"
     cases: list[Callable[[], bytes]] = [
@@ -186,7 +186,7 @@ def test_bytes_that_fit_their_checksum_and_make_no_sense(monkeypatch: pytest.Mon
         examine(files, path)
 
 
-def test_pieces_in_another_order_are_damage_though_their_checksums_fit() -> None:
+def test_wrong_chunk_order_with_valid_checksums_is_detected() -> None:
     files = disk()
     path = f"{PATH}/some.snap"
     start, _ = pieces_of(file_bytes(7))

@@ -1,4 +1,4 @@
-"""Snapshots that are written or received: whole or not there, whatever happens meanwhile."""
+"""Writing and receiving snapshots is atomic under any failure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.storage.snapshots import SESSIONS, STATE, disk, head, opened, send, s
 # -- writing and reading back
 
 
-def test_what_was_written_is_read_back() -> None:
+def test_written_snapshot_is_read_back() -> None:
     files = disk()
     store = opened(files)
     assert seqs(store) == []
@@ -43,7 +43,7 @@ def test_what_was_written_is_read_back() -> None:
 
 
 @pytest.mark.parametrize("state", [b"", b"x", bytes(PIECE_BYTES), [], [b"", b"ab", b""]])
-def test_states_of_any_kind(state: bytes | list[bytes]) -> None:
+def test_empty_bytes_and_chunked_states_round_trip(state: bytes | list[bytes]) -> None:
     store = opened(disk())
     found = store.write(head(1), [], state)
     _, sessions, reader = store.load(found)
@@ -51,13 +51,13 @@ def test_states_of_any_kind(state: bytes | list[bytes]) -> None:
     assert reader.read() == (state if isinstance(state, bytes) else b"".join(state))
 
 
-def test_it_survives_the_power_failure_after_it_was_written() -> None:
+def test_written_snapshot_survives_power_failure() -> None:
     files = disk()
     found = opened(files).write(head(7), SESSIONS, STATE)
     assert opened(after_power_failure(files)).ids == (found,)
 
 
-def test_an_older_or_equal_one_never_replaces_a_newer() -> None:
+def test_writing_snapshot_that_is_not_newer_is_refused() -> None:
     store = opened(disk())
     found = store.write(head(7), SESSIONS, STATE)
     for seq in (6, 7):
@@ -73,7 +73,7 @@ class InterruptedWritingError(Exception):
     """Somebody wants the writing to end."""
 
 
-def test_the_writer_is_asked_to_pause_between_pieces() -> None:
+def test_pause_callback_is_called_between_chunks() -> None:
     store = opened(disk())
     pauses: list[float] = []
     given = 0
@@ -120,7 +120,7 @@ def nothing() -> bytes:
         (raising(), b"", "the sessions raised KeyError"),
     ],
 )
-def test_a_state_that_fails_costs_nothing_but_the_snapshot(
+def test_state_error_during_write_keeps_previous_snapshot(
     sessions: Iterable[bytes], state: Iterable[bytes] | bytes, words: str
 ) -> None:
     files = disk()
@@ -133,7 +133,7 @@ def test_a_state_that_fails_costs_nothing_but_the_snapshot(
     store.write(head(2), SESSIONS, STATE)
 
 
-def test_a_full_disk_costs_nothing_but_the_snapshot() -> None:
+def test_full_disk_during_write_keeps_previous_snapshot() -> None:
     files = disk()
     store = opened(files)
     old = store.write(head(1), SESSIONS, STATE)
@@ -150,7 +150,7 @@ def test_a_full_disk_costs_nothing_but_the_snapshot() -> None:
 @pytest.mark.parametrize(
     "operation", ["create", "pwrite", "datasync", "read", "rename", "sync_directory"]
 )
-def test_a_disk_error_costs_nothing_but_the_snapshot(operation: str) -> None:
+def test_io_error_during_write_keeps_previous_snapshot(operation: str) -> None:
     files = disk()
     store = opened(files)
     old = store.write(head(1), SESSIONS, STATE)
@@ -163,7 +163,7 @@ def test_a_disk_error_costs_nothing_but_the_snapshot(operation: str) -> None:
     assert opened(after_power_failure(files)).ids == (new, old)
 
 
-def test_what_reads_back_other_than_it_was_written_is_not_kept() -> None:
+def test_snapshot_failing_read_back_check_is_discarded() -> None:
     files = disk()
     store = opened(files)
 
@@ -179,7 +179,7 @@ def test_what_reads_back_other_than_it_was_written_is_not_kept() -> None:
     assert files.list_directory(PATH) == []
 
 
-def test_writing_syncs_as_it_goes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_snapshot_is_synced_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(storage_files, "SYNC_BYTES", 2 * PIECE_BYTES)
     files = disk()
     store = opened(files)
@@ -216,7 +216,7 @@ def test_a_snapshot_is_received_in_chunks() -> None:
     assert store.load(snapshot)[2].read() == STATE
 
 
-def test_repeated_early_and_foreign_pieces() -> None:
+def test_duplicate_out_of_order_and_foreign_chunks_are_ignored() -> None:
     there, snapshot = source(7)
     sender = opened(there)
     store = opened(disk())
@@ -237,7 +237,7 @@ def test_repeated_early_and_foreign_pieces() -> None:
     store.finish(snapshot)
 
 
-def test_sizes_that_cannot_be_are_refused() -> None:
+def test_snapshot_with_invalid_size_is_rejected() -> None:
     files = disk()
     store = opened(files, max_snapshot_bytes=1000)
     large = SnapshotId(Position(ballot(1), 5), 1001, 0)
@@ -256,7 +256,7 @@ def test_sizes_that_cannot_be_are_refused() -> None:
     assert files.list_directory(PATH) == []
 
 
-def test_what_was_damaged_on_the_way_is_dropped_and_the_transfer_begins_anew() -> None:
+def test_corrupt_received_snapshot_is_discarded_and_transfer_restarts() -> None:
     there, snapshot = source(7)
     sender = opened(there)
     files = disk()
@@ -286,7 +286,7 @@ def test_what_was_damaged_on_the_way_is_dropped_and_the_transfer_begins_anew() -
     store.finish(snapshot)
 
 
-def test_a_received_one_that_is_not_newer_is_refused() -> None:
+def test_received_snapshot_that_is_not_newer_is_refused() -> None:
     there, snapshot = source(7, b"theirs")
     store = opened(disk())
     own = store.write(head(7), SESSIONS, STATE)
@@ -297,7 +297,7 @@ def test_a_received_one_that_is_not_newer_is_refused() -> None:
     assert store.load(own)[2].read() == STATE
 
 
-def test_a_full_disk_while_receiving() -> None:
+def test_full_disk_while_receiving_discards_partial_file() -> None:
     there, snapshot = source(7, bytes(10_000))
     sender = opened(there)
     files = disk()
@@ -316,7 +316,7 @@ def test_a_full_disk_while_receiving() -> None:
 
 
 @pytest.mark.parametrize("operation", ["datasync", "read", "rename", "sync_directory"])
-def test_a_disk_error_while_finishing_drops_what_was_received(operation: str) -> None:
+def test_io_error_in_finish_discards_received_snapshot(operation: str) -> None:
     there, snapshot = source(7)
     sender = opened(there)
     files = disk()
@@ -331,7 +331,7 @@ def test_a_disk_error_while_finishing_drops_what_was_received(operation: str) ->
     store.finish(snapshot)
 
 
-def test_after_a_restart_receiving_begins_anew() -> None:
+def test_transfer_starts_over_after_restart() -> None:
     there, snapshot = source(7)
     sender = opened(there)
     files = disk()

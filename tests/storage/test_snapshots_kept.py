@@ -1,4 +1,4 @@
-"""Snapshots in their directory: opened, kept, checked, removed, and there after every crash."""
+"""Stored snapshots: opening, retention, verification, removal and crash safety."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.storage.snapshots import (
 # -- opening
 
 
-def test_leftovers_are_removed_and_other_files_left() -> None:
+def test_open_removes_temporary_snapshot_files_only() -> None:
     files = disk()
     store = opened(files)
     found = store.write(head(3), SESSIONS, STATE)
@@ -53,7 +53,7 @@ def test_leftovers_are_removed_and_other_files_left() -> None:
     ]
 
 
-def test_a_damaged_snapshot_is_set_aside_and_the_older_one_serves() -> None:
+def test_corrupt_snapshot_is_set_aside_and_older_one_is_used() -> None:
     files = disk()
     store = opened(files)
     older = store.write(head(3), SESSIONS, STATE)
@@ -73,7 +73,7 @@ def test_a_damaged_snapshot_is_set_aside_and_the_older_one_serves() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"CCSNAP\r\n", file_bytes(8)])
-def test_a_file_that_is_not_what_its_name_says_is_not_believed(data: bytes) -> None:
+def test_snapshot_not_matching_its_file_name_is_corrupt(data: bytes) -> None:
     files = disk()
     write_raw(files, snapshot_path(PATH, 7), data)
     store = SnapshotStore(files, PATH)
@@ -81,14 +81,14 @@ def test_a_file_that_is_not_what_its_name_says_is_not_believed(data: bytes) -> N
     assert snapshot_path(PATH, 7) in store.damaged[0]
 
 
-def test_a_backup_is_no_snapshot() -> None:
+def test_backup_file_is_not_accepted_as_snapshot() -> None:
     files = disk()
     data = b"".join(encode(head(7), SESSIONS, STATE, entries(8, 2, 2)))
     write_raw(files, snapshot_path(PATH, 7), data)
     assert SnapshotStore(files, PATH).open() == []
 
 
-def test_a_directory_that_cannot_be_opened_is_named() -> None:
+def test_open_failure_names_the_directory() -> None:
     with pytest.raises(StorageError, match="/nowhere: the snapshots cannot be opened"):
         SnapshotStore(disk(), "/nowhere").open()
     files = disk()
@@ -98,7 +98,7 @@ def test_a_directory_that_cannot_be_opened_is_named() -> None:
         SnapshotStore(files, PATH).open()
 
 
-def test_what_the_disk_does_not_give_back_is_damaged() -> None:
+def test_unreadable_snapshot_counts_as_corrupt() -> None:
     files = disk()
     opened(files).write(head(3), SESSIONS, STATE)
     files.fail_next("read", OSError(errno.EIO, "input/output error"))
@@ -110,7 +110,7 @@ def test_what_the_disk_does_not_give_back_is_damaged() -> None:
 # -- keeping, checking, losing
 
 
-def test_only_what_is_kept_stays() -> None:
+def test_keep_deletes_all_other_snapshots() -> None:
     files = disk()
     store = opened(files)
     held = [store.write(head(seq), SESSIONS, STATE) for seq in range(1, 6)]
@@ -133,7 +133,7 @@ def test_only_what_is_kept_stays() -> None:
             store.head(gone)
 
 
-def test_a_file_that_vanishes_while_it_is_read() -> None:
+def test_snapshot_deleted_during_read_raises() -> None:
     files = disk()
     store = opened(files)
     state = bytes(3_000_000)
@@ -149,7 +149,7 @@ def test_a_file_that_vanishes_while_it_is_read() -> None:
     assert store.read_chunk(again, 0, 10) == b""
 
 
-def test_errors_of_removing_are_told() -> None:
+def test_failure_to_remove_snapshot_raises() -> None:
     files = disk()
     store = opened(files)
     held = [store.write(head(seq), SESSIONS, STATE) for seq in (1, 2)]
@@ -163,7 +163,7 @@ def test_errors_of_removing_are_told() -> None:
     assert seqs(store) == []
 
 
-def test_scrubbing_finds_damage_at_run_time() -> None:
+def test_verify_detects_corruption_after_open() -> None:
     files = disk()
     store = opened(files)
     found = store.write(head(1), SESSIONS, bytes(range(250)) * 10_000)
@@ -185,7 +185,7 @@ def test_scrubbing_finds_damage_at_run_time() -> None:
     assert seqs(store) == []
 
 
-def test_another_file_under_the_same_name_is_damage() -> None:
+def test_replaced_snapshot_file_is_detected() -> None:
     files = disk()
     store = opened(files)
     found = store.write(head(1), SESSIONS, STATE)
@@ -196,7 +196,7 @@ def test_another_file_under_the_same_name_is_damage() -> None:
         store.load(found)
 
 
-def test_damage_behind_the_check_is_found_while_the_state_is_read() -> None:
+def test_corruption_after_load_is_detected_while_reading_state() -> None:
     files = disk()
     store = opened(files)
     found = store.write(head(1), SESSIONS, bytes(4_000_000))
@@ -206,7 +206,7 @@ def test_damage_behind_the_check_is_found_while_the_state_is_read() -> None:
         reader.read()
 
 
-def test_memory_is_bounded(tmp_path: Path) -> None:
+def test_large_snapshot_is_streamed_in_bounded_memory(tmp_path: Path) -> None:
     store = SnapshotStore(RealFiles(), str(tmp_path))
     store.open()
     piece = bytes(10_000)
@@ -292,7 +292,7 @@ def test_a_crash_while_receiving_leaves_all_or_nothing() -> None:
     assert at_every_operation(act, {1}, {2}) > 50
 
 
-def test_a_crash_while_removing_never_takes_the_newest() -> None:
+def test_crash_during_cleanup_always_leaves_a_snapshot() -> None:
     def act(files: Disk) -> None:
         store = opened(files)
         store.keep([store.write(head(3), SESSIONS, STATE)])
@@ -316,7 +316,7 @@ def test_a_crash_while_removing_never_takes_the_newest() -> None:
     assert seqs(opened(after_power_failure(files))) == [3]
 
 
-def test_the_crash_checks_would_notice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crash_checks_detect_missing_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
     def act(files: Disk) -> None:
         opened(files).write(head(2), SESSIONS, STATE)
 

@@ -1,5 +1,6 @@
-"""What systems and file systems do differently. The real ones are mounted in namespaces of their
-own, which takes Linux and root."""
+"""Differences between operating systems and file systems. Real file systems are mounted in private
+namespaces, which requires Linux and root.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +38,7 @@ def has_namespaces() -> bool:
     [("tmpfs", "size=0", False), ("ramfs", "mode=700", False), ("tmpfs", "size=64k", True)],
 )
 @pytest.mark.skipif(not has_namespaces(), reason="needs Linux and root")
-def test_a_file_system_without_a_size_is_not_full(
+def test_file_system_without_size_limit_is_not_reported_full(
     tmp_path: Path, kind: str, options: str, is_full: bool
 ) -> None:
     mount = f'mount -t {kind} -o {options} none "$1" && exec "$2" -c "$3" "$1"'
@@ -47,7 +48,7 @@ def test_a_file_system_without_a_size_is_not_full(
     assert (int(found.stdout) < 1_000_000) is is_full
 
 
-def test_a_directory_that_cannot_be_synced_alone_is_synced_with_everything(
+def test_unsupported_directory_fsync_falls_back_to_global_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[str] = []
@@ -65,7 +66,7 @@ def test_a_directory_that_cannot_be_synced_alone_is_synced_with_everything(
     assert synced == ["all"], "a disk that fails is not asked again"
 
 
-def test_a_directory_that_may_not_be_read_is_synced_with_everything(
+def test_unreadable_directory_falls_back_to_global_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[str] = []
@@ -80,7 +81,7 @@ def test_a_directory_that_may_not_be_read_is_synced_with_everything(
 
 
 @pytest.mark.parametrize("trouble", [0, errno.ENOTSUP, errno.EIO])
-def test_where_there_is_a_full_sync_it_is_used(
+def test_macos_full_fsync_is_used_if_available(
     tmp_path: Path, trouble: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As on macOS, where an ordinary one leaves the data in the drive's cache."""

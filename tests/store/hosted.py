@@ -1,4 +1,4 @@
-"""One member that runs the recipes of the documentation again and again, and says so each time.
+"""A member process that runs the documented recipes in a loop and prints each completion.
 
 Arguments: its name, the members as JSON, its directory, the source of each recipe as JSON.
 """

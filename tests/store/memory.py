@@ -1,4 +1,4 @@
-"""A store in memory with the verbs of any other: no cluster, the time of the event loop."""
+"""An in-memory store with the full store API, without a cluster, on the event loop's clock."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""When a master ends leases, and when it does not: in virtual time, with one clock."""
+"""Lease expiry and history compaction on the master, in virtual time with one clock."""
 
 import asyncio
 import io
@@ -67,7 +67,7 @@ def test_lease_expires_one_ttl_after_its_last_renewal(run):
     run(main)
 
 
-def test_a_renewal_that_comes_first_in_the_log_saves_the_lease(run):
+def test_renewal_ordered_before_expiry_keeps_lease(run):
     async def main(master):
         await asyncio.sleep(1)
         master.store(GrantLease(5, 10))

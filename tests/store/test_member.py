@@ -1,4 +1,4 @@
-"""A store on a member of its cluster: when it begins to answer, and where it lives."""
+"""An embedded store: calls during startup, and the event loop that it belongs to."""
 
 import asyncio
 
@@ -46,7 +46,7 @@ def test_the_first_calls_wait_until_the_cluster_has_formed(tmp_path, addresses):
     run(main())
 
 
-def test_a_call_from_another_loop_does_nothing(tmp_path, addresses):
+def test_call_from_another_loop_raises_and_has_no_effect(tmp_path, addresses):
     async def main():
         async with Store("a", members={"a": addresses["a"]}, directory=tmp_path / "a") as store:
             with pytest.raises(WrongLoopError, match=r"clusterconsensus\.sync\.Store"):

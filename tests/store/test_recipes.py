@@ -1,4 +1,4 @@
-"""Each recipe on a store in memory, in virtual time: what it does, and what it leaves behind."""
+"""The behaviour and cleanup of each recipe, on an in-memory store in virtual time."""
 
 import asyncio
 from contextlib import AsyncExitStack, suppress

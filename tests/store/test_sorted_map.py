@@ -1,4 +1,4 @@
-"""The sorted map does what a dict with sorted keys does, and its copies stay what they were."""
+"""The sorted map behaves like a dict with sorted keys, and its copies are independent."""
 
 import random
 

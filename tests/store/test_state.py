@@ -1,4 +1,4 @@
-"""What a store does with each operation, what it refuses, and what its snapshots hold."""
+"""The store's state machine: operations, validation and snapshots."""
 
 import io
 from itertools import count
@@ -51,7 +51,7 @@ def store():
     return Store()
 
 
-def test_a_key_remembers_its_revisions(store):
+def test_key_tracks_create_revision_mod_revision_and_version(store):
     assert store(Put(b"a", b"1")).revision == 2
     assert store(Put(b"b", b"1")).revision == 3
     assert store(Put(b"a", b"2", want_previous=True)).previous.value == b"1"
@@ -167,7 +167,7 @@ def test_revoking_a_lease_deletes_its_keys_in_one_revision(store):
     assert store(RevokeLease(5, renewals=0)).ttl == 0
 
 
-def test_a_lease_that_was_renewed_does_not_end(store):
+def test_conditional_revoke_does_not_end_renewed_lease(store):
     store(GrantLease(5, 10))
     store(Put(b"a", lease=5))
     assert store(RenewLease(5)).ttl == 10

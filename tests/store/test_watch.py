@@ -1,4 +1,4 @@
-"""A watch misses nothing, repeats nothing, and says so when it cannot go on."""
+"""A watch delivers each event exactly once, and raises an error if it cannot continue."""
 
 import asyncio
 import gc
@@ -39,7 +39,7 @@ def test_watch_from_a_past_revision_continues_with_new_events():
     asyncio.run(main())
 
 
-def test_a_slow_reader_misses_nothing_as_long_as_history_reaches_back():
+def test_slow_watcher_misses_no_events_until_history_is_compacted():
     async def main():
         store = Store()
         watch = store.state.watches.open(b"k", b"l", 0)

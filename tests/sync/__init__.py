@@ -1,1 +1,1 @@
-"""The blocking twin."""
+"""Tests of the blocking API."""

@@ -1,4 +1,4 @@
-"""Programs that misbehave: one forks under a running participant, one ends without closing it.
+"""Two misbehaving programs: one forks while a participant runs, and one exits without closing it.
 
 ``python -m tests.sync.child forks|ends DIRECTORY ADDRESS ADDRESS``
 """

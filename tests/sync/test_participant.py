@@ -1,4 +1,4 @@
-"""The blocking participant among threads, signals and event loops."""
+"""The blocking participant with threads, signals and event loops."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_three_members_in_one_loop_serve_many_threads(tmp_path: Path) -> None:
     assert loop_threads() == []
 
 
-def test_changes_of_many_threads_share_entries(tmp_path: Path) -> None:
+def test_submits_from_many_threads_are_batched(tmp_path: Path) -> None:
     disk = FaultyFiles()
     with founded(tmp_path, environment=Environment(files=disk)) as participant:
         participant.submit(["x", 1])
@@ -84,7 +84,7 @@ def test_changes_of_many_threads_share_entries(tmp_path: Path) -> None:
         assert participant.status().last_sequence - before < THREADS / 4
 
 
-def test_a_loop_thread_of_ones_own(tmp_path: Path) -> None:
+def test_participant_can_use_separate_loop_thread(tmp_path: Path) -> None:
     with founded(tmp_path / "1"), founded(tmp_path / "2", loop_thread=LoopThread()):
         assert len(loop_threads()) == 2
     assert loop_threads() == []
@@ -93,7 +93,7 @@ def test_a_loop_thread_of_ones_own(tmp_path: Path) -> None:
 # -- event loops
 
 
-def test_in_an_event_loop_it_refuses_to_block(tmp_path: Path) -> None:
+def test_blocking_call_inside_event_loop_raises(tmp_path: Path) -> None:
     with founded(tmp_path) as participant:
 
         async def call(function: Callable[..., object], *arguments: object) -> None:
@@ -141,7 +141,7 @@ def test_events_arrive_until_the_participant_closes(tmp_path: Path) -> None:
     assert list(events) == []
 
 
-def test_a_reader_that_breaks_off_is_forgotten(tmp_path: Path) -> None:
+def test_abandoned_event_stream_is_unsubscribed(tmp_path: Path) -> None:
     with founded(tmp_path) as participant:
 
         def read_one() -> None:
@@ -160,7 +160,7 @@ def test_a_reader_that_breaks_off_is_forgotten(tmp_path: Path) -> None:
 # -- the end
 
 
-def test_closing_wakes_whoever_waits(tmp_path: Path) -> None:
+def test_close_wakes_all_waiting_threads(tmp_path: Path) -> None:
     ports = Ports()
     alone = make(tmp_path, ports)
     ports.close()
@@ -181,7 +181,7 @@ def test_closing_wakes_whoever_waits(tmp_path: Path) -> None:
     assert closed is None
 
 
-def test_before_and_after_its_life(tmp_path: Path) -> None:
+def test_calls_before_start_and_after_close_raise(tmp_path: Path) -> None:
     ports = Ports()
     with pytest.raises(SettingsError):
         make(tmp_path, ports, cluster="not a name")
@@ -209,7 +209,7 @@ def test_before_and_after_its_life(tmp_path: Path) -> None:
     assert loop_threads() == []
 
 
-def test_trouble_is_raised_at_the_end(tmp_path: Path) -> None:
+def test_storage_failure_is_raised_when_with_block_exits(tmp_path: Path) -> None:
     disk = FaultyFiles()
 
     def live() -> None:
@@ -253,7 +253,7 @@ def interrupt() -> Iterator[Callable[..., None]]:
     signal.signal(signal.SIGUSR1, before)
 
 
-def test_an_interrupted_submit_is_applied_all_the_same(
+def test_interrupted_submit_is_still_applied(
     tmp_path: Path, interrupt: Callable[..., None]
 ) -> None:
     disk = FaultyFiles()
@@ -266,7 +266,7 @@ def test_an_interrupted_submit_is_applied_all_the_same(
         assert participant.submit(["x", 1]) == 2
 
 
-def test_an_interruption_while_the_loop_is_woken_leaves_it_awake(
+def test_interrupt_during_loop_wakeup_does_not_lose_the_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with founded(tmp_path) as participant:
@@ -301,7 +301,7 @@ def test_an_interrupted_reader_loses_no_event(
         ]
 
 
-def test_an_interrupted_start_leaves_nothing_behind(
+def test_interrupted_start_releases_thread_and_directory(
     tmp_path: Path, interrupt: Callable[..., None]
 ) -> None:
     ports = Ports()
@@ -317,7 +317,7 @@ def test_an_interrupted_start_leaves_nothing_behind(
     ports.close()
 
 
-def test_a_call_that_cannot_even_begin_ends_with_its_error(tmp_path: Path) -> None:
+def test_call_with_wrong_arguments_raises_type_error(tmp_path: Path) -> None:
     with founded(tmp_path) as participant:
         with pytest.raises(TypeError):
             participant._bridge.call(participant._async.submit)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""The blocking participant has all that the asynchronous one has, and passes it on as it is."""
+"""The blocking participant mirrors the async one's API and forwards arguments unchanged."""
 
 from __future__ import annotations
 
@@ -34,25 +34,25 @@ def parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
     return list(inspect.signature(function).parameters.values())
 
 
-def test_both_have_the_same_names() -> None:
+def test_blocking_and_async_participants_have_same_public_names() -> None:
     assert {ASYNC_NAMES.get(name, name) for name in BLOCKING} == set(ASYNCHRONOUS)
     for name, found in BLOCKING.items():
         assert type(found) is type(ASYNCHRONOUS[ASYNC_NAMES.get(name, name)]), name
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_both_take_the_same_arguments(name: str) -> None:
+def test_blocking_and_async_methods_have_same_parameters(name: str) -> None:
     assert parameters(BLOCKING[name]) == parameters(ASYNCHRONOUS[ASYNC_NAMES.get(name, name)])
 
 
-def test_both_are_made_with_the_same_arguments() -> None:
+def test_blocking_constructor_only_adds_loop_thread_parameter() -> None:
     *same, own = parameters(sync.Participant)
     assert same == parameters(clusterconsensus.Participant)
     assert own.name == "loop_thread"
 
 
 @pytest.mark.parametrize("name", sorted(BLOCKING))
-def test_all_of_it_is_described(name: str) -> None:
+def test_blocking_and_async_docstrings_match(name: str) -> None:
     text = inspect.getdoc(BLOCKING[name])
     assert text
     if name not in ("events", "state"):
@@ -84,7 +84,7 @@ class Recorder:
 
 
 @pytest.mark.parametrize("name", sorted({*METHODS} - {"start", "close", "call"}))
-def test_each_argument_is_passed_on(
+def test_each_argument_is_forwarded_to_async_participant(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ports = Ports()

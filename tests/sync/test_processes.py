@@ -1,4 +1,4 @@
-"""What becomes of a blocking participant when its process forks, or ends without closing it."""
+"""A blocking participant whose process forks, or exits without closing it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def start(what: str, base: Path, *addresses: str) -> subprocess.Popen[str]:
     )
 
 
-def test_a_forked_child_has_nothing_of_its_parents_participant(
+def test_forked_child_cannot_use_parents_participant_or_sockets(
     tmp_path: Path, ports: Ports
 ) -> None:
     a, b = ports.take(), ports.take()
@@ -62,7 +62,7 @@ def test_a_forked_child_has_nothing_of_its_parents_participant(
     assert complaints == "" or sys.version_info >= (3, 12)  # which warns of each such fork
 
 
-def test_an_end_without_closing_loses_nothing(tmp_path: Path, ports: Ports) -> None:
+def test_exit_without_close_loses_no_writes(tmp_path: Path, ports: Ports) -> None:
     address = ports.take()
     with start("ends", tmp_path, address) as process:
         said, complaints = process.communicate(timeout=PATIENCE)

@@ -24,7 +24,7 @@ class Till(Machine):
         return self.sold
 
 
-def test_a_machine_is_called(tmp_path):
+def test_blocking_participant_calls_machine_methods(tmp_path):
     ports = Ports()
     where = {"members": {"a": ports.take()}, "directory": tmp_path / "a"}
     with sync.Participant(cluster="shop", member="a", state=Till(), **where) as shop:
@@ -131,7 +131,7 @@ def test_interrupted_waiter_holds_nothing(tmp_path):
         assert store.queue("Q").size() == 0
 
 
-def test_a_watch_begins_when_it_is_opened(tmp_path):
+def test_watch_sees_changes_made_before_first_iteration(tmp_path):
     with served(tmp_path) as (store, address), sync.StoreClient([address]) as outside:
         for each in (store, outside):
             watch = each.watch("k")
@@ -141,7 +141,7 @@ def test_a_watch_begins_when_it_is_opened(tmp_path):
             watch.close()
 
 
-def test_waiting_lasts_whatever_there_is_to_tell(tmp_path):
+def test_lock_wait_outlasts_watch_heartbeats(tmp_path):
     """A wait outlasts several heartbeats of the watch stream."""
     with (
         served(tmp_path) as (store, address),
@@ -159,7 +159,7 @@ def test_waiting_lasts_whatever_there_is_to_tell(tmp_path):
         assert waiting.is_alive()
 
 
-def test_a_client_closes_though_a_thread_waits(tmp_path):
+def test_client_close_ends_watch_in_another_thread(tmp_path):
     with served(tmp_path) as (store, address):
         outside = sync.StoreClient([address])
         ended = []

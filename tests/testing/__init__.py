@@ -1,1 +1,1 @@
-"""The suites for users' own parts, on the parts of this library and on wrong ones."""
+"""The conformance suites, run against built-in and deliberately faulty implementations."""

@@ -179,7 +179,7 @@ class Lying(Disk):
         (Forgetting, "test_a_member_lives_on_it", "Error"),
     ],
 )
-def test_wrong_files_are_found(
+def test_suite_detects_faulty_files_implementation(
     files: type[RealFiles], check: str, said: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(TestRealFiles, "files", files)
@@ -191,12 +191,12 @@ class Buffered(TestRealFiles):
     files = Buffering
 
 
-def test_what_a_process_keeps_to_itself_is_missed() -> None:
+def test_suite_detects_writes_buffered_in_process() -> None:
     (finding,) = examine(Buffered, only="test_a_killed_process_leaves_what_it_wrote")
     assert "read returned b''" in finding.seen
 
 
-def test_a_disk_that_lies_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_suite_detects_disk_that_ignores_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TestSimulatedDisk, "disk", Lying)
     (finding,) = examine(TestSimulatedDisk, only="test_what_is_synced_outlives_a_power_failure")
     assert "synced bytes were lost" in finding.seen

@@ -1,4 +1,4 @@
-"""The simulated network keeps the contract of a transport, on virtual time."""
+"""The simulated network passes the transport conformance suite, on virtual time."""
 
 from __future__ import annotations
 

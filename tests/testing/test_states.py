@@ -1,4 +1,4 @@
-"""The state suite finds a wrong state by both checks (right ones: ``tests/examples``)."""
+"""Both checks of the state suite detect a faulty state. ``tests/examples`` has correct ones."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ class Wrong(StateSuite):
         ("test_clusters_of_it_agree", "seed 0: "),
     ],
 )
-def test_a_wrong_state_is_found(check: str, said: str) -> None:
+def test_suite_detects_nondeterministic_state(check: str, said: str) -> None:
     (finding,) = examine(Wrong, only=check)
     assert finding.rule == check
     assert said in finding.seen
 
 
-def test_what_is_missing_is_named() -> None:
+def test_suite_reports_missing_state_attribute() -> None:
     (finding,) = examine(StateSuite, only="test_it_is_a_state_machine")
     assert finding.seen == "StateSuite has no attribute state"

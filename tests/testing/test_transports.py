@@ -1,4 +1,4 @@
-"""The transport suite finds each deliberate fault, by the check that is there for it."""
+"""The transport suite detects each deliberate fault with the intended check."""
 
 from __future__ import annotations
 
@@ -94,31 +94,31 @@ def found(suite: type[TransportSuite], check: str) -> str:
         (wrong.Credulous, "test_clusters_are_kept_apart", "with the sender 'a'"),
     ],
 )
-def test_a_wrong_transport_is_found(
+def test_suite_detects_faulty_transport(
     transport: type[TcpTransport], check: str, said: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Hasty, "transport", transport)
     assert said in found(Hasty, check)
 
 
-def test_a_transport_without_checksums_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_suite_detects_missing_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frames, "crc32", lambda data, start=0: 0)
     assert "no sent message" in found(Hasty, "test_damaged_bytes_are_never_believed")
 
 
-def test_a_queue_without_an_end_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_suite_detects_unbounded_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     endless = msgspec.structs.replace(SMALL, peer_queue_bytes=1024 * MIB)
     monkeypatch.setattr(Hasty, "settings", endless)
     assert "are kept for a peer that is gone" in found(Hasty, "test_what_waits_is_bounded")
 
 
-def test_a_transport_that_gives_up_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_suite_detects_transport_that_does_not_reconnect(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer, "BACKOFF_SECONDS", 3_600.0)
     monkeypatch.setattr(peer, "MAX_BACKOFF_SECONDS", 3_600.0)
     assert "has not arrived" in found(Hasty, "test_a_member_that_comes_back_is_reached")
 
 
-def test_a_blocked_event_loop_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_suite_detects_blocked_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Hasty, "transport", wrong.Blocking)
     monkeypatch.setattr(Hasty, "patience_seconds", 0.2)
     try:
@@ -132,18 +132,18 @@ def test_a_blocked_event_loop_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "self.may_go_on.wait" in said
 
 
-def test_proven_senders_are_expected() -> None:
+def test_authenticating_transport_passes_sender_checks() -> None:
     assert not found(Signing, "test_nobody_speaks_for_another")
     assert not found(Signing, "test_clusters_are_kept_apart")
 
 
-def test_an_impostor_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_suite_detects_forged_sender(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Hasty, "transport", wrong.Credulous)
     monkeypatch.setattr(Hasty, "authenticates", True)
     said = found(Hasty, "test_nobody_speaks_for_another")
     assert "a message from 'c' was delivered with the sender 'a'" in said
 
 
-def test_a_check_that_is_not_there() -> None:
+def test_unknown_check_name_raises_value_error() -> None:
     with pytest.raises(ValueError, match="no check 'test_it'; it has test_messages"):
         examine(TestTcp, only="test_it")

@@ -1,4 +1,4 @@
-"""Authorities and certificates for tests, made anew in each process."""
+"""Test CAs and certificates, generated in each process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Replaced certificates are judged at once; ``test_tls`` has what a moment's patience is for."""
+"""Validate replaced certificates without a grace period. ``test_tls`` tests that period."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What the transport tests share: a recording receiver, waiting for a condition, raw peers."""
+"""Shared helpers for the transport tests: a recording receiver, condition waits and raw peers."""
 
 from __future__ import annotations
 

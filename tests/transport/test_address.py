@@ -1,4 +1,4 @@
-"""Addresses as people write them."""
+"""Parsing addresses, connecting to them and listening on them."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from clusterconsensus.transport.address import (
         ("0.0.0.0:0", "0.0.0.0", 0),
     ],
 )
-def test_good_addresses(address: str, host: str, port: int) -> None:
+def test_valid_address_round_trips(address: str, host: str, port: int) -> None:
     assert parse_address(address) == (host, port)
     assert format_address(host, port) == address
 
@@ -60,7 +60,7 @@ def test_good_addresses(address: str, host: str, port: int) -> None:
         "host:00000000001",
     ],
 )
-def test_bad_addresses_are_named(address: str) -> None:
+def test_invalid_address_is_named_in_error(address: str) -> None:
     with pytest.raises(TransportError) as caught:
         parse_address(address)
     assert repr(address) in str(caught.value)
@@ -69,14 +69,14 @@ def test_bad_addresses_are_named(address: str) -> None:
 @pytest.mark.parametrize(
     "address", ["x" * 300 + ":1", "é" * 200 + ":1", "x" * 3_000_000, 7001, None]
 )
-def test_what_is_no_address_is_refused_in_a_few_words(address: Any) -> None:
+def test_oversized_or_non_string_address_gets_short_error(address: Any) -> None:
     with pytest.raises(TransportError) as caught:
         parse_address(address)
     assert len(str(caught.value)) < 300
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:7001", "[::]:7001", "127.0.0.1:0"])
-def test_an_address_to_listen_on_is_not_always_one_to_be_reached_at(address: str) -> None:
+def test_wildcard_host_or_zero_port_is_not_a_reachable_address(address: str) -> None:
     parse_address(address)
     with pytest.raises(TransportError, match=re.escape(address)):
         check_reachable(address)
@@ -107,7 +107,7 @@ def resolver(monkeypatch: pytest.MonkeyPatch, name: str, *addresses: str) -> Non
 
 
 @run
-async def test_a_silent_address_does_not_keep_from_the_next(
+async def test_connect_tries_next_address_if_first_hangs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     resolver(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
@@ -128,7 +128,7 @@ async def test_a_silent_address_does_not_keep_from_the_next(
 
 
 @run
-async def test_nobody_at_any_address_is_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connect_is_refused_if_all_addresses_refuse(monkeypatch: pytest.MonkeyPatch) -> None:
     resolver(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
@@ -138,7 +138,7 @@ async def test_nobody_at_any_address_is_a_refusal(monkeypatch: pytest.MonkeyPatc
 
 
 @run
-async def test_a_name_is_listened_on_where_this_host_has_it(
+async def test_listen_binds_only_local_addresses_of_host_name(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As in many containers, where localhost is also ::1 and there is no IPv6."""
@@ -164,7 +164,7 @@ async def test_a_name_is_listened_on_where_this_host_has_it(
         (errno.ENOBUFS, os.strerror(errno.ENOBUFS)),
     ],
 )
-def test_who_cannot_listen_is_told_what_to_do(number: int, remedy: str) -> None:
+def test_listen_error_includes_remedy(number: int, remedy: str) -> None:
     told = str(cannot_listen("b.test:80", OSError(number, "")))
     assert told.startswith(f"cannot listen on b.test:80: {os.strerror(number)}")
     assert remedy in told

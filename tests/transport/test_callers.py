@@ -1,4 +1,4 @@
-"""Who asks: a desk hears the same name of a client through every transport."""
+"""The client handler sees the same client identity over every transport."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def over_grpc(address: str, tls: Tls | None) -> str:
 
 
 @pytest.mark.parametrize("secure", [True, False])
-def test_a_client_has_one_name_everywhere(secure: bool, tmp_path: Path) -> None:
+def test_client_identity_is_same_over_http_and_grpc(secure: bool, tmp_path: Path) -> None:
     async def main() -> None:
         ways = ((HttpTransport, over_http), (GrpcTransport, over_grpc))
         server = write(tmp_path / "a", names_of("a")) if secure else None
@@ -70,7 +70,7 @@ def test_a_client_has_one_name_everywhere(secure: bool, tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_certificate_without_a_common_name_is_known_by_all_its_names() -> None:
+def test_identity_falls_back_to_alternative_names_without_common_name() -> None:
     subject = ((("countryName", "NO"),), (("commonName", "web"),), (("commonName", "x"),))
     assert caller_in(common_names_in({"subject": subject}), ["b", "a"]) == "web"
     assert caller_in(common_names_in({"subject": ()}), ["b", "a"]) == "a b"

@@ -1,4 +1,4 @@
-"""The frame parser under every split and every garbage; the control messages."""
+"""The frame parser with arbitrary splits and invalid input, and the control messages."""
 
 from __future__ import annotations
 
@@ -64,9 +64,7 @@ def test_any_split_gives_the_same_frames(frames: list[Frame], sizes: list[int]) 
 
 
 @given(data=st.binary(max_size=300), begun=st.booleans(), sizes=st.lists(st.integers(1, 50)))
-def test_arbitrary_bytes_raise_nothing_but_the_parsers_own_error(
-    data: bytes, begun: bool, sizes: list[int]
-) -> None:
+def test_arbitrary_bytes_raise_only_frame_error(data: bytes, begun: bool, sizes: list[int]) -> None:
     parser = FrameParser(200)
     try:
         frames = feed(parser, preamble() + data if begun else data, sizes)
@@ -77,7 +75,7 @@ def test_arbitrary_bytes_raise_nothing_but_the_parsers_own_error(
 
 @given(frames=FRAMES.filter(bool), data=st.data())
 @settings(max_examples=60)
-def test_a_flipped_bit_is_never_believed(frames: list[Frame], data: st.DataObject) -> None:
+def test_flipped_bit_never_yields_corrupt_frame(frames: list[Frame], data: st.DataObject) -> None:
     damaged = bytearray(stream(frames))
     bit = data.draw(st.integers(0, len(damaged) * 8 - 1))
     damaged[bit // 8] ^= 1 << bit % 8
@@ -93,7 +91,7 @@ def test_a_flipped_bit_is_never_believed(frames: list[Frame], data: st.DataObjec
     assert len(found) < len(frames)
 
 
-def test_one_byte_at_a_time() -> None:
+def test_frames_are_parsed_from_single_byte_reads() -> None:
     frames = [(5, b"abc"), (0, b""), (0xFFFF_FFFF, b"\0" * 5_000)]
     data = stream(frames)
     assert feed(FrameParser(5_000), data, [1] * len(data)) == frames
@@ -106,13 +104,13 @@ def test_a_large_frame_is_reassembled_and_the_buffer_shrinks_again() -> None:
     assert len(parser.buffer()) == parser.read_bytes
 
 
-def test_a_claimed_length_sets_no_memory_aside() -> None:
+def test_declared_frame_length_does_not_preallocate_memory() -> None:
     parser = FrameParser(8 * 1024 * 1024)
     feed(parser, preamble() + HEADER.pack(8 * 1024 * 1024, 0, 1))
     assert len(parser.buffer()) <= 3 * parser.read_bytes
 
 
-def test_faults_are_told_apart() -> None:
+def test_parser_distinguishes_kinds_of_error() -> None:
     good = encode_frame(3, (b"he", b"llo"))
     assert fault_of(b"GET / HTTP/1.1\r\n\r\n").fault is Fault.FOREIGN
     assert fault_of(b"X").fault is Fault.FOREIGN
@@ -123,12 +121,12 @@ def test_faults_are_told_apart() -> None:
     assert damaged.frames == [(3, b"hello")], "what was intact before the fault is kept"
 
 
-def test_the_limit_is_inclusive() -> None:
+def test_frame_size_limit_is_inclusive() -> None:
     assert feed(FrameParser(1_000), stream([(1, b"x" * 1_000)])) == [(1, b"x" * 1_000)]
     assert fault_of(stream([(1, b"x" * 1_001)])).fault is Fault.OVERSIZED
 
 
-def test_an_unfinished_frame_is_seen() -> None:
+def test_parser_reports_bytes_of_partial_frame() -> None:
     parser = FrameParser(1_000)
     whole = stream([(1, b"hello")])
     assert feed(parser, whole[:-1]) == []
@@ -148,7 +146,7 @@ def test_an_unfinished_frame_is_seen() -> None:
         Accepted(9),
     ],
 )
-def test_control_messages_survive_the_wire(message: Control) -> None:
+def test_control_messages_round_trip(message: Control) -> None:
     frames = feed(FrameParser(1_000), preamble() + encode_control(message))
     assert [(channel, decode_control(body)) for channel, body in frames] == [(0, message)]
 

@@ -1,6 +1,6 @@
-"""The bytes on a stream stay what they are: two versions must understand each other.
+"""The frame encoding is stable, so that versions stay compatible.
 
-A line of ``golden/frames.txt`` is never changed or removed; another frame needs another version.
+Never change or remove a line of ``golden/frames.txt``. A new frame format needs a new version.
 """
 
 from __future__ import annotations
@@ -57,11 +57,11 @@ def read(data: bytes) -> list[Frame]:
     return parser.advance(len(stream))
 
 
-def test_frames_are_packed_as_ever() -> None:
+def test_frame_encoding_matches_golden_bytes() -> None:
     assert pack() == golden()
 
 
-def test_frames_are_read_as_ever() -> None:
+def test_golden_frames_are_decoded() -> None:
     lines = golden()
     for name, message in CONTROLS.items():
         ((channel, content),) = read(lines[name])

@@ -1,4 +1,4 @@
-"""Peers that say what they should not: counted, told why, dropped; the process goes on."""
+"""Invalid input from a peer is counted, and closes only its connection, with a reason."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ GOOD = encode_frame(1, (b"good",))
         ),
     ],
 )
-def test_what_cannot_be_believed_is_counted_told_and_dropped(
+def test_invalid_input_is_counted_and_closes_connection_with_reason(
     said: bytes, counter: str, reason: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -108,7 +108,7 @@ def test_what_cannot_be_believed_is_counted_told_and_dropped(
     assert caplog.text.count("connection closed:") == 1, "logged once, counted twice"
 
 
-def test_a_peer_writes_no_line_of_the_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_peer_cannot_inject_log_lines(caplog: pytest.LogCaptureFixture) -> None:
     forged = "\x1b[31m'\n2026-12-18 00:00:00 CRITICAL a: stopped: forged"
     names = encode_control(Open(1, forged, forged, forged))
 
@@ -130,7 +130,7 @@ def test_a_peer_writes_no_line_of_the_log(caplog: pytest.LogCaptureFixture) -> N
     assert sum("forged" in record.message for record in caplog.records) == 2
 
 
-def test_the_limit_of_a_message_is_that_of_the_settings() -> None:
+def test_message_above_max_message_bytes_is_rejected() -> None:
     async def main() -> None:
         b = member("b")
         async with attached(b, settings=SMALL) as (right, at_b), raw_peer(b) as raw:
@@ -146,7 +146,7 @@ def test_the_limit_of_a_message_is_that_of_the_settings() -> None:
     run(main())
 
 
-def test_what_is_intact_before_a_fault_is_delivered() -> None:
+def test_frames_before_corrupt_frame_are_delivered() -> None:
     async def main() -> None:
         b = member("b")
         async with attached(b) as (_, at_b), raw_peer(b) as raw:
@@ -173,7 +173,7 @@ def test_a_stream_that_ends_inside_a_frame_is_counted() -> None:
     run(main())
 
 
-def test_a_cluster_that_is_not_here_is_refused_and_the_rest_goes_on() -> None:
+def test_unknown_cluster_is_refused_without_closing_connection() -> None:
     async def main() -> None:
         b = member("b")
         async with attached(b) as (right, at_b), raw_peer(b) as raw:
@@ -208,7 +208,9 @@ def test_a_slow_handshake_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     run(main())
 
 
-def test_strangers_do_not_keep_a_peer_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_unidentified_connections_do_not_lock_out_peer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(incoming, "MAX_STRANGERS", 2)
 
     async def main() -> None:
@@ -284,7 +286,7 @@ def test_channels_and_unread_answers_are_bounded(monkeypatch: pytest.MonkeyPatch
         (preamble() + b"\0" * 11 + b"\1" + b"\0" * 12, "fault_checksum"),
     ],
 )
-def test_a_dialed_peer_that_answers_garbage_is_given_up(answer: bytes, counter: str) -> None:
+def test_invalid_response_from_peer_causes_reconnect(answer: bytes, counter: str) -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         hosts: list[RawPeer] = []

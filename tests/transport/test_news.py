@@ -1,4 +1,4 @@
-"""``disconnected``: a broken connection is news (E13), silence is not."""
+"""``disconnected`` is reported for a broken connection (E13), but not for a silent peer."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def child(b: Member, a: Member, dials_back: bool) -> asyncio.subprocess.Pr
 
 
 @pytest.mark.parametrize("dials_back", [False, True])
-def test_a_killed_process_is_noticed(dials_back: bool) -> None:
+def test_killed_peer_is_reported_lost(dials_back: bool) -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         async with attached(a) as (left, at_a):
@@ -85,7 +85,7 @@ def test_a_killed_process_is_noticed(dials_back: bool) -> None:
     run(main())
 
 
-def test_only_an_accepted_connection_that_closes_is_enough() -> None:
+def test_closed_incoming_connection_reports_peer_lost() -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         async with attached(a) as (_, at_a):
@@ -98,7 +98,7 @@ def test_only_an_accepted_connection_that_closes_is_enough() -> None:
     run(main())
 
 
-def test_a_reset_is_news_and_only_for_the_clusters_concerned() -> None:
+def test_connection_reset_is_reported_only_to_affected_clusters() -> None:
     async def main() -> None:
         a = member("a")
         async with attached(a) as (transport, at_a):
@@ -118,7 +118,7 @@ def test_a_reset_is_news_and_only_for_the_clusters_concerned() -> None:
     run(main())
 
 
-def test_a_member_is_gone_when_it_speaks_on_no_connection_any_more(
+def test_peer_is_lost_only_when_its_last_connection_closes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Neither when its process dials again, nor when another one that has its name comes or goes:
@@ -148,7 +148,7 @@ def test_a_member_is_gone_when_it_speaks_on_no_connection_any_more(
     run(main())
 
 
-def test_a_refused_dial_is_news_once_per_attempt() -> None:
+def test_refused_connection_is_reported_once_per_attempt() -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         async with attached(a) as (left, at_a):
@@ -160,7 +160,7 @@ def test_a_refused_dial_is_news_once_per_attempt() -> None:
     run(main())
 
 
-def test_a_dial_that_meets_itself_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tcp_self_connection_is_treated_as_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """On loopback a dial to a free port can be given that very port as its own."""
 
     async def main() -> None:
@@ -182,7 +182,7 @@ def test_a_dial_that_meets_itself_is_refused(monkeypatch: pytest.MonkeyPatch) ->
     run(main())
 
 
-def test_silence_is_no_news(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_handshake_timeout_does_not_report_peer_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outgoing, "GREETING_SECONDS", 0.02)
 
     async def main() -> None:
@@ -225,7 +225,7 @@ def test_a_peer_that_does_not_read_only_fills_its_own_queue() -> None:
     run(main())
 
 
-def test_a_transport_without_receivers_hears_nothing_more() -> None:
+def test_detached_receiver_gets_no_more_callbacks() -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         at_a = Recorder()

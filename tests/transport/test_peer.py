@@ -1,4 +1,4 @@
-"""A peer without a network: what waits, when it is dialed, and what the clusters hear."""
+"""``Peer`` without a network: queueing, connecting and disconnect notifications."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def with_cluster(check: Callable[[Cluster], Awaitable[None]]) -> None:
     run(main())
 
 
-def test_messages_wait_for_the_welcome_and_leave_in_order() -> None:
+def test_messages_are_queued_until_handshake_and_sent_in_order() -> None:
     async def check(cluster: Cluster) -> None:
         cluster.send(cluster.shop, b"1")
         line = await cluster.line(0)
@@ -121,7 +121,7 @@ def test_messages_wait_for_the_welcome_and_leave_in_order() -> None:
         (UnicodeError(), 0),
     ],
 )
-def test_only_a_refused_dial_tells_that_a_process_is_gone(error: Exception, told: int) -> None:
+def test_only_connection_refused_reports_peer_lost(error: Exception, told: int) -> None:
     async def check(cluster: Cluster) -> None:
         cluster.error = error
         cluster.send(cluster.shop, b"1")
@@ -136,7 +136,7 @@ def test_only_a_refused_dial_tells_that_a_process_is_gone(error: Exception, told
     with_cluster(check)
 
 
-def test_a_connection_is_replaced_without_a_word_lost_or_told() -> None:
+def test_connection_renewal_loses_no_message_and_reports_no_disconnect() -> None:
     async def check(cluster: Cluster) -> None:
         cluster.send(cluster.shop, b"1")
         old = await cluster.line(0)
@@ -159,7 +159,7 @@ def test_a_connection_is_replaced_without_a_word_lost_or_told() -> None:
     with_cluster(check)
 
 
-def test_the_old_connection_goes_on_when_it_cannot_be_replaced() -> None:
+def test_old_connection_stays_in_use_if_renewal_fails() -> None:
     async def check(cluster: Cluster) -> None:
         cluster.send(cluster.shop, b"1")
         old = await cluster.line(0)
@@ -178,7 +178,7 @@ def test_the_old_connection_goes_on_when_it_cannot_be_replaced() -> None:
     with_cluster(check)
 
 
-def test_the_end_of_a_connection_is_told_while_the_next_is_being_made() -> None:
+def test_connection_loss_during_renewal_is_reported() -> None:
     async def check(cluster: Cluster) -> None:
         cluster.send(cluster.shop, b"1")
         old = await cluster.line(0)
@@ -195,7 +195,7 @@ def test_the_end_of_a_connection_is_told_while_the_next_is_being_made() -> None:
     with_cluster(check)
 
 
-def test_a_refused_cluster_is_asked_again_when_the_peer_speaks(
+def test_refused_cluster_is_retried_when_peer_makes_contact(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(peer_module, "BACKOFF_SECONDS", 0.0)
@@ -217,7 +217,7 @@ def test_a_refused_cluster_is_asked_again_when_the_peer_speaks(
     with_cluster(check)
 
 
-def test_what_waits_still_leaves_when_a_peer_finishes() -> None:
+def test_finish_flushes_queued_messages() -> None:
     async def check(cluster: Cluster) -> None:
         cluster.send(cluster.shop, b"1")
         line = await cluster.line(0)

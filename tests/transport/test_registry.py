@@ -1,4 +1,4 @@
-"""Transports by name: those of this library, and those that another package brings."""
+"""Looking up built-in and third-party transports by name."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def register(site: Path, package: str, points: str) -> None:
     (info / "entry_points.txt").write_text(group + textwrap.dedent(points))
 
 
-def test_tcp_is_there() -> None:
+def test_tcp_transport_is_registered() -> None:
     assert transports()["tcp"] == "clusterconsensus"
     settings = Settings(max_message_bytes=9 * 1024 * 1024)
     made = make_transport("tcp", "127.0.0.1:0", settings=settings)
@@ -51,7 +51,7 @@ def test_tcp_is_there() -> None:
 
 
 @pytest.mark.usefixtures("install")
-def test_another_package_brings_one() -> None:
+def test_third_party_package_can_register_transport() -> None:
     assert transports()["pigeons"] == "pigeon-post"
     assert list(transports()) == sorted(transports())
     made = make_transport("pigeons", "loft:1", birds=3)
@@ -59,7 +59,7 @@ def test_another_package_brings_one() -> None:
 
 
 @pytest.mark.usefixtures("install")
-def test_an_unknown_name_is_told_the_known_ones() -> None:
+def test_unknown_transport_error_lists_installed_ones() -> None:
     with pytest.raises(TransportError, match=r"no transport 'smoke'; installed: .*pigeons, tcp"):
         make_transport("smoke", "127.0.0.1:0")
 
@@ -68,12 +68,12 @@ def test_an_unknown_name_is_told_the_known_ones() -> None:
 @pytest.mark.parametrize(
     ("name", "reason"), [("lofty", "a_module_that_is_not_there"), ("feathers", "Feathers")]
 )
-def test_what_cannot_be_loaded_says_why(name: str, reason: str) -> None:
+def test_transport_load_failure_includes_reason(name: str, reason: str) -> None:
     with pytest.raises(TransportError, match=f"'{name}' of pigeon-post cannot be .*{reason}"):
         make_transport(name, "127.0.0.1:0")
 
 
-def test_a_name_that_two_packages_claim(install: Path) -> None:
+def test_name_registered_by_two_packages_is_rejected(install: Path) -> None:
     register(install, "other-birds", "pigeons = other:Birds")
     with pytest.raises(TransportError, match=r"pigeon-post and other-birds|other-birds and pig"):
         make_transport("pigeons", "loft:1")

@@ -1,4 +1,4 @@
-"""Certificates and authorities are replaced while members run, whatever they speak."""
+"""Rotating certificates and CAs on running members, for every transport."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.transport.helpers import Recorder, member, run, until
 
 
 @pytest.mark.parametrize("transport", [TcpTransport, HttpTransport, GrpcTransport])
-def test_a_new_authority_takes_over_while_members_run(
+def test_ca_is_rotated_while_members_run(
     transport: type[TcpTransport | HttpTransport | GrpcTransport], tmp_path: Path
 ) -> None:
     a, b = member("a"), member("b")
@@ -52,7 +52,7 @@ def test_a_new_authority_takes_over_while_members_run(
 
 
 @pytest.mark.parametrize("transport", [TcpTransport, HttpTransport, GrpcTransport])
-def test_members_that_run_bear_a_wrong_certificate(
+def test_running_member_ignores_invalid_replacement_certificate(
     transport: type[TcpTransport | HttpTransport | GrpcTransport],
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,

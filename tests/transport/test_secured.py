@@ -1,4 +1,4 @@
-"""The TCP transport with TLS: who gets in, for whom, and what is never sent."""
+"""The TCP transport with TLS: authentication of both sides, limits and connection renewal."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def raw_secured(to: Member, tls: Tls) -> AsyncIterator[RawPeer]:
             await writer.wait_closed()
 
 
-def test_members_prove_who_they_are(tmp_path: Path) -> None:
+def test_messages_carry_authenticated_sender(tmp_path: Path) -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         async with (
@@ -73,7 +73,7 @@ def test_members_prove_who_they_are(tmp_path: Path) -> None:
     run(main())
 
 
-def test_who_joins_knows_an_address_and_reaches_members_only(tmp_path: Path) -> None:
+def test_join_by_address_connects_only_to_member_certificate(tmp_path: Path) -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         somebody = Member("", b.address)
@@ -91,7 +91,7 @@ def test_who_joins_knows_an_address_and_reaches_members_only(tmp_path: Path) -> 
     run(main())
 
 
-def test_an_impostor_is_refused_whatever_else_its_certificate_may_do(tmp_path: Path) -> None:
+def test_certificate_not_issued_to_claimed_member_is_refused(tmp_path: Path) -> None:
     async def main() -> None:
         b = member("b")
         tls = write(tmp_path / "b", names_of("b"))
@@ -116,7 +116,7 @@ def test_an_impostor_is_refused_whatever_else_its_certificate_may_do(tmp_path: P
     run(main())
 
 
-def test_refused_as_impostor_stays_refused_when_the_cluster_comes(tmp_path: Path) -> None:
+def test_impostor_stays_refused_after_cluster_is_attached(tmp_path: Path) -> None:
     async def main() -> None:
         b = member("b")
         async with (
@@ -135,7 +135,7 @@ def test_refused_as_impostor_stays_refused_when_the_cluster_comes(tmp_path: Path
     run(main())
 
 
-def test_any_member_will_do_where_only_an_address_is_known(tmp_path: Path) -> None:
+def test_join_by_address_rejects_admin_client_certificate(tmp_path: Path) -> None:
     """As for whoever wants to join (I1); what a client has is not enough."""
 
     async def main() -> None:
@@ -155,7 +155,7 @@ def test_any_member_will_do_where_only_an_address_is_known(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("signed_by", ["ours", "theirs"])
-def test_nothing_is_sent_to_a_process_that_is_not_the_member(
+def test_nothing_is_sent_to_peer_with_wrong_certificate(
     signed_by: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Neither to another member of the authority, nor to one of another authority."""
@@ -190,7 +190,7 @@ def test_nothing_is_sent_to_a_process_that_is_not_the_member(
     assert reason in caplog.text
 
 
-def test_members_behind_one_address_are_told_apart(tmp_path: Path) -> None:
+def test_certificate_is_checked_per_member_on_shared_connection(tmp_path: Path) -> None:
     """One connection, two clusters: what is for a member that is not there is not sent, even when
     the other side says that it takes it."""
 
@@ -236,7 +236,7 @@ def test_members_behind_one_address_are_told_apart(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("secured", ["a", "b"])
-def test_plain_text_and_tls_do_not_meet(
+def test_tls_and_plain_text_mismatch_is_logged(
     secured: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -258,7 +258,7 @@ def test_plain_text_and_tls_do_not_meet(
     assert secured == "a" or "does the peer require TLS?" in caplog.text
 
 
-def test_a_process_that_ends_is_news(tmp_path: Path) -> None:
+def test_peer_exit_is_reported_over_tls(tmp_path: Path) -> None:
     """As without TLS: killed, or orderly."""
     program = """
 import asyncio, sys
@@ -308,7 +308,7 @@ asyncio.run(main())
     run(main())
 
 
-def test_strangers_cost_little_time_and_few_places(
+def test_unauthenticated_connections_are_limited_and_time_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(incoming, "MAX_STRANGERS", 2)
@@ -336,7 +336,7 @@ def test_strangers_cost_little_time_and_few_places(
 
 
 @pytest.mark.parametrize("limit", ["MAX_CONNECTIONS", "MAX_CONNECTIONS_PER_HOST"])
-def test_connections_are_bounded_before_tls(
+def test_connection_limit_applies_before_tls_handshake(
     limit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(incoming, limit, 1)
@@ -356,7 +356,7 @@ def test_connections_are_bounded_before_tls(
     run(main())
 
 
-def test_answers_that_are_not_read_are_bounded(tmp_path: Path) -> None:
+def test_buffer_of_unread_responses_is_bounded(tmp_path: Path) -> None:
     async def main() -> None:
         b = member("b")
         tls = write(tmp_path, names_of("b", "raw"))
@@ -374,7 +374,7 @@ def test_answers_that_are_not_read_are_bounded(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_handshake_without_an_end_is_silence(
+def test_tls_handshake_timeout_does_not_report_peer_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(endpoint, "HANDSHAKE_SECONDS", 0.02)
@@ -420,7 +420,7 @@ def test_certificates_are_replaced_without_a_restart(tmp_path: Path) -> None:
     run(main())
 
 
-def test_old_connections_are_made_anew_unnoticed(
+def test_connection_renewal_loses_no_message_and_reports_no_disconnect(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outgoing, "CONNECTION_SECONDS", 0.1)
@@ -452,7 +452,7 @@ def test_old_connections_are_made_anew_unnoticed(
 
 
 @pytest.mark.parametrize("withdrawn_at", ["a", "b"])
-def test_a_withdrawn_authority_ends_old_connections(
+def test_removing_ca_ends_existing_connections(
     withdrawn_at: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each side ends them, though the other would go on."""
@@ -483,7 +483,7 @@ def test_a_withdrawn_authority_ends_old_connections(
     run(main())
 
 
-def test_an_address_of_another_host_needs_protection(tmp_path: Path) -> None:
+def test_non_loopback_address_requires_tls_or_plain_text_flag(tmp_path: Path) -> None:
     async def main() -> None:
         with pytest.raises(TransportError, match="plain_text=True"):
             TcpTransport("0.0.0.0:0")
@@ -504,7 +504,7 @@ def test_an_address_of_another_host_needs_protection(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_secured_listener_demands_a_certificate(tmp_path: Path) -> None:
+def test_tls_listener_requires_client_certificate(tmp_path: Path) -> None:
     async def main() -> None:
         b = member("b")
         async with attached(b, tls=write(tmp_path, names_of("b"))) as (right, at_b):

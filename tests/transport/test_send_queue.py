@@ -18,7 +18,7 @@ def filled(limit: int, sizes: list[int]) -> tuple[SendQueue, Counters]:
 
 
 @given(st.lists(st.integers(1, 500), min_size=1, max_size=50), st.integers(1, 5_000))
-def test_the_newest_stay_whole_and_within_the_limit(sizes: list[int], limit: int) -> None:
+def test_full_queue_keeps_newest_messages_within_limit(sizes: list[int], limit: int) -> None:
     queue, counters = filled(limit, sizes)
     kept = len(queue)
     assert queue.size <= limit or kept == 1
@@ -30,7 +30,7 @@ def test_the_newest_stay_whole_and_within_the_limit(sizes: list[int], limit: int
     assert (counters.messages_sent, counters.bytes_sent) == (kept, len(content))
 
 
-def test_each_channel_tells_since_when_it_waits() -> None:
+def test_queue_reports_oldest_enqueue_time_per_channel() -> None:
     queue, _ = filled(10 * WRITE_BYTES, [WRITE_BYTES, WRITE_BYTES])
     queue.add(2, 10, (b"x" * 10,), 7.0)
     assert [queue.since(channel) for channel in (1, 2, 3)] == [0.0, 7.0, None]
@@ -41,7 +41,7 @@ def test_each_channel_tells_since_when_it_waits() -> None:
     assert [queue.since(channel) for channel in (1, 2, 3)] == [None] * 3
 
 
-def test_a_closing_survives_the_messages_around_it() -> None:
+def test_control_message_is_not_dropped_from_full_queue() -> None:
     queue, counters = filled(2 * MESSAGE_BYTES + 20, [10])
     queue.add_control(1, b"close")
     for _ in range(3):
@@ -50,7 +50,7 @@ def test_a_closing_survives_the_messages_around_it() -> None:
     assert queue.take() == bytes(10) + b"close" + b"x" * 10
 
 
-def test_a_flood_costs_itself_alone() -> None:
+def test_flooding_channel_does_not_drop_or_starve_other_channels() -> None:
     queue, counters = filled(20 * SHARE_BYTES, [SHARE_BYTES] * 30)
     for channel in (2, 3):
         queue.add(channel, 9, (b"heartbeat",), 0.0)
@@ -62,14 +62,14 @@ def test_a_flood_costs_itself_alone() -> None:
     assert content.endswith(b"1" * SHARE_BYTES)
 
 
-def test_writes_are_cut_between_messages() -> None:
+def test_writes_are_split_at_message_boundaries() -> None:
     queue, _ = filled(10 * WRITE_BYTES, [WRITE_BYTES, WRITE_BYTES])
     assert len(queue.take()) == WRITE_BYTES
     assert len(queue.take()) == WRITE_BYTES
     assert queue.take() == b""
 
 
-def test_stale_and_closed_channels_messages_go() -> None:
+def test_stale_messages_and_closed_channels_are_dropped() -> None:
     queue, counters = filled(10_000, [1, 1, 1])
     queue.drop_before(2.0)
     assert (len(queue), counters.dropped_stale) == (1, 2)

@@ -1,4 +1,4 @@
-"""Two or more TcpTransports in one process: delivery, order, limits, coming and going."""
+"""Several ``TcpTransport`` objects in one process: delivery, order, limits, attach and detach."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from clusterconsensus.transport.tcp import TcpTransport
 from tests.transport.helpers import SMALL, Recorder, attached, member, open_sockets, run, until
 
 
-def test_round_trip() -> None:
+def test_messages_are_delivered_in_both_directions() -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         async with attached(a) as (left, at_a), attached(b) as (right, at_b):
@@ -37,7 +37,7 @@ def test_round_trip() -> None:
     run(main())
 
 
-def test_it_is_a_transport() -> None:
+def test_tcp_transport_implements_transport_protocol() -> None:
     transport: Transport = TcpTransport("127.0.0.1:0")
     assert transport.statistics()["messages_sent"] == 0
 
@@ -79,7 +79,7 @@ def test_the_largest_message_passes_and_a_larger_one_is_dropped(
     assert "max_message_bytes (8388608)" in caplog.text
 
 
-def test_more_than_the_sockets_hold_waits_and_arrives() -> None:
+def test_data_exceeding_socket_buffers_is_queued_and_delivered() -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         async with attached(a) as (left, _), attached(b) as (_, at_b):
@@ -129,7 +129,7 @@ def test_many_clusters_share_one_connection_each_way() -> None:
     run(main())
 
 
-def test_what_many_clusters_say_at_once_is_one_write() -> None:
+def test_simultaneous_messages_of_many_clusters_share_one_write() -> None:
     a, b = member("a"), member("b")
     left, right = TcpTransport(a.address), TcpTransport(b.address)
     names = [f"cluster {index}" for index in range(100)]
@@ -191,7 +191,7 @@ def test_a_cluster_that_is_attached_later_is_reached_at_once() -> None:
     run(main())
 
 
-def test_what_has_not_left_is_known() -> None:
+def test_backlog_seconds_reports_age_of_unsent_messages() -> None:
     async def main() -> None:
         a, b, c = member("a"), member("b"), member("c")
         async with attached(a) as (left, _):
@@ -211,7 +211,7 @@ def test_what_has_not_left_is_known() -> None:
     run(main())
 
 
-def test_a_full_queue_drops_the_oldest_messages_whole() -> None:
+def test_full_queue_drops_oldest_messages() -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         async with attached(a, settings=SMALL) as (left, _):
@@ -228,7 +228,7 @@ def test_a_full_queue_drops_the_oldest_messages_whole() -> None:
     run(main())
 
 
-def test_a_peer_that_comes_late_or_again_on_the_same_port_is_reached() -> None:
+def test_late_or_restarted_peer_is_reached() -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         async with attached(a) as (left, at_a):
@@ -249,7 +249,7 @@ def test_a_peer_that_comes_late_or_again_on_the_same_port_is_reached() -> None:
     run(main())
 
 
-def test_a_restarted_peer_that_speaks_first_ends_the_back_off(
+def test_message_from_restarted_peer_cancels_reconnect_backoff(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(peer, "MAX_BACKOFF_SECONDS", 3_600.0)
@@ -269,7 +269,7 @@ def test_a_restarted_peer_that_speaks_first_ends_the_back_off(
     run(main())
 
 
-def test_messages_for_a_peer_that_stays_away_get_stale(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_messages_for_unreachable_peer_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer, "STALE_SECONDS", 0.0)
 
     async def main() -> None:
@@ -284,7 +284,7 @@ def test_messages_for_a_peer_that_stays_away_get_stale(monkeypatch: pytest.Monke
     run(main())
 
 
-def test_a_port_in_use_is_an_error_that_names_it() -> None:
+def test_address_in_use_error_names_the_address() -> None:
     async def main() -> None:
         a = member("a")
         async with attached(a):
@@ -298,7 +298,7 @@ def test_a_port_in_use_is_an_error_that_names_it() -> None:
     run(main())
 
 
-def test_what_cannot_be_attached_is_an_error() -> None:
+def test_invalid_attach_raises_transport_error() -> None:
     with pytest.raises(TransportError, match="'nowhere'"):
         TcpTransport("nowhere")
 
@@ -333,7 +333,7 @@ def test_sending_never_raises() -> None:
     run(main())
 
 
-def test_an_unused_peer_makes_room_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unused_peer_is_evicted_at_peer_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "MAX_PEERS", 1)
     monkeypatch.setattr(peer, "STALE_SECONDS", 0.0)
 
@@ -387,7 +387,7 @@ def test_an_exception_of_a_receiver_is_logged_and_survived(
     assert "LookupError: a defect in disconnected" in caplog.text
 
 
-def test_what_was_sent_before_a_detachment_still_leaves() -> None:
+def test_detach_flushes_queued_messages() -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         async with attached(b) as (_, at_b):
@@ -404,7 +404,7 @@ def test_what_was_sent_before_a_detachment_still_leaves() -> None:
     run(main())
 
 
-def test_detaching_leaves_nothing_and_attaching_works_again() -> None:
+def test_detach_releases_sockets_and_tasks_and_allows_reattach() -> None:
     async def main() -> None:
         a, b, gone = member("a"), member("b"), member("gone")
         before = open_sockets()
@@ -430,7 +430,7 @@ def test_detaching_leaves_nothing_and_attaching_works_again() -> None:
 
 
 @pytest.mark.parametrize("turns", range(8))
-def test_detaching_at_any_moment_of_a_dial_leaves_nothing(turns: int) -> None:
+def test_detach_while_connecting_leaks_no_sockets(turns: int) -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         before = open_sockets()
@@ -454,7 +454,7 @@ def test_detaching_at_any_moment_of_a_dial_leaves_nothing(turns: int) -> None:
     run(main())
 
 
-def test_a_transport_serves_one_loop_after_another() -> None:
+def test_transport_is_reusable_in_new_event_loop() -> None:
     a, b = member("a"), member("b")
     left = TcpTransport(a.address)
 
@@ -470,7 +470,7 @@ def test_a_transport_serves_one_loop_after_another() -> None:
     assert left.statistics()["connected"] == 2
 
 
-def test_ipv6_and_a_port_of_the_systems_choice() -> None:
+def test_transport_listens_on_ipv6_ephemeral_port() -> None:
     try:
         with socket.socket(socket.AF_INET6) as probe:
             probe.bind(("::1", 0))
@@ -491,7 +491,7 @@ def test_ipv6_and_a_port_of_the_systems_choice() -> None:
     run(main())
 
 
-def test_a_name_is_looked_up() -> None:
+def test_peer_host_name_is_resolved() -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
         async with attached(a) as (left, at_a), attached(b) as (_, at_b):

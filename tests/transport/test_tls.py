@@ -1,4 +1,4 @@
-"""Whom a certificate speaks for, files that are replaced, and where plain text is allowed."""
+"""Certificate identities, reloading of certificate files, and where plain text is allowed."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def contexts(tls: Tls) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     return dialing, tls.server_context()
 
 
-def test_a_certificate_speaks_for_exactly_its_members(tmp_path: Path) -> None:
+def test_certificate_authenticates_only_members_it_names(tmp_path: Path) -> None:
     tls = write(tmp_path, names_of("a", "b.c"))
     for names in handshake(*contexts(tls)):
         assert [tls.speaks_for(names, name) for name in ("a", "b.c")] == [True, True]
@@ -49,7 +49,7 @@ def test_a_certificate_speaks_for_exactly_its_members(tmp_path: Path) -> None:
     assert not tls.speaks_for(wildcard, "a")
 
 
-def test_permissions_of_clients(tmp_path: Path) -> None:
+def test_client_permissions_come_from_certificate_names(tmp_path: Path) -> None:
     tls = write(tmp_path, names_of("a"))
     names = ["submit.client.clusterconsensus.internal", "read.client.clusterconsensus.internal"]
     assert tls.permissions(names) == {Permission.SUBMIT, Permission.READ}
@@ -64,18 +64,18 @@ def test_permissions_of_clients(tmp_path: Path) -> None:
         ("{id}", "which is for clients"),
     ],
 )
-def test_a_name_that_does_not_tell_members_apart_is_refused(name: str, reason: str) -> None:
+def test_ambiguous_member_name_template_is_rejected(name: str, reason: str) -> None:
     with pytest.raises(TransportError, match=reason):
         Tls(certificate="c", key="k", authority="a", member_name=name)
 
 
-def test_names_of_an_authority_of_ones_own() -> None:
+def test_custom_member_name_template_is_used() -> None:
     tls = Tls(certificate="c", key="k", authority="a", member_name="shop-{id}.example.com")
     assert tls.speaks_for(["x", "shop-a.example.com"], "a")
     assert not tls.speaks_for(names_of("a"), "a")
 
 
-def test_replaced_files_are_used_and_old_authorities_believed_no_more(tmp_path: Path) -> None:
+def test_replaced_files_are_reloaded_and_old_ca_is_distrusted(tmp_path: Path) -> None:
     old = write(tmp_path / "old", names_of("a"))
     new = write(tmp_path / "new", names_of("b"))
     accepting, dialing = new.server_context(), contexts(old)[0]
@@ -99,13 +99,13 @@ def test_replaced_files_are_used_and_old_authorities_believed_no_more(tmp_path: 
     assert new.pem().key == (tmp_path / "new" / "key.pem").read_bytes()
 
 
-def test_nothing_is_resumed(tmp_path: Path) -> None:
+def test_tls_session_resumption_is_disabled(tmp_path: Path) -> None:
     """Who resumes a session shows no certificate again."""
     assert write(tmp_path, names_of("a")).server_context().num_tickets == 0
 
 
 @pytest.mark.parametrize("broken", ["certificate.pem", "key.pem", "authority.pem"])
-def test_a_broken_file_changes_nothing_and_is_told(
+def test_invalid_replacement_file_is_logged_and_ignored(
     broken: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tls = write(tmp_path, names_of("a"))
@@ -130,7 +130,7 @@ def test_a_broken_file_changes_nothing_and_is_told(
     assert tls.pem() == pem
 
 
-def test_files_that_never_were_good_are_an_error(tmp_path: Path) -> None:
+def test_invalid_initial_files_raise_transport_error(tmp_path: Path) -> None:
     tls = write(tmp_path, names_of("a"))
     write(tmp_path / "other", names_of("a"))
     missing = Tls(certificate=tls.certificate, key=tmp_path / "none", authority=tls.authority)
@@ -144,7 +144,7 @@ def test_files_that_never_were_good_are_an_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "127.9.9.9:1", "[::1]:1", "localhost:1"])
-def test_plain_text_stays_on_this_host(address: str) -> None:
+def test_plain_text_is_allowed_on_loopback(address: str) -> None:
     check_protection(address, None, plain_text=False)
 
 
@@ -152,7 +152,7 @@ def test_plain_text_stays_on_this_host(address: str) -> None:
     "address",
     ["0.0.0.0:1", "10.0.0.1:1", "[::]:1", "[2001:db8::1]:1", "a.example.com:1", "127.1:1", "lo:1"],
 )
-def test_plain_text_elsewhere_must_be_asked_for(address: str, tmp_path: Path) -> None:
+def test_plain_text_on_other_addresses_requires_flag(address: str, tmp_path: Path) -> None:
     with pytest.raises(TransportError, match=r"give the transport tls=Tls\(...\), or plain_text"):
         check_protection(address, None, plain_text=False)
     check_protection(address, None, plain_text=True)
@@ -162,7 +162,7 @@ def test_plain_text_elsewhere_must_be_asked_for(address: str, tmp_path: Path) ->
         check_protection(address, tls, plain_text=True)
 
 
-def test_files_are_found_from_another_working_directory(
+def test_relative_certificate_paths_survive_chdir(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A daemon changes it, and is to see renewed certificates all the same."""
@@ -226,7 +226,7 @@ def locked(pem: str) -> bytes:
         ("certificate", lambda pem: f"cert: {pem}".encode(), "must begin a line, without anything"),
     ],
 )
-def test_a_file_in_another_form_is_told_as_what_it_is(
+def test_error_names_wrong_file_format(
     name: str, change: Callable[[str], bytes], told: str, tmp_path: Path
 ) -> None:
     tls = write(tmp_path, names_of("a"))
@@ -237,7 +237,7 @@ def test_a_file_in_another_form_is_told_as_what_it_is(
 
 
 @pytest.mark.parametrize("name", ["certificate", "key"])
-def test_what_is_told_of_a_binary_file_mends_it(name: str, tmp_path: Path) -> None:
+def test_suggested_command_converts_binary_file_to_usable_pem(name: str, tmp_path: Path) -> None:
     tls = write(tmp_path, names_of("a"))
     path = tmp_path / f"{name}.pem"
     own = x509.load_pem_x509_certificate(Path(tls.certificate).read_bytes())
@@ -264,7 +264,7 @@ def test_what_is_told_of_a_binary_file_mends_it(name: str, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("kind", [trustme.KeyType.ECDSA, trustme.KeyType.RSA])
-def test_the_own_certificate_must_come_first(kind: trustme.KeyType, tmp_path: Path) -> None:
+def test_leaf_certificate_must_come_first_in_chain(kind: trustme.KeyType, tmp_path: Path) -> None:
     tls = write(tmp_path, names_of("a"))
     path = Path(tls.certificate)
     path.write_bytes(trustme.CA(key_type=kind).cert_pem.bytes() + path.read_bytes())
@@ -272,14 +272,14 @@ def test_the_own_certificate_must_come_first(kind: trustme.KeyType, tmp_path: Pa
         tls.server_context()
 
 
-def test_what_editors_add_does_no_harm(tmp_path: Path) -> None:
+def test_bom_and_crlf_in_pem_files_are_accepted(tmp_path: Path) -> None:
     tls = write(tmp_path, names_of("a"))
     for path in tmp_path.iterdir():
         path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes().replace(b"\n", b"\r\n"))
     assert handshake(*contexts(tls))
 
 
-def test_another_certificates_key_is_told(tmp_path: Path) -> None:
+def test_mismatched_key_is_reported(tmp_path: Path) -> None:
     tls = write(tmp_path / "a", names_of("a"))
     other = write(tmp_path / "b", names_of("b"))
     mixed = Tls(certificate=tls.certificate, key=other.key, authority=tls.authority)
@@ -287,7 +287,7 @@ def test_another_certificates_key_is_told(tmp_path: Path) -> None:
         mixed.client_context()
 
 
-def test_it_is_known_until_when_a_certificate_is_good(tmp_path: Path) -> None:
+def test_period_returns_certificate_validity(tmp_path: Path) -> None:
     tls = write(tmp_path, names_of("a"))
     (held,) = x509.load_pem_x509_certificates(Path(tls.certificate).read_bytes())
     period = tls.period()
@@ -304,7 +304,7 @@ def test_it_is_known_until_when_a_certificate_is_good(tmp_path: Path) -> None:
     )
 
 
-def test_a_member_knows_whether_its_own_certificate_will_do(tmp_path: Path) -> None:
+def test_self_check_explains_why_peers_would_reject_certificate(tmp_path: Path) -> None:
     def why(tls: Tls) -> str:
         dialing, accepting = contexts(tls)
         return tls.why_refused("a", accepting, dialing)
@@ -325,7 +325,7 @@ def test_a_member_knows_whether_its_own_certificate_will_do(tmp_path: Path) -> N
         pytest.param(lambda old, new: textwrap.indent(old + new, "    "), id="pasted from YAML"),
     ],
 )
-def test_authorities_are_believed_as_people_save_them(
+def test_loosely_formatted_ca_bundles_are_accepted(
     tmp_path: Path, save: Callable[[str, str], str]
 ) -> None:
     tls = write(tmp_path, names_of("a"), signed_by="theirs")
@@ -381,7 +381,7 @@ def test_a_new_certificate_without_its_intermediate_is_not_used(
     assert tls.pem().certificate == own + between
 
 
-def test_a_bad_certificate_is_used_where_the_former_one_is_no_better(
+def test_invalid_replacement_is_used_if_previous_certificate_expired(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also when the former one ends later."""
@@ -402,7 +402,7 @@ def test_a_bad_certificate_is_used_where_the_former_one_is_no_better(
         assert time.monotonic() < deadline
 
 
-def test_an_authority_is_withdrawn_though_it_signed_the_own_certificate(
+def test_ca_can_be_removed_even_if_it_signed_local_certificate(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     tls = write(tmp_path, names_of("a"), believes=("ours", "theirs")).for_members(lambda: ["a"])
@@ -412,7 +412,7 @@ def test_an_authority_is_withdrawn_though_it_signed_the_own_certificate(
     assert "a: other members will refuse the certificate" in caplog.text
 
 
-def test_files_that_are_being_replaced_are_no_fault(
+def test_key_mismatch_during_replacement_is_tolerated_briefly(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The key comes first, and the certificate a moment later."""

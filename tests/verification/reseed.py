@@ -1,10 +1,10 @@
-"""``python -m tests.verification.reseed``: find seeds anew for the mutants that lost theirs.
+"""``python -m tests.verification.reseed``: find new seeds for mutants that are no longer caught.
 
-A mutant that only random schedules catch is caught by one known seed of them. A change of the
-core's timing or messages gives every seed another schedule: some mutants may survive then, or be
-caught by another rule, though no check has become weaker. This tries all of them, searches for
-seeds that catch them by the rule that is expected, and writes these into ``mutants.txt``. Where it
-finds none, a check has become weaker, or the search was too short (``--seeds``).
+A mutant that only random schedules catch has one recorded seed. A change to the core's timing or
+messages changes the schedule of every seed, so a mutant may then survive, or violate a different
+rule, although no check became weaker. This tool runs all such mutants, searches for seeds that
+violate the expected rule, and writes them to ``mutants.txt``. If it finds none, either a check
+became weaker or the search was too short (``--seeds``).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""``python -m tests.verification.stale``: which deliberate bugs no longer fit the source.
+"""``python -m tests.verification.stale``: list the mutants that no longer apply to the source.
 
-It runs none of them and takes a few seconds. A bug whose lines have moved to another function is
-told with the new place, and ``--follow`` writes that into ``mutants.txt``. For the others it shows
-what is most like the lines that are gone; these are edited by hand.
+The tool runs no mutant and takes a few seconds. If a mutant's lines moved to another function, it
+prints the new location, and ``--follow`` writes that to ``mutants.txt``. For the other mutants it
+prints the most similar lines; edit those mutants by hand.
 """
 
 from __future__ import annotations

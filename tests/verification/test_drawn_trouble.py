@@ -1,4 +1,4 @@
-"""Whole clusters see what stories tell, too: each kind of trouble catches a deliberate bug."""
+"""Cluster simulations with the matching fault also catch mutants that stories catch."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from clusterconsensus.verification.mutants import MUTANTS, kill
         ("time-stands", "clock-ahead", 0, "R10"),
     ],
 )
-def test_whole_clusters_see_it(name: str, fault: str, seed: int, rule: str) -> None:
+def test_cluster_simulation_catches_mutant_with_matching_fault(
+    name: str, fault: str, seed: int, rule: str
+) -> None:
     numbers = range(seed, seed + 1)
     found = kill(replace(MUTANTS[name], story="", cluster_seeds=numbers, faults=(fault,)))
     assert found.rule == rule, found

@@ -1,4 +1,4 @@
-"""Every byte of a small directory flipped in turn: detected, never believed."""
+"""Each byte of a small data directory is corrupted in turn; wrong data is never returned."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ EVERY = how_many(15, 1)
 
 
 @pytest.mark.search
-def test_every_byte_flipped_is_detected_and_never_believed() -> None:
+def test_no_flipped_byte_yields_wrong_data() -> None:
     progress: list[int] = []
     report = check_flips(progress.append, 64, 8 * EVERY, EVERY)
     assert report.failure == ""
@@ -69,7 +69,7 @@ def headers_are_believed(monkeypatch: pytest.MonkeyPatch) -> None:
     "mutant",
     [nothing_is_evidence, one_is_not_paranoid, identities_are_believed, headers_are_believed],
 )
-def test_the_check_would_notice(
+def test_bit_flip_check_detects_injected_bugs(
     mutant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mutant(monkeypatch)

@@ -1,4 +1,4 @@
-"""The hash seed changes nothing: schedules, clusters and explored states are the same with each."""
+"""Schedules, simulated clusters and explored states do not depend on ``PYTHONHASHSEED``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ for reorder in (False, True):
 
 
 @pytest.mark.search
-def test_the_hash_seed_changes_nothing() -> None:
+def test_results_are_independent_of_hash_seed() -> None:
     first, *others = (
         answer("-c", PROGRAM, PYTHONHASHSEED=str(number)) for number in range(1, how_many(3, 4))
     )

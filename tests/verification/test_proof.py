@@ -1,9 +1,9 @@
-"""What every change must survive: 300 seeds with all rare paths, 600,000 states of the explorer.
+"""Checks that every change must pass: 300 seeds that reach all rare paths, and 600,000 explorer
+states.
 
-``make test`` runs a few seeds, which have every kind of trouble and every workload, and some of the
-states of each space. Stories, mutants and the crash states of the journal are in
-``test_stories``, ``test_mutants`` and ``test_crash_states``. ``PROOF_SEEDS=6000`` in the
-environment looks longer.
+``make test`` runs a few seeds that cover every fault and workload, and part of each state space.
+Stories, mutants and journal crash states are in ``test_stories``, ``test_mutants`` and
+``test_crash_states``. Set ``PROOF_SEEDS=6000`` for a longer search.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ SPACES = (
 
 
 @pytest.mark.timeout((300 + SEEDS) * BUSY)
-def test_seeds_hold_and_reach_every_rare_path() -> None:
+def test_seeds_pass_and_reach_every_rare_path() -> None:
     numbers = [*range(SEEDS), *REGRESSIONS] if SEEDS else FEW
     jobs = (os.cpu_count() or 1) if SEEDS else 1
     summary = run_seeds(numbers, Options(), jobs=jobs, keep_going=True)
@@ -71,7 +71,7 @@ def test_seeds_hold_and_reach_every_rare_path() -> None:
     assert not summary.missing or SEEDS < ENOUGH
 
 
-def test_a_few_seeds_have_every_kind_of_trouble() -> None:
+def test_quick_seed_set_covers_every_fault_and_workload() -> None:
     plans = [draw(seed) for seed in FEW]
     assert {fault for plan in plans for fault in plan.faults} >= {
         f.name for f in FAULTS if f.likely and f not in STORE_FAULTS
@@ -80,7 +80,7 @@ def test_a_few_seeds_have_every_kind_of_trouble() -> None:
 
 
 @pytest.mark.parametrize("bounds", SPACES, ids=["all", "ballots", "crashes", "reorder"])
-def test_every_order_of_events_holds(bounds: Bounds) -> None:
+def test_explored_event_orders_violate_no_invariant(bounds: Bounds) -> None:
     if not IS_FULL:
         bounds = msgspec.structs.replace(bounds, states=bounds.states // 40)
     found = explore(bounds)
@@ -88,5 +88,5 @@ def test_every_order_of_events_holds(bounds: Bounds) -> None:
     assert found.states == bounds.states or found.exhausted
 
 
-def test_the_spaces_together_are_large() -> None:
+def test_explorer_bounds_total_at_least_600000_states() -> None:
     assert sum(bounds.states for bounds in SPACES) >= 600_000

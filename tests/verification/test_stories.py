@@ -1,7 +1,8 @@
-"""Tells every story of ``clusterconsensus.verification.stories`` and compares it with its output.
+"""Run every story (scripted scenario) of ``clusterconsensus.verification.stories`` and compare it
+with its recorded output.
 
-``REWRITE_STORIES=1 pytest tests/verification/test_stories.py`` records it anew; the
-``expect`` lines hold or fail all the same.
+``REWRITE_STORIES=1 pytest tests/verification/test_stories.py`` records the output again. The
+``expect`` lines are still checked.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ STORIES = Path(stories.__file__).parent
 
 
 @pytest.mark.parametrize("path", sorted(STORIES.glob("*.txt")), ids=lambda path: path.stem)
-def test_story(path: Path) -> None:
+def test_scenario_output_matches_recording(path: Path) -> None:
     recorded = path.read_text()
     told = tell(recorded)
     if os.environ.get("REWRITE_STORIES") == "1":
@@ -27,7 +28,7 @@ def test_story(path: Path) -> None:
         assert told == recorded
 
 
-def test_there_are_stories() -> None:
+def test_more_than_thirty_scenario_files_exist() -> None:
     assert len(list(STORIES.glob("*.txt"))) > 30
 
 
@@ -42,12 +43,12 @@ def test_there_are_stories() -> None:
         "deliver a->b accept",
     ],
 )
-def test_what_does_not_hold_fails(line: str) -> None:
+def test_false_expectation_fails_with_line_number(line: str) -> None:
     with pytest.raises(StoryError, match="line 2"):
         tell(f"> cluster a b c\n> {line}\n")
 
 
-def test_every_story_has_a_header_and_expects_something() -> None:
+def test_every_scenario_has_header_and_expectation() -> None:
     for path in sorted(STORIES.glob("*.txt")):
         text = path.read_text()
         assert text.startswith("# "), path
