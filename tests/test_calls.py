@@ -89,7 +89,9 @@ def test_unterminated_string_is_scanned_in_linear_time() -> None:
     assert time.process_time() - begin < 5, "a search from each quote would take hours"
 
 
-def test_lists_and_objects_are_counted_exactly(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_json_container_count_is_exact_across_chunk_boundaries(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """However strings end, and wherever a piece of the text does."""
     monkeypatch.setattr(calls, "PIECE_BYTES", 7)
     random = Random(1)

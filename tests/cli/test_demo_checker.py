@@ -183,6 +183,6 @@ def test_default_plan_has_at_least_five_faults_with_kills_and_pauses() -> None:
     assert times[-1] < 24.0
 
 
-def test_the_shortest_run_has_one_kill() -> None:
+def test_shortest_demo_plan_has_one_kill_fault() -> None:
     (fault,) = plan_faults(3.0, SEED)
     assert fault.kind is FaultKind.KILL

@@ -90,7 +90,7 @@ def test_a_lower_prepare_is_refused_and_the_promise_kept() -> None:
     assert one.local.promised == THIRD
 
 
-def test_a_ballot_is_promised_to_its_owner_only() -> None:
+def test_ballot_sent_by_member_other_than_its_owner_is_ignored() -> None:
     one = One()
     assert one.receive(C, Prepare(SECOND, 1, START)) == []
     assert one.accept(SECOND) != []

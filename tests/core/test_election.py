@@ -170,7 +170,7 @@ def test_candidate_adopts_most_recent_log_before_leading() -> None:
     assert max(persists) < min(accepts)
 
 
-def test_a_higher_ballot_beats_a_longer_log() -> None:
+def test_candidate_adopts_log_with_higher_ballot_over_longer_log() -> None:
     one = One(*(noop(seq, FIRST) for seq in range(2, 6)))
     grant(one, stand(one))
     other = Ballot(1, C)

@@ -484,7 +484,7 @@ def test_member_is_replaced_once_its_old_incarnation_stops_responding() -> None:
     assert list(one.local.log.voters) == [A, B, again]
 
 
-def test_a_living_member_is_not_replaced() -> None:
+def test_replacing_live_member_is_refused() -> None:
     one = heard()
     found = one.turn(events.ChangeMemberLocal(1, Action.REPLACE, Member("c", "c:1")))
     one.receive(Incarnation("c@2"), Identity(asked_nonce(found), ""))

@@ -65,7 +65,7 @@ def test_outcomes_are_kept_until_they_are_acknowledged() -> None:
     assert session.acked_below == 100
 
 
-def test_acknowledging_far_ahead_is_quick() -> None:
+def test_acknowledging_huge_request_number_is_fast() -> None:
     table = SessionTable()
     table.open(5, NewSession(A, 1), 1.0)
     session = table.get(5)

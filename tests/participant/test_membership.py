@@ -549,7 +549,7 @@ def test_a_wiped_member_is_replaced_under_load(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_living_member_is_not_replaced_by_another_process_of_its_name(tmp_path: Path) -> None:
+def test_live_member_cannot_be_replaced_by_process_with_same_id(tmp_path: Path) -> None:
     """Not by a process at another address either, whose connections say nothing about it."""
 
     async def main() -> None:

@@ -262,7 +262,7 @@ def test_undecodable_message_is_dropped(data: bytes) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_arbitrary_bytes_never_raise(data: bytes) -> None:
+def test_arbitrary_bytes_are_dropped_without_exception(data: bytes) -> None:
     own = gate()
     assert own.admit(data) is None
     assert sum(own.dropped.values()) == 1

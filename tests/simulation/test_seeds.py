@@ -308,6 +308,6 @@ def test_history_contradicting_log_order_is_detected() -> None:
     assert "is ordered before" in (out_of_order(operations) or "")
 
 
-def test_unknown_workloads_are_refused_by_name() -> None:
+def test_unknown_workload_error_lists_available_ones() -> None:
     with pytest.raises(ValueError, match="unknown workload 'heap'; choose from map"):
         built_in("heap")

@@ -406,7 +406,7 @@ def test_large_history_is_restored_in_multiple_batches() -> None:
     assert inspect(NEW, files).segments[0].batches == 1
 
 
-def test_removed_incarnations_are_remembered_within_the_limit() -> None:
+def test_recovery_keeps_removed_member_list_within_limit() -> None:
     files = Disk()
     directory = open_directory(files, PATH, "shop", "a", DISK)
     journal = Journal.open(files, PATH, disk_id=DISK, segment_bytes=1 << 20)
@@ -447,7 +447,7 @@ def test_restore_rejects_invalid_source_or_unusable_target() -> None:
         restored(files)
 
 
-def test_a_file_without_members_is_not_restored() -> None:
+def test_backup_without_members_cannot_be_restored() -> None:
     files = made(snapshots=(5,))
     head = directory_history(files, PATH).head
     bare = msgspec.structs.replace(head, configuration=Configuration(), configuration_seq=0)

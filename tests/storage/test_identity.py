@@ -106,7 +106,7 @@ def test_another_members_directory_is_refused(
     open_directory(files, PATH, "shop", "a", DISK)  # and the lock was given back
 
 
-def test_a_journal_without_identity_is_refused() -> None:
+def test_directory_with_journal_but_no_identity_is_refused() -> None:
     files = Disk()
     open_directory(files, PATH, "shop", "a", DISK).close()
     open_journal(files)
@@ -115,7 +115,7 @@ def test_a_journal_without_identity_is_refused() -> None:
         open_directory(files, PATH, "shop", "a", DISK)
 
 
-def test_a_member_of_a_cluster_without_journal_is_refused() -> None:
+def test_member_directory_without_journal_is_refused() -> None:
     files = Disk()
     directory = open_directory(files, PATH, "shop", "a", DISK)
     with pytest.raises(BrokenInvariantError, match="journal must be created first"):

@@ -100,7 +100,7 @@ def test_new_master_gives_an_overdue_lease_a_grace_period(run):
     run(main)
 
 
-def test_history_is_compacted_by_number_time_and_size():
+def test_history_is_compacted_by_revision_count_age_and_size():
     async def main():
         revisions, seconds = HistoryRetention(revisions=100), HistoryRetention(seconds=60.0)
         masters = [Master(revisions), Master(seconds), Master(HistoryRetention(bytes=100_000))]

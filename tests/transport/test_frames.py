@@ -59,7 +59,9 @@ def fault_of(data: bytes, limit: int = 1000) -> FrameError:
 
 
 @given(frames=FRAMES, sizes=st.lists(st.integers(1, 20_000), max_size=40))
-def test_any_split_gives_the_same_frames(frames: list[Frame], sizes: list[int]) -> None:
+def test_parsed_frames_are_independent_of_read_boundaries(
+    frames: list[Frame], sizes: list[int]
+) -> None:
     assert feed(FrameParser(9_000), stream(frames), sizes) == frames
 
 

@@ -252,7 +252,9 @@ def test_connections_are_bounded(limit: str, monkeypatch: pytest.MonkeyPatch) ->
     run(main())
 
 
-def test_channels_and_unread_answers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_channel_count_and_unread_response_buffer_are_bounded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(incoming, "MAX_CHANNELS", 2)
 
     async def main() -> None:
