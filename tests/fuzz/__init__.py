@@ -2,5 +2,5 @@
 
 ``mutating`` derives corrupt inputs from valid ones, and ``targets`` lists the decoders.
 ``test_decoders`` tries a few hundred inputs in every run, ``python -m tests.fuzz`` tries any
-number, and ``test_running`` sends them to running members.
+number, and ``test_live_member`` sends them to running members.
 """

@@ -10,7 +10,7 @@ import pytest
 from clusterconsensus import Participant
 from clusterconsensus.consensus.messages import Accept
 from tests.participant.helpers import Book, Ports, run, until
-from tests.participant.test_forming import make
+from tests.participant.test_bootstrap import make
 
 
 def addresses(participant: Participant[Book]) -> dict[str, str]:

@@ -9,7 +9,7 @@ from clusterconsensus import ParticipantClosedError, WrongDirectoryError
 from clusterconsensus.cli import main as cli
 from clusterconsensus.runtime.membership import bootstrap, split_guard
 from tests.participant.helpers import FAST, cluster, run, until
-from tests.participant.test_forming import make, obstacle
+from tests.participant.test_bootstrap import make, obstacle
 
 
 async def start_alone(held):

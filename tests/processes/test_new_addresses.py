@@ -42,7 +42,7 @@ async def one_at_a_time(group: Group) -> None:
 
 
 PART = ((one_at_a_time, "tls"),)
-"""``test_forming`` has the other values."""
+"""``test_bootstrap`` has the other values."""
 
 
 @pytest.mark.search
