@@ -24,7 +24,7 @@ from clusterconsensus.simulation.runner import runner, seeds
 from clusterconsensus.simulation.runner.options import lost
 from clusterconsensus.simulation.runner.seeds import Result
 from clusterconsensus.verification.mutants import MUTANTS
-from tests.cli.simulating import QUICK, child, lines_of, pretend, run
+from tests.cli.simulate_helpers import QUICK, child, lines_of, pretend, run
 from tests.patience import PATIENCE
 
 # -- options

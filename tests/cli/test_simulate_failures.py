@@ -21,7 +21,7 @@ from clusterconsensus.simulation.runner.options import lost
 from clusterconsensus.simulation.runner.seeds import Result, Violation
 from clusterconsensus.simulation.state_checks import Findings
 from clusterconsensus.verification import mutants
-from tests.cli.simulating import FRAGILE, PLANTED, QUICK, first_failure, lines_of, run
+from tests.cli.simulate_helpers import FRAGILE, PLANTED, QUICK, first_failure, lines_of, run
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from clusterconsensus.consensus.acceptor import Acceptor
 from clusterconsensus.verification import mutants
 from clusterconsensus.verification.explorer import Progress
 from clusterconsensus.verification.mutants import MUTANTS, Kill, Mutant
-from tests.cli.simulating import FRAGILE, PLANTED, first_failure, lines_of, run
+from tests.cli.simulate_helpers import FRAGILE, PLANTED, first_failure, lines_of, run
 
 # -- deliberate bugs
 

@@ -1,6 +1,6 @@
 """A member of a store or of a Machine that runs on this version and on released ones.
 
-It reads commands as lines of JSON, like ``either``, and exits when its input ends.
+It reads commands as lines of JSON, like ``upgrade_member``, and exits when its input ends.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from clusterconsensus import ApplyError, ConsensusError, Participant, Settings
 from clusterconsensus.store import Compare, CompareResult, CompareTarget, Put, Range, Store
 from tests.machine.versions import summary, trade, version
 from tests.patience import PATIENCE
-from tests.processes.either import say
+from tests.processes.upgrade_member import say
 
 SETTINGS = Settings(
     heartbeat_seconds=0.04,

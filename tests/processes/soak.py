@@ -2,7 +2,7 @@
 
 Five members write constantly. In each *step*, one has a lasting fault (killed, frozen, disk full)
 while another is killed, restarted, removed and added again, replaced, demoted and promoted, made
-master, or has a bit flipped in its journal or a snapshot (``deeds``). Afterwards all members must
+master, or has a bit flipped in its journal or a snapshot (``soak_faults``). Then all members must
 make progress and be able to vote. Snapshots are taken every few hundred entries, so that
 compaction, snapshot transfers and recovery are frequent.
 
@@ -32,8 +32,8 @@ from typing import Generic, TypeVar
 
 from tests.patience import PATIENCE
 from tests.processes.children import Child, check
-from tests.processes.deeds import DEEDS, FULL, TROUBLES, TroubledGroup
 from tests.processes.disks import DISK_BYTES, Disks
+from tests.processes.soak_faults import DEEDS, FULL, TROUBLES, TroubledGroup
 
 NAMES = "abcde"
 ROUND_SECONDS = 60.0

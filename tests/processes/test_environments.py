@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.surroundings import BEGINNING, run
+from tests.processes.single_member import BEGINNING, run
 from tests.storage.test_system import has_namespaces
 
 

@@ -60,7 +60,7 @@ class Mixed(Group):
     def __init__(self, base: Path, names: str, old: Path) -> None:
         super().__init__(base, names, 1)
         self.old = old
-        self.program = "tests.processes.either"
+        self.program = "tests.processes.upgrade_member"
         self.arguments: dict[str, object] = {}
         self.sources = dict.fromkeys(names, SOURCE)
 

@@ -14,8 +14,8 @@ from clusterconsensus.runtime.worker import ThreadWorker, Worker
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.storage.snapshot_store import SnapshotStore
-from tests.runtime.hand import QuickWorker, head_of, store_in
 from tests.runtime.helpers import Member, changes, group, request, run, session
+from tests.runtime.snapshot_helpers import QuickWorker, head_of, store_in
 
 
 class FakeJournal:

@@ -28,7 +28,6 @@ from clusterconsensus.storage.files import RealFiles, WritableFile
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 from clusterconsensus.storage.snapshot_store import SnapshotStore
 from clusterconsensus.verification.mutants.fake_host import FakeHost
-from tests.runtime.hand import HandWorker, head_of, store_in
 from tests.runtime.helpers import (
     CODEC,
     Member,
@@ -40,6 +39,7 @@ from tests.runtime.helpers import (
     run,
     session,
 )
+from tests.runtime.snapshot_helpers import HandWorker, head_of, store_in
 
 
 class Stand:

@@ -18,8 +18,8 @@ from clusterconsensus.storage.files import RealFiles, WritableFile
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 from clusterconsensus.storage.snapshot_store import SnapshotStore
 from clusterconsensus.verification.mutants.fake_host import FakeHost
-from tests.runtime.hand import HandWorker, head_of, store_in
 from tests.runtime.helpers import Member, Recorder, changes, group, request, run, session
+from tests.runtime.snapshot_helpers import HandWorker, head_of, store_in
 
 TO = Incarnation("b@1")
 
