@@ -51,7 +51,7 @@ plugins:
             show_source: false
             signature_crossrefs: true
 
-# A link that leads nowhere, or a page without a place below, fails the build.
+# A broken link, or a page that is missing from the navigation, fails the build.
 validation:
   nav:
     omitted_files: warn
@@ -64,43 +64,48 @@ validation:
     unrecognized_links: warn
 
 nav:
-  - Home: index.md
-  - Use:
-      - "A store: locks, elections, queues": store.md
-      - "Locks, elections and leases": locks.md
+  - Start:
+      - Introduction: index.md
+      - Examples: examples.md
+      - Guarantees and limits: promises.md
+  - Locks, queues and keys:
+      - The store: store.md
+      - Locks, elections and leases: locks.md
       - Work queues: queues.md
       - Schedules: schedules.md
       - Maps and mirrors: maps.md
+      - Limits, history and watches: store-limits.md
+  - Applications:
       - Web applications: web.md
-      - "Store limits, history and watches": store-limits.md
-      - A plain class: machine.md
-      - Guide: embedding.md
-      - Threads, Flask, Django: threads.md
+      - The blocking interface: threads.md
       - Worker processes: workers.md
-      - Locks in a shell: lock-command.md
       - Testing your application: unit-tests.md
+  - Your own state:
+      - Replicated classes: machine.md
+      - Custom state machines: embedding.md
       - Simulation: simulation.md
-  - Connect:
+  - Clients:
       - The store client: store-client.md
+      - Locks in a shell: lock-command.md
+      - etcd clients: etcd.md
       - HTTP: http.md
       - gRPC: grpc.md
-      - Clients of etcd: etcd.md
-      - Security: security.md
-      - Transports and files of your own: extending.md
-  - Operate:
+  - Running a cluster:
       - Deployment: deployment.md
+      - Security: security.md
       - Operations: operations.md
       - Monitoring: monitoring.md
       - Inspecting a store: inspecting.md
       - Troubleshooting: troubleshooting.md
   - Reference:
-      - Promises and limits: promises.md
-      - Python interface: api.md
-      - Store interface: api-store.md
+      - Store API: api-store.md
+      - Python API: api.md
+      - The command line: cli.md
       - Settings: settings.md
       - Errors: errors.md
       - Performance: performance.md
-  - Develop:
+  - Internals:
       - Design: design.md
       - Protocol: protocol.md
+      - Custom transports and storage: extending.md
       - How it is tested: testing.md

@@ -70,23 +70,23 @@ def test_every_setting_is_documented_with_its_default() -> None:
         assert meaning, name
 
 
-def error_classes() -> dict[str, type[ConsensusError]]:
+def error_classes(module: object = errors) -> dict[str, type[ConsensusError]]:
     return {
         name: found
-        for name, found in inspect.getmembers(errors, inspect.isclass)
+        for name, found in inspect.getmembers(module, inspect.isclass)
         if issubclass(found, ConsensusError)
     }
 
 
 def test_every_error_is_documented_with_its_attributes() -> None:
     documented = rows("errors.md")
-    classes = error_classes()
+    classes = error_classes() | error_classes(store.errors)
     assert documented.keys() == classes.keys()
     for name, (code, retryable, outcome, advice) in documented.items():
         found = classes[name]
         assert code == f"`{found.code}`", name
         assert retryable == ("yes" if found.retryable else "no"), name
-        assert (outcome or "not applied") == found.outcome.value, name
+        assert outcome == found.outcome.value, name
         assert advice, name
 
 
@@ -120,7 +120,7 @@ def generated(page: str) -> set[str]:
 
 def test_the_reference_has_every_public_name() -> None:
     assert set(clusterconsensus.__all__) - generated("api.md") == {"__version__"}
-    assert set(store.__all__) <= generated("api-store.md")
+    assert set(store.__all__) - generated("api-store.md") == {"Verbs", "Window"}  # aliases
 
 
 # -- messages

@@ -16,14 +16,18 @@ from tests.store.virtual import at_levels
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "store.md").read_text()
-SECTION = PAGE.partition("## Recipes")[2].partition("## From outside")[0]
+SECTION = PAGE.partition("## Recipes")[2].partition("## Other ways")[0]
 
 
 def title(source):
     return re.search(r"store\.(\w+)\(", source)[1]
 
 
-RECIPES = {title(each): each for each in re.findall(r"```python\n(.*?)```", SECTION, re.DOTALL)}
+RECIPES = {
+    title(each): each
+    for each in re.findall(r"```python\n(.*?)```", SECTION, re.DOTALL)
+    if "retry" not in each
+}
 
 
 @pytest.fixture

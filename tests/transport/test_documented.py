@@ -30,11 +30,11 @@ def test_every_limit_is_what_the_page_says() -> None:
     arrival = f"at {pace}, and at most {connection.BODY_SECONDS:g} s"
     expected = {
         "connections": (
-            f"{incoming.MAX_CONNECTIONS:,}, of one host {incoming.MAX_CONNECTIONS_PER_HOST}",
+            f"{incoming.MAX_CONNECTIONS:,}, per host {incoming.MAX_CONNECTIONS_PER_HOST}",
             f"`max_connections`, at `Admin` {listener.MAX_CONNECTIONS:,}",
             "`max_connections`",
         ),
-        "at most this share of the files that the process may open": (
+        "connections, as a share of the open file limit": (
             "half",
             f"half, `Admin` {PARTS[listener.PART_OF_FILES]}",
             "half",
@@ -44,23 +44,27 @@ def test_every_limit_is_what_the_page_says() -> None:
             f"{listener.MAX_HANDSHAKES}",
             "",
         ),
-        "time for the handshake": (
+        "handshake timeout": (
             f"{incoming.HANDSHAKE_SECONDS:g} s",
             f"{listener.HANDSHAKE_SECONDS:g} s",
             f"{server.HANDSHAKE_SECONDS} s",
         ),
-        "before the sender is known": (control, head, f"{grpc_incoming.HANDSHAKE_SECONDS:g} s"),
-        "a message of a member": (
+        "data and time before the sender is identified": (
+            control,
+            head,
+            f"{grpc_incoming.HANDSHAKE_SECONDS:g} s",
+        ),
+        "size of a member's message": (
             size,
             f"{TIMES[bodies.GROWTH]} that, as JSON",
             f"{TIMES[batches.GROWTH]} that",
         ),
-        "a call of a client": (
+        "size of a client's request": (
             "",
             f"{size}, at `Admin` {client_api.MAX_BODY_BYTES // MIB} MiB",
             f"{TIMES[batches.GROWTH]} {size}",
         ),
-        "time for it to arrive": ("", arrival, f"{unary.ARRIVAL_SECONDS:g} s"),
+        "time to receive a request": ("", arrival, f"{unary.ARRIVAL_SECONDS:g} s"),
         "lists and objects in a call": ("", *(f"{calls.MAX_NESTED:,}",) * 2),
         "fields of objects in a call": ("", *(f"{calls.MAX_FIELDS:,}",) * 2),
         "changes in a call": (
@@ -72,19 +76,19 @@ def test_every_limit_is_what_the_page_says() -> None:
             "",
             f"{admission.MAX_UNREAD_BYTES // MIB} MiB",
             f"{unread.MAX_BYTES // MIB} MiB, "
-            f"of one connection {unread.MAX_CONNECTION_BYTES // MIB} MiB",
+            f"per connection {unread.MAX_CONNECTION_BYTES // MIB} MiB",
         ),
         "keys in a store's unread responses": ("", *(f"{MAX_UNSENT_ENTRIES:,}",) * 2),
         "clients": ("", asking, ""),
-        "waiting clients": ("", "", f"{grpc_clients.MAX_CALLS:,}"),
-        "calls of members": ("", "", f"{grpc_incoming.MAX_CALLS:,}"),
+        "concurrent client calls": ("", "", f"{grpc_clients.MAX_CALLS:,}"),
+        "concurrent member calls": ("", "", f"{grpc_incoming.MAX_CALLS:,}"),
         "clusters on one connection": (
             f"{incoming.MAX_CHANNELS:,}",
             "",
             f"{grpc_incoming.MAX_CLUSTERS:,}",
         ),
-        "an idle connection": ("", f"{listener.IDLE_SECONDS} s", f"{server.IDLE_SECONDS} s"),
-        "an answer that the other side does not read": (
+        "idle timeout": ("", f"{listener.IDLE_SECONDS} s", f"{server.IDLE_SECONDS} s"),
+        "one unread response": (
             f"{incoming.MAX_REPLY_BYTES // KIB} KiB",
             f"{connection.UNREAD_SECONDS:g} s",
             "",
