@@ -1,4 +1,4 @@
-"""The documents say what is there: settings, errors, names, rules, links, and the first program."""
+"""The manual matches the code: settings, errors, names, rules, links and the first program."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_every_error_is_documented_with_its_attributes() -> None:
         assert advice, name
 
 
-def test_the_reference_shows_how_errors_are_derived() -> None:
+def test_documented_error_hierarchy_matches_classes() -> None:
     tree = re.findall(r"^    ([ │├└─]*)(\w+Error)\b", inspect.getdoc(errors) or "", re.MULTILINE)
     above: list[str] = []
     documented = {}
@@ -136,7 +136,7 @@ def texts(node: ast.AST) -> Iterator[str]:
         yield re.sub(r"%[rsd]", "…", node.value)
 
 
-def test_messages_of_the_troubleshooting_page_are_printed_so() -> None:
+def test_troubleshooting_messages_exist_in_source() -> None:
     page = read(DOCS / "troubleshooting.md")
     cells = re.findall(r"^\| (.*?) \| ", page, re.MULTILINE)
     messages = [
@@ -209,7 +209,7 @@ def test_no_rule_is_missing_from_the_protocol_page() -> None:
     assert expected <= defined_rules()
 
 
-def test_the_path_of_a_change_names_modules_that_exist() -> None:
+def test_design_page_names_existing_modules() -> None:
     figure = read(DOCS / "design.md").partition("## The path of a change")[2].partition("\n#")[0]
     named = re.findall(r"\b(?:participant|runtime|consensus|storage)/[\w/]+", figure)
     assert len(named) > 10
@@ -231,7 +231,7 @@ def anchors(path: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("path", TEXTS, ids=lambda path: str(path.name))
-def test_every_relative_link_leads_somewhere(path: Path) -> None:
+def test_every_relative_link_resolves(path: Path) -> None:
     for link in LINK.findall(read(path)):
         if re.match(r"[a-z]+:", link):
             continue
@@ -249,7 +249,7 @@ def test_the_navigation_lists_every_page() -> None:
 
 
 @pytest.mark.parametrize("path", TEXTS, ids=lambda path: str(path.name))
-def test_every_example_compiles_and_imports_what_exists(path: Path) -> None:
+def test_every_example_compiles_and_imports_existing_names(path: Path) -> None:
     for _, code in FENCE.findall(read(path)):
         tree = compile(
             textwrap.dedent(code),

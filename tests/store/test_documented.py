@@ -1,4 +1,4 @@
-"""Each recipe of the documentation runs on three processes, and goes on when they are killed."""
+"""Each documented recipe runs on three processes and keeps working when they are killed."""
 
 import asyncio
 import json
@@ -37,7 +37,7 @@ def members():
     ports.close()
 
 
-def test_the_recipes_survive_their_hosts(tmp_path, members):
+def test_documented_recipes_survive_process_kills(tmp_path, members):
     """All of them at once, on the same three processes."""
     assert len(RECIPES) == 11
     assert max(len(source.splitlines()) for source in RECIPES.values()) <= 10

@@ -1,4 +1,4 @@
-"""The page on security tells the limits that there are."""
+"""The security page documents the actual limits."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TIMES = {3: "three times"}
 KIB, MIB = 1024, 1024 * 1024
 
 
-def test_every_limit_is_what_the_page_says() -> None:
+def test_documented_limits_match_constants() -> None:
     size = "`max_message_bytes`"
     asking = f"{admission.KEPT_PART - 1} of {admission.KEPT_PART} connections"
     control = f"{frames.MAX_CONTROL_BYTES // KIB} KiB a message, {incoming.HANDSHAKE_SECONDS:g} s"
