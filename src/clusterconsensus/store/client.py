@@ -124,6 +124,7 @@ class StoreClient(BaseStore):
     async def start(self) -> None:
         """Bind the client to the running event loop. It connects on first use."""
         self._channel.open()
+        self._keeper.is_closing = False
 
     async def aclose(self) -> None:
         """Release this client's locks and leases, end its watches, and close its connections."""
@@ -134,6 +135,7 @@ class StoreClient(BaseStore):
         try:
             await self.settle()
         finally:
+            self._keeper.is_closing = True
             try:
                 await self._channel.aclose()
             finally:
