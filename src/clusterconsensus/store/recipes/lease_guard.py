@@ -21,7 +21,10 @@ logger = logging.getLogger("clusterconsensus.store")
 ValueT = TypeVar("ValueT")
 
 MONITOR_AFTER_SECONDS = 0.05
-"""A key is watched only after this time, so that holding it briefly costs no watch."""
+"""The longest delay before a key is watched. Holding it briefly therefore costs no watch."""
+
+MONITOR_GRID_SECONDS = 0.025
+"""Watches start at multiples of this time, so that a client adds many in one request."""
 
 DELETED = "its key was deleted, or its lease was revoked"
 
@@ -131,4 +134,5 @@ def monitor_key(store: KeyStore, lease: Lease, key: bytes, written: int) -> None
         else:
             lease._lose(DELETED)
 
-    lease._while_alive(MONITOR_AFTER_SECONDS, monitor)
+    early = asyncio.get_running_loop().time() % MONITOR_GRID_SECONDS
+    lease._while_alive(MONITOR_AFTER_SECONDS - early, monitor)

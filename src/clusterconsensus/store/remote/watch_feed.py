@@ -37,6 +37,8 @@ from clusterconsensus.transport.http.paths import WATCH_VERB
 
 MAX_REQUEST_BYTES = 4 * 1024 * 1024
 """The size of the watches in one request; the rest follow as updates."""
+MAX_UNWANTED_FRAMES = 16
+"""Frames for closed watches after which their removal is worth a request of its own."""
 POLL_SECONDS = 300.0
 """How long an address without streams is polled before a stream is tried again."""
 
@@ -181,9 +183,11 @@ class WatchFeed:
         """Send updates, one at a time. Returns if a load balancer takes one to another member: a
         new stream then carries all watches in its first request."""
         while True:
-            while not (self.subscriptions.added or self.subscriptions.removed):
-                self._has_updates.clear()
+            if not self.subscriptions.added:  # removals wait for an addition or a heartbeat
                 await self._has_updates.wait()
+            self._has_updates.clear()
+            if not (self.subscriptions.added or self.subscriptions.removed):
+                continue
             request = self._request(name)
             seconds = self._patience_seconds + len(request) / UPLOAD_BYTES_PER_SECOND
             answer = await self._failover.post(address, WATCH_VERB, {}, request, seconds, math.inf)
@@ -194,13 +198,15 @@ class WatchFeed:
         """Dispatch frames until the stream ends, or has had no watches for two heartbeats."""
         subscriptions, reader = self.subscriptions, wire.FrameReader()
         events: list[Event] = []
-        progress, was_idle = None, False
+        progress, was_idle, unwanted = None, False, 0
         while chunk:
             for frame in reader.feed(chunk):
                 if isinstance(frame, wire.Events):
                     events += frame.events
                     if frame.watch not in subscriptions.active:
-                        self._has_updates.set()  # its removal should not wait for a heartbeat
+                        unwanted += 1
+                        if frame.more or unwanted % MAX_UNWANTED_FRAMES == 0:
+                            self._has_updates.set()  # its removal should not wait for a heartbeat
                     if not frame.more:
                         subscriptions.deliver(frame.watch, frame.revision, tuple(events))
                         events.clear()
