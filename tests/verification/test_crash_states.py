@@ -83,7 +83,7 @@ def test_the_report_tells_what_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(journals, "every_cut", whole_writes)
     monkeypatch.setattr(Scan, "_find_later_write", lambda *_: "taken for damage whatever it is")
     report = check_crash_states(300)
-    assert report.failure.startswith("life 0: DisprovedError: state ")
+    assert report.failure.startswith("scenario 0: DisprovedError: state ")
     assert "DamagedError" in report.failure
     assert report.counts["lives"] == 1
     assert "FAILED" in str(report)

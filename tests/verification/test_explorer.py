@@ -77,10 +77,10 @@ def test_faults_are_reached() -> None:
         "heartbeats",
         "masters without a majority",
         "messages lost",
-        "repeated messages that came late",
+        "late duplicate messages",
         "restarts that lost writes",
         "truncations",
-        "writes that waited",
+        "delayed syncs",
     ):
         assert found.sometimes[mark] > 0, mark
 
@@ -114,7 +114,7 @@ def test_snapshots_and_damage_go_together() -> None:
         bounds(members=members, ballots=1, changes=1, snapshots=1, damages=1, states=30_000)
     )
     assert found.violation is None
-    for mark in ("snapshots", "snapshots installed", "damaged logs", "members whole again"):
+    for mark in ("snapshots", "snapshots installed", "corrupt logs", "members recovered"):
         assert found.sometimes[mark] > 0, mark
 
 
@@ -181,7 +181,7 @@ def test_known_steps_lead_where_plain_steps_lead(changes: dict[str, Any], seed: 
     for line in counterexample(space, "", "", moves).story().splitlines():
         if line.startswith("> "):
             said = story.command(line[2:])
-            assert not any("left out" in text for text in said), line
+            assert not any("skipped:" in text for text in said), line
     for place, member_id in enumerate(space.ids):
         moment = space.members.moments[state[place]]
         member = story.member(member_id)
@@ -294,7 +294,7 @@ def test_what_is_not_known_is_not_cloned(place: str) -> None:
 def test_what_is_of_no_known_kind_is_not_cloned(value: object) -> None:
     replica = thaw(Space(TINY).members.moments[0].frozen)
     replica.master.ballot = value  # type: ignore[assignment]  # the wrong kind is the point
-    with pytest.raises(TypeError, match="how to freeze"):
+    with pytest.raises(TypeError, match="cannot freeze"):
         freeze(replica)
 
 

@@ -53,14 +53,14 @@ def test_a_seed_gives_one_schedule() -> None:
 
 
 RARE = {
-    "cut": "cut from",
+    "cut": "truncation from",
     "voters": "adding: ok",
     "read": "reads",
     "acknowledged": "gives",
-    "forgotten": "forgets its log",
+    "forgotten": "compacts its log",
     "installed": "installs the snapshot",
-    "damaged": "without a vote",
-    "whole": "is whole again",
+    "damaged": "recovering from data loss",
+    "whole": "has recovered up to",
     "handed over": "the master hands over",
     "by lease": "ReadAsk by lease",
 }

@@ -225,10 +225,10 @@ def test_a_mutant_is_read_from_its_text() -> None:
     ("text", "words"),
     [
         (f"{ONE}\n{ONE}", "line 9: two mutants are called one-copy"),
-        (ONE.replace("breaks", "has"), "line 1: a mutant begins with 'NAME: ...'"),
-        (ONE.replace("core seeds", "luck"), "nothing catches a mutant by 'luck 3-9'"),
+        (ONE.replace("breaks", "has"), "line 1: a mutant must begin with 'NAME: ...'"),
+        (ONE.replace("core seeds", "luck"), "unknown kind of check: 'luck 3-9'"),
         (ONE.replace("-old", "old"), "not 'old'"),
-        (ONE.replace("-old\n stays\n", ""), "a line that stands in the source"),
+        (ONE.replace("-old\n stays\n", ""), "a line of the original source"),
     ],
 )
 def test_a_text_that_is_wrong_is_refused_with_its_line(text: str, words: str) -> None:

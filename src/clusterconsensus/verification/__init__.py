@@ -1,7 +1,9 @@
-"""Proofs of this library: what nobody needs who only uses it.
+"""Tools that verify this library. Applications do not need them.
 
-``cores`` (bare cores, message by message: ``stories`` and random schedules), ``explorer`` (every
-order of events of a small cluster), ``journals`` (every crash of a disk), ``mutants`` (deliberate
-bugs, which prove that the others can fail). ``durable_log`` is what the first three take a log on a
-disk for. Whole clusters are in ``simulation``, which is for users' own state machines, too.
+``cores`` runs consensus cores without the runtime, one message at a time, from scripts
+(``stories``) or random schedules. ``explorer`` tries every order of events in a small cluster.
+``journals`` tests the journal against every crash state of a disk. All three model the log with
+``durable_log``. ``mutants`` holds deliberate bugs, which prove that the checks can fail.
+
+Complete clusters are simulated in ``simulation``, which also tests users' state machines.
 """

@@ -1,6 +1,6 @@
-"""A log as a disk holds it: what a ``Persist`` makes of it, computed in the plainest way.
+"""A minimal reference model of the log on disk, and of how a ``Persist`` changes it.
 
-Bare cores and the explorer keep their logs like this, and the journal is compared with it.
+The core harness and the explorer store their logs in it, and the journal is compared with it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from clusterconsensus.consensus.types import NOWHERE, ZERO, Ballot, Entry, Entry
 
 
 class DurableLog(msgspec.Struct, frozen=True):
-    """A log, from behind its base on. Changes give another one."""
+    """An immutable log that holds the entries after ``base``."""
 
     base: Position = NOWHERE
     entries: tuple[Entry, ...] = ()
@@ -26,30 +26,30 @@ class DurableLog(msgspec.Struct, frozen=True):
 
     @property
     def last(self) -> Position:
-        """The last entry, or the base."""
+        """The position of the last entry, or the base if the log is empty."""
         return Position(self.ballot_at(self.last_seq) or ZERO, self.last_seq)
 
     def entry(self, seq: int) -> Entry | None:
-        """An entry, None where there is none, not yet or not any more."""
-        place = seq - self.base.seq - 1
-        return self.entries[place] if 0 <= place < len(self.entries) else None
+        """Return the entry at ``seq``, or None if it is outside the log."""
+        index = seq - self.base.seq - 1
+        return self.entries[index] if 0 <= index < len(self.entries) else None
 
     def ballot_at(self, seq: int) -> Ballot | None:
-        """The ballot of an entry, or of the base."""
+        """Return the ballot of the entry or the base at ``seq``, or None."""
         if seq == self.base.seq:
             return self.base.ballot
         entry = self.entry(seq)
         return None if entry is None else entry.ballot
 
     def between(self, first: int, last: int) -> tuple[Entry, ...]:
-        """The entries from one sequence to another; none if the first is gone."""
+        """Return the entries from ``first`` to ``last``, or none if ``first`` was compacted."""
         if first <= self.base.seq:
             return ()
         return self.entries[first - self.base.seq - 1 : max(0, last - self.base.seq)]
 
     @property
     def runs(self) -> list[tuple[int, Ballot]]:
-        """Where the ballot changes along the log: first sequence and ballot."""
+        """The first sequence and the ballot of each run of entries with the same ballot."""
         runs = groupby(self.entries, attrgetter("ballot"))
         return [(next(run).seq, ballot) for ballot, run in runs]
 
@@ -59,7 +59,7 @@ class DurableLog(msgspec.Struct, frozen=True):
         return [entry for entry in self.entries if entry.kind == EntryKind.CONFIG]
 
     def after(self, batch: Persist) -> DurableLog:
-        """The log with one more batch."""
+        """Return the log that results from writing a batch."""
         base, entries = self.base, self.entries
         if batch.truncate_from is not None:
             entries = entries[: batch.truncate_from - base.seq - 1]
@@ -68,7 +68,7 @@ class DurableLog(msgspec.Struct, frozen=True):
         return DurableLog(base, entries + batch.entries)
 
     def compacted(self, seq: int) -> DurableLog:
-        """The log without what stands up to a sequence."""
+        """Return the log without the entries up to ``seq``."""
         ballot = self.ballot_at(seq)
         if seq <= self.base.seq or ballot is None:
             return self

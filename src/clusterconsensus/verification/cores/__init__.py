@@ -1,7 +1,6 @@
-"""Bare cores, message by message: what stories and random schedules run.
+"""A harness that runs consensus cores one message at a time, for stories and random schedules.
 
-No event loop, no journal, no bytes on a disk: only ``Replica``, with a small world around it in
-which nothing happens by itself. Reading order: ``member`` (a core, its disk, its state machine, its
-client), ``cluster`` (turns, deliveries, time), ``checker`` (the invariants), ``story`` (scripts),
-``fuzz`` (random schedules).
+It runs ``Replica`` without an event loop, a journal or files, and the caller triggers every step.
+Reading order: ``member`` (a core with its disk, state machine and client), ``cluster`` (iterations,
+message delivery, time), ``checker`` (invariants), ``story`` (scripts), ``fuzz`` (random schedules).
 """

@@ -1,4 +1,4 @@
-"""The invariants over bare cores: those of ``invariants``, told of what their machines execute."""
+"""Adapts the simulator's invariant checker to the core harness."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ __all__ = ["BrokenError", "CoreChecker"]
 
 
 class CoreChecker(InvariantChecker):
-    """Checks a cluster of bare cores."""
+    """An invariant checker that also records which requests the state machines execute."""
 
     def on_machine(self, machine: Machine, first: int) -> None:
-        """Requests from place ``first`` of the machine's record have just taken effect."""
+        """Record the requests in ``machine.executed`` from index ``first`` on."""
         for executed in machine.executed[first:]:
             self.history.on_executed(*executed)

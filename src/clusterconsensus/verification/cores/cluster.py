@@ -1,13 +1,14 @@
-"""Several real replicas in one thread, on virtual time, with every fault at one's command.
+"""Runs several real replicas in one thread, on virtual time, with faults injected by the caller.
 
-Nothing happens by itself: messages wait on their link until they are delivered, dropped or
-repeated; a member turns when it is told to; time passes when it is told to. ``settle`` and ``run``
-are for when nothing special is wanted. After every turn the ``Ghost`` checks the invariants.
+The caller triggers every step: it delivers, drops or duplicates the messages queued on each link,
+runs a member's driver iteration (``turn``), and advances time. ``settle`` and ``run`` do all of
+this without faults. ``CoreChecker`` verifies the invariants after every iteration.
 
-Every message goes through its real encoding: what cannot travel is noticed here.
+Every message is encoded and decoded, so a message that cannot be serialized fails here.
 
-A client waits for each call until an outcome arrives or it gives up; what it may say then follows
-from the answers to its attempts, as at a real participant. Nothing is sent again by itself.
+A client waits for each call until the outcome arrives or the call is timed out. As in a real
+participant, the responses to its attempts determine whether a timed-out call is "unknown" or "not
+applied". Clients do not resend automatically.
 """
 
 from __future__ import annotations
@@ -57,28 +58,28 @@ CLUSTER_ID = "c1"
 WALL_START = 1_700_000_000.0
 
 MAX_TURNS_AT_HOME = 10_000
-"""So often a member may find something to do while no message reaches it and no time passes."""
+"""Iterations that a member may run without a message or time passing; more indicate a livelock."""
 
 
 @dataclass(frozen=True)
 class Packet:
-    """A message under way."""
+    """A message in flight."""
 
     source: Incarnation
     data: bytes
     kind: str
     number: int = UNNUMBERED
-    """In the notes, if there are any."""
+    """The packet's number in the recording, if one is made."""
     to: Incarnation = NOBODY
-    """Whom it is for; another disk at the same address gets nothing (I4)."""
+    """The recipient. A member with another disk at the same address does not receive it (I4)."""
 
 
 class Cluster:
     """Members with their clients, the network between them, and one clock.
 
     Arguments:
-        settings: For every member.
-        chance: Gives a number in [0, 1) each time it is called.
+        settings: The settings of every member.
+        chance: Returns a random number in [0, 1).
     """
 
     def __init__(
@@ -88,18 +89,18 @@ class Cluster:
         self.chance = chance or (lambda: 0.5)
         self.now = 0.0
         self.time_stands = False
-        """Whether replicated time waits for a wall clock that is behind it."""
+        """Whether replicated time pauses until a lagging wall clock has caught up."""
         self.members: dict[Incarnation, Member] = {}
         self.by_id: dict[str, Member] = {}
         self.links: dict[tuple[str, str], list[Packet]] = {}
         self.cuts: set[tuple[str, str]] = set()
         self.ghost = CoreChecker(self.members)
         self.notes: Notes | None = None
-        """Where everything is written down for a drawing."""
+        """Records the run for a diagram, if set."""
         self.told: list[str] = []
         self.tells = False
         self.tells_details = True
-        """Whether messages and writes are told too."""
+        """Whether the transcript includes messages and disk writes."""
         self.next_attempt = 1
         self.turns = 0
 
@@ -110,7 +111,7 @@ class Cluster:
             self.notes.recorder.say(text)
 
     def post(self, member: Member, event: events.Event) -> None:
-        """Put an event into a member's inbox; the next turn takes it."""
+        """Queue an event for the member's next iteration."""
         member.inbox.append(event)
 
     def send(self, source: Member, target: Member, packet: Packet) -> None:
@@ -128,7 +129,7 @@ class Cluster:
         self.send(member, self.members[to], packet)
 
     def cut(self, source: str, target: str, *, both: bool = True) -> None:
-        """Lose everything on a link from now on, what is under way included."""
+        """Drop all messages on a link from now on, including those in flight."""
         for link in [(source, target), (target, source)] if both else [(source, target)]:
             self.cuts.add(link)
             lost = self.links.pop(link, [])
@@ -140,11 +141,11 @@ class Cluster:
     # -- clients
 
     def submit(self, member: Member, *texts: str) -> list[Call]:
-        """The client of a member submits changes; they leave with the next ``send_calls``."""
+        """Queue changes at a member's client. The next ``send_calls`` sends them."""
         return [member.client.new_call(text) for text in texts]
 
     def send_calls(self, member: Member, numbers: Sequence[int] | None = None) -> None:
-        """Send calls (all that wait) to whom the member takes for the master."""
+        """Send calls (by default, all pending ones) to the master that the member knows."""
         client = member.client
         leader = member.leader if member.is_up else None
         if leader is None or (not client.calls and numbers is None):
@@ -174,7 +175,7 @@ class Cluster:
 
     def _send_group(self, member: Member, leader: Incarnation, numbers: list[int]) -> None:
         if not member.is_up or any(number not in member.client.calls for number in numbers):
-            return  # what came before it in this loop has ended it
+            return  # sending an earlier group crashed the member or completed these calls
         attempt = self.next_attempt
         self.next_attempt += 1
         group = member.client.group(numbers, attempt)
@@ -184,7 +185,7 @@ class Cluster:
             self.post_packet(member, leader, messages.Submit(attempt, group))
 
     def give_up(self, member: Member, number: int) -> None:
-        """The client stops waiting; what it learns is what the attempts' answers prove (X4)."""
+        """Time out a call. It counts as not applied only if every attempt was refused (X4)."""
         client = member.client
         call = client.calls[number]
         if call.open_attempts:
@@ -204,7 +205,7 @@ class Cluster:
             self.say(f"client of {member}: refused, {message.refusal.name}")
             return
         if not numbers:
-            return  # an earlier run's, or an expired session's
+            return  # the attempt belongs to an earlier process or an expired session
         for number, outcome in zip(numbers, message.outcomes, strict=True):
             self._end_call(member, number, outcome)
 
@@ -220,11 +221,11 @@ class Cluster:
         if outcome is not None and outcome != b"stale":
             seq = self.ghost.history.executed.get((client.session, number))
             if seq is None:
-                raise AssertionError(f"D10: {call.text} gives {text}, and has taken no effect")
+                raise AssertionError(f"D10: {call.text} returned {text}, but was not executed")
             self.ghost.history.on_acknowledged(seq)
 
     def _expire(self, member: Member) -> None:
-        """The session is gone: nothing more can be learned of what was sent in it."""
+        """Fail the pending calls of an expired session, whose outcomes are no longer available."""
         client = member.client
         for number in tuple(client.calls):
             client.end(number, "session expired")
@@ -258,7 +259,7 @@ class Cluster:
             client.session = session
 
     def read(self, member: Member, *, lease: bool = False) -> ReadCall | None:
-        """The client of a member reads, if it knows whom to ask."""
+        """Start a read at a member's client. Return None if the member knows no master."""
         leader = member.leader
         if leader is None:
             return None
@@ -292,12 +293,13 @@ class Cluster:
             self.say(f"client of {member}: reads {call.outcome}")
             if machine.applied < call.floor:
                 raise AssertionError(
-                    f"I-16: {member} reads at {machine.applied}, {call.floor} was acknowledged"
+                    f"I-16: {member} read at sequence {machine.applied}, but {call.floor} was "
+                    "acknowledged"
                 )
             self.ghost.history.on_acknowledged(machine.applied)
 
     def add(self, via: Member, member: Member) -> int:
-        """The client of ``via`` wants a member added; returns the request's number."""
+        """Request through ``via`` that a member be added, and return the request number."""
         return self.change(via, Action.ADD, member.id)
 
     def change(
@@ -309,8 +311,7 @@ class Cluster:
         priority: int = 1,
         force: bool = False,
     ) -> int:
-        """The client of ``via`` wants the membership changed, or the mastership handed over;
-        returns the request's number."""
+        """Request a membership change or a handover through ``via``; return the request number."""
         nonce = via.client.new_nonce()
         message = messages.ChangeMember(nonce, action, member_id, member_id, priority, force)
         via.client.asked[nonce] = "adding" if action is Action.ADD else describe_change(message)
@@ -319,13 +320,13 @@ class Cluster:
             peer = Peer(member_id, member_id)
             self.turn(via, [events.ChangeMemberLocal(nonce, action, peer, priority, force)])
         elif leader is None:
-            self._on_changed(via, nonce, "no master is heard")
+            self._on_changed(via, nonce, "no master is known")
         else:
             self.post_packet(via, leader, message)
         return nonce
 
     def _on_changed(self, member: Member, nonce: int, refusal: str) -> None:
-        """A membership request of this run has ended."""
+        """Complete a membership request, unless it was made before the last restart."""
         what = member.client.asked.pop(nonce, "")
         if what:
             member.client.answer = refusal or "ok"
@@ -347,24 +348,24 @@ class Cluster:
             state = "chosen" if effect.committed else "in force"
             self.say(f"{member} has members {text}, {state}")
         elif isinstance(effect, effects.FoundRegressed):
-            self.say(f"{member} is told that it has lost what it said it holds at {effect.seq}")
+            self.say(f"{member} learns that it has lost acknowledged entries up to {effect.seq}")
         elif isinstance(effect, effects.Recovered):
-            self.say(f"{member} is whole again, as the master was at {effect.seq}")
+            self.say(f"{member} has recovered up to the master's sequence {effect.seq}")
         elif isinstance(effect, effects.Diverged):
             member.diverged = True
             self.say(f"{member} has diverged at or before {effect.seq}")
 
-    # -- building
+    # -- member lifecycle
 
     def add_machine(self, member_id: str) -> Member:
-        """A new, empty member that belongs to no cluster."""
+        """Create a member with an empty disk and no cluster."""
         member = Member(member_id, len(self.members) + 1, self.settings)
         self.members[member.name] = member
         self.by_id[member_id] = member
         return member
 
     def found(self, ids: Sequence[str]) -> None:
-        """A cluster of these voters, as if the first had founded it and added the others."""
+        """Start a cluster of these voters, as if the first had created it and added the others."""
         made = [self.add_machine(member_id) for member_id in ids]
         seats = tuple(Seat(m.id, m.disk_id, m.id, Standing.VOTER) for m in made)
         ballot = Ballot(1, made[0].name)
@@ -379,7 +380,7 @@ class Cluster:
             self.start(member)
 
     def wipe(self, member: Member) -> Member:
-        """A member's disk is replaced by an empty one: another member under the same id (I0)."""
+        """Replace a member's disk with an empty one: a new incarnation with the same id (I0)."""
         if member.is_up:
             self.crash(member)
         fresh = Member(member.id, len(self.members) + 1, self.settings)
@@ -397,7 +398,7 @@ class Cluster:
             self._tell_applied(member)
 
     def crash(self, member: Member, kept: int = 0) -> None:
-        """End a member at once; of its unsynced writes the first ``kept`` batches survive."""
+        """Crash a member. Only the first ``kept`` unsynced batches survive."""
         client = member.client
         for number in tuple(client.calls):
             client.end(number, "unknown")
@@ -413,16 +414,16 @@ class Cluster:
     def restart(self, member: Member) -> None:
         self.start(member)
         local = member.local
-        recovering = ", without a vote: it has lost something" if local.recovering else ""
+        recovering = ", recovering from data loss" if local.recovering else ""
         self.say(
             f"{member} starts: promised {local.promised}, last {local.log.last}, "
             f"commit {local.commit}{recovering}"
         )
 
-    # -- turns
+    # -- driver iterations
 
     def turn(self, member: Member, happened: Iterable[events.Event] = ()) -> None:
-        """One turn of a member with what is in its inbox and these events."""
+        """Run one driver iteration of a member, on its inbox followed by these events."""
         if member.replica is None:
             return
         self.turns += 1
@@ -437,7 +438,7 @@ class Cluster:
         settled = bool(inbox) and member.replica.settled and now < member.replica.deadline
         ending = step(events.EndOfTurn(wall), now, self.chance())
         if settled and ending:
-            raise AssertionError(f"R7: {member} was settled and yet has to {ending}")
+            raise AssertionError(f"R7: {member} reported no pending work, but produced {ending}")
         todo += ending
         self.ghost.on_turn(member, todo)
         self.judge_lease(member)
@@ -446,7 +447,7 @@ class Cluster:
         for effect in todo:
             self._perform(member, effect)
             if not member.is_up:
-                return  # it crashed between two effects
+                return  # the member crashed between two effects
         self._apply(member)
 
     def _perform(self, member: Member, effect: effects.Effect) -> None:
@@ -485,7 +486,7 @@ class Cluster:
         elif isinstance(effect, effects.Apply):
             member.asked_apply = effect.seq
             if member.holds_apply:
-                self.say(f"{member} knows that {effect.seq} is chosen")
+                self.say(f"{member} knows that {effect.seq} is committed")
         elif isinstance(effect, effects.Halt):
             member.halted = effect.reason
             if self.notes is not None:
@@ -516,11 +517,13 @@ class Cluster:
         before = member.store.log.base.seq
         member.store.compact(effect.seq, effect.keep)
         if member.store.log.base.seq > before:
-            self.say(f"{member} forgets its log up to {member.store.log.base}")
+            self.say(f"{member} compacts its log up to {member.store.log.base}")
 
     def sync(self, member: Member, batches: int | None = None) -> bool:
-        """A sync ends: these many batches are durable, and the member is told. A snapshot that has
-        come as a whole is durable then, too, whatever still waits for the log's next sync."""
+        """Make this many batches durable (by default, all) and notify the member.
+
+        A fully received snapshot becomes durable too, even if some batches remain unsynced.
+        """
         ticket = member.store.sync(batches)
         if ticket and self.notes is not None:
             self.notes.mark(member.id, "durable")
@@ -531,16 +534,16 @@ class Cluster:
     # -- snapshots
 
     def begin_snapshot(self, member: Member) -> bool:
-        """A member catches its state as it is now; False if there is nothing new to keep."""
+        """Capture a member's state. Return False if nothing was applied since its last snapshot."""
         if not member.begin_snapshot():
             return False
         self.say(f"{member} takes a snapshot at {member.machine.applied}", detail=True)
         return True
 
     def finish_snapshot(self, member: Member, *, alone: bool = False) -> None:
-        """What was caught is durable. One that a newer one has overtaken is told to nobody (S5).
+        """Make the captured snapshot durable, and notify the core unless a newer one exists (S5).
 
-        ``alone``: the log need not reach back to an older one.
+        With ``alone``, the log may be compacted up to this snapshot instead of the previous one.
         """
         taken, member.taking = member.taking, None
         if taken is None:
@@ -551,12 +554,12 @@ class Cluster:
             self.post(member, events.SnapshotTaken(taken.id, taken.seq if alone else older_seq))
 
     def store_snapshot(self, member: Member) -> bool:
-        """A snapshot that came in pieces is whole, and durable (D7)."""
+        """Make a fully received snapshot durable (D7). Return False if there is none."""
         snapshot = member.store.complete()
         if snapshot is None:
             return False
         head = snapshot.content.head
-        self.say(f"{member} keeps a snapshot of {snapshot.id.position}")
+        self.say(f"{member} stores a snapshot of {snapshot.id.position}")
         member.loads.append(
             events.SnapshotStored(
                 snapshot.id, head.configuration_seq, head.configuration, head.time
@@ -565,10 +568,12 @@ class Cluster:
         return True
 
     def judge_lease(self, member: Member) -> None:
-        """Tell the ghost until when, in true time, a member believes to have a lease (I-18)."""
+        """Report to the checker until when, in true time, a member relies on a read lease
+        (I-18).
+        """
         local, reads = member.local, member.running.master.reads
         now = self.now + member.clock_offset
-        # A clock that has gone back is noticed before anything is done by it.
+        # The core detects a clock that went backwards before it uses the lease.
         holds = now >= local.now and reads.has_lease(now)
         until = reads.lease_ends - member.clock_offset if holds else self.now
         self.ghost.history.on_lease(member, self.now, until)
@@ -578,7 +583,7 @@ class Cluster:
             self.apply(member)
 
     def apply(self, member: Member) -> bool:
-        """Apply everything that the core asked for; False if there is nothing."""
+        """Apply all entries that the core has requested. Return False if there are none."""
         machine = member.machine
         if member.asked_install is not None:
             self._install(member, member.asked_install)
@@ -606,7 +611,7 @@ class Cluster:
         return True
 
     def _install(self, member: Member, wanted: SnapshotId) -> None:
-        """The state and the sessions give way to a snapshot that is in the store."""
+        """Replace the state and the sessions with a snapshot from the member's disk."""
         member.asked_install = None
         snapshot = next(held for held in member.store.snapshots if held.id == wanted)
         machine = member.machine
@@ -626,7 +631,7 @@ class Cluster:
     # -- network
 
     def deliver(self, source: str, target: str, place: int = 0, *, keep: bool = False) -> bool:
-        """Deliver the packet at a place of a link; ``keep`` leaves a copy under way."""
+        """Deliver the packet at index ``place`` of a link. ``keep`` leaves a copy in flight."""
         waiting = self.links.get((source, target), [])
         if place >= len(waiting):
             return False
@@ -635,7 +640,7 @@ class Cluster:
         return True
 
     def receive(self, member: Member, packet: Packet) -> None:
-        """A packet arrives; whatever the member has to say about it, it says in this turn."""
+        """Pass a packet to a member, which handles it immediately."""
         if self.notes is not None:
             is_for = packet.to in (NOBODY, member.name)
             fate: Fate = "delivered" if member.replica is not None and is_for else "lost"
@@ -670,27 +675,27 @@ class Cluster:
             whom = f" of {member_id_of(effect.master)}"
         self.say(f"{member} is {effect.role}{whom} in {effect.ballot}: {effect.reason}")
 
-    # -- time and rest
+    # -- time
 
     def tick_due(self, member: Member) -> bool:
-        """Tick a member whose deadline has come."""
+        """Tick a member if its deadline has passed, and return whether it was ticked."""
         if member.replica is None or self.now + member.clock_offset < member.running.deadline:
             return False
         self.turn(member, [events.Tick()])
         return True
 
     def work(self, member: Member) -> bool:
-        """Let a member take what waits for it at home: syncs, loads, applied entries."""
+        """Process a member's local events (syncs, loads, applies). Return whether it had any."""
         for turns in range(MAX_TURNS_AT_HOME):
             if member.replica is None or not (member.inbox or member.loads):
                 return turns > 0
             if member.loads:
                 member.inbox.append(member.loads.popleft())
             self.turn(member)
-        raise AssertionError(f"I-22: {member} does not come to rest")
+        raise AssertionError(f"I-22: {member} never becomes idle")
 
     def settle(self, ids: Iterable[str] | None = None, limit: int = 20_000) -> None:
-        """Deliver and work until nothing is under way (between these members)."""
+        """Deliver messages and process events until these members (by default, all) are idle."""
         chosen = sorted(self.by_id) if ids is None else sorted(ids)
         for _ in range(limit):
             busy = False
@@ -702,10 +707,10 @@ class Cluster:
                         busy = self.deliver(source, target) or busy
             if not busy:
                 return
-        raise AssertionError(f"no rest after {limit} rounds")
+        raise AssertionError(f"the cluster is not idle after {limit} rounds")
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
-        """Let time pass for everybody, with a quick network; True once ``until`` holds."""
+        """Advance time with instant message delivery. Return True as soon as ``until`` holds."""
         end = self.now + seconds
         while True:
             self.settle()
@@ -719,7 +724,7 @@ class Cluster:
                 ),
                 default=math.inf,
             )
-            # A deadline in the past is a defect: nothing that a tick did has moved it on.
+            # A deadline in the past would be a bug: the last tick should have advanced it.
             if soonest > end:
                 self.now = end
                 return until is None
@@ -733,10 +738,10 @@ def _describe_batch(batch: effects.Persist) -> str:
     if batch.promised is not None:
         parts.append(f"promise {batch.promised}")
     if batch.truncate_from is not None:
-        parts.append(f"cut from {batch.truncate_from}")
+        parts.append(f"truncation from {batch.truncate_from}")
     if batch.base is not None:
-        parts.append(f"log anew behind {batch.base}")
+        parts.append(f"empty log after {batch.base}")
     parts.extend(describe_entry(entry) for entry in batch.entries)
     if batch.recovering is not None:
-        parts.append("recovering" if batch.recovering else "whole again")
+        parts.append("recovering" if batch.recovering else "recovered")
     return ", ".join(parts)

@@ -1,9 +1,9 @@
-"""The disk of a simulated member: it forgets what was not synced. It keeps whole ``Persist``
-batches in order; a crash loses the batches that no sync has covered, all of them or from some point
-on. Snapshots lie beside the log: one is there as a whole or not at all.
+"""An in-memory model of a member's disk, which loses unsynced writes in a crash.
 
-What a start makes of all this is told by ``open``, which does what ``runtime.restore`` does with
-real files.
+The disk stores ``Persist`` batches atomically and in order. A crash loses all unsynced batches, or
+a suffix of them. Snapshots are stored atomically, separately from the log.
+
+``open`` models the recovery that ``runtime.snapshots.restore`` performs on real files.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ KEPT_SNAPSHOTS = 2
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True):
-    """What stands at the head of a snapshot."""
+    """The header of a snapshot."""
 
     position: Position
     configuration_seq: int
@@ -44,7 +44,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Content(msgspec.Struct, frozen=True, array_like=True):
-    """A snapshot: its head, and what the state machine and its sessions were."""
+    """The contents of a snapshot: header, state, sessions and executed requests."""
 
     head: Head
     values: msgspec.Raw
@@ -77,7 +77,7 @@ class Snapshot:
 
 
 class ModelDisk:
-    """What is durable, what was written and not synced, and the snapshots."""
+    """A member's durable state, unsynced writes and snapshots."""
 
     def __init__(self) -> None:
         self.cluster_id = ""
@@ -86,14 +86,14 @@ class ModelDisk:
         self.commit_hint = 0
         self.recovering = False
         self.acquaintances: tuple[Incarnation, ...] = ()
-        """Who had a seat by the log that was damaged."""
+        """The members in the last configuration of the corrupt log."""
         self.lost: LostLog | None = None
-        """How that log ended."""
+        """The last position and the readable tail of the corrupt log."""
         self.lease_seconds = 0.0
-        """For how long what it acknowledged may bind it after a restart."""
+        """How long after a restart the member must honour read leases that it granted."""
         self.pending: deque[Persist] = deque()
         self.snapshots: list[Snapshot] = []
-        """The durable ones, oldest first."""
+        """Durable snapshots, oldest first."""
         self.arriving: SnapshotId | None = None
         self._pieces = bytearray()
 
@@ -101,7 +101,7 @@ class ModelDisk:
 
     @property
     def snapshot(self) -> Snapshot | None:
-        """The newest one."""
+        """The newest snapshot, if any."""
         return self.snapshots[-1] if self.snapshots else None
 
     @property
@@ -109,7 +109,7 @@ class ModelDisk:
         return self.snapshots[-1].seq if self.snapshots else 0
 
     def sync(self, batches: int | None = None) -> int:
-        """Make the oldest batches durable; returns the ticket of the last one, 0 for none."""
+        """Make the oldest batches durable. Return the last one's ticket, or 0 if there are none."""
         ticket = 0
         count = len(self.pending) if batches is None else min(batches, len(self.pending))
         for _ in range(count):
@@ -119,7 +119,7 @@ class ModelDisk:
         return ticket
 
     def crash(self, kept: int) -> None:
-        """Lose the unsynced batches but the first ``kept``, and an unfinished snapshot."""
+        """Discard the unsynced batches after the first ``kept``, and any partial snapshot."""
         self.sync(kept)
         self.pending.clear()
         self.drop_pieces()
@@ -130,14 +130,14 @@ class ModelDisk:
         self.log = self.log.after(batch)
         for seq, entry in enumerate(batch.entries, self.log.last_seq - len(batch.entries) + 1):
             if entry.seq != seq:
-                raise AssertionError(f"entry {entry} written behind {seq - 1}")
+                raise AssertionError(f"entry {entry} was written after sequence {seq - 1}")
         self.commit_hint = max(self.commit_hint, batch.commit)
         if batch.recovering is not None:
             self.recovering = batch.recovering
             self.lost = None
 
     def read(self, first: int, last: int, max_bytes: int) -> tuple[Entry, ...]:
-        """Entries that are durable, as ``Load`` asks for them; none if the first is gone."""
+        """Return durable entries for a ``Load`` effect, or none if ``first`` was compacted."""
         taken: list[Entry] = []
         size = 0
         for entry in self.log.between(first, last):
@@ -148,10 +148,10 @@ class ModelDisk:
         return tuple(taken)
 
     def compact(self, seq: int, keep: Sequence[SnapshotId]) -> None:
-        """Forget entries up to a sequence, and snapshots but the newest two and these (S6)."""
+        """Discard entries up to ``seq``, and snapshots except the newest two and ``keep`` (S6)."""
         if seq > self.snapshot_seq:
             raise AssertionError(
-                f"{seq} is forgotten, the snapshot covers {self.snapshot_seq} (S6)"
+                f"the log is compacted to {seq}, but the snapshot ends at {self.snapshot_seq} (S6)"
             )
         self.log = self.log.compacted(min(seq, self.log.last_seq))
         newest = self.snapshots[-KEPT_SNAPSHOTS:]
@@ -160,13 +160,13 @@ class ModelDisk:
     # -- snapshots
 
     def keep(self, snapshot: Snapshot) -> int:
-        """A snapshot is durable; returns what the newest one before it covers, 0 for none."""
+        """Store a snapshot durably. Return the sequence of the previous one, or 0."""
         others = [held for held in self.snapshots if held.seq != snapshot.seq]
         self.snapshots = sorted([*others, snapshot], key=lambda held: held.seq)
         return max((held.seq for held in others if held.seq < snapshot.seq), default=0)
 
     def piece(self, snapshot: SnapshotId, offset: int, max_bytes: int) -> bytes:
-        """A piece of a snapshot, nothing if it is gone."""
+        """Return a chunk of a snapshot, or no bytes if the snapshot was deleted."""
         for held in self.snapshots:
             if held.id == snapshot:
                 return held.data[offset : offset + max_bytes]
@@ -177,7 +177,7 @@ class ModelDisk:
         self._pieces.clear()
 
     def add_piece(self, snapshot: SnapshotId, offset: int, piece: bytes) -> int:
-        """Keep a piece of a snapshot that comes; returns which offset is wanted next."""
+        """Store a chunk of an incoming snapshot, and return the offset expected next."""
         if snapshot != self.arriving:
             self.drop_pieces()
             self.arriving = snapshot
@@ -186,7 +186,7 @@ class ModelDisk:
         return len(self._pieces)
 
     def complete(self) -> Snapshot | None:
-        """If all pieces are there: the snapshot is checked, made durable and given its name."""
+        """Store and return the incoming snapshot if it is complete and its checksum is valid."""
         arriving = self.arriving
         if arriving is None or len(self._pieces) < arriving.size_bytes:
             return None
@@ -198,10 +198,10 @@ class ModelDisk:
         self.keep(snapshot)
         return snapshot
 
-    # -- starts and damage
+    # -- startup and corruption
 
     def open(self) -> int:
-        """What a start finds, brought into agreement; returns the commit to begin with."""
+        """Reconcile the log with the newest snapshot at startup, and return the known commit."""
         self.pending.clear()
         self.drop_pieces()
         newest = self.snapshot
@@ -209,19 +209,22 @@ class ModelDisk:
         if self.log.base.seq > covered or self.commit_hint > max(covered, self.log.last_seq):
             self.salvage()
         elif newest is not None and self.log.ballot_at(covered) != newest.id.position.ballot:
-            # The snapshot became durable and the crash came before the log gave way to it (S4).
+            # The crash came after the snapshot was stored, but before the log was discarded (S4).
             self.log = DurableLog(newest.id.position)
         id = None if newest is None else newest.id
         self.commit_hint = known_commit(self.commit_hint, self.log.last_seq, id)
         return self.commit_hint
 
     def salvage(self, readable: int = 0) -> None:
-        """The log is lost: it begins anew at the newest snapshot, with the promise and without a
-        vote (W4). The last ``readable`` entries are whole."""
+        """Replace a corrupt log with an empty one that starts at the newest snapshot (W4).
+
+        The member keeps its promise and is marked as recovering. The last ``readable`` entries of
+        the old log remain readable.
+        """
         entries, last = self.log.entries, self.log.last
         tail = entries[len(entries) - readable :]
         if self.commit_hint > last.seq or (self.recovering and self.lost is None):
-            self.lost = None  # more is known to be chosen, or was acknowledged: nobody knows what
+            self.lost = None  # the log once extended further, so its true end is unknown
         elif self.lost is None or last > self.lost.last:
             self.lost = LostLog(last, tail)
         for entry in self.log.configurations[-1:]:
@@ -232,6 +235,6 @@ class ModelDisk:
         self.recovering = True
 
     def lose_tail(self, count: int) -> None:
-        """The last entries are gone, and no record tells of them any more."""
+        """Remove the last ``count`` entries without leaving any evidence of the loss."""
         entries = self.log.entries
         self.log = DurableLog(self.log.base, entries[: max(0, len(entries) - count)])

@@ -1,12 +1,12 @@
-"""Random schedules for the pure core. One seed, one schedule.
+"""Random schedules for the consensus core. A seed determines the entire schedule.
 
-A seed first draws which faults there are and how often; then it takes a few hundred random steps,
-nasty ones more often than nature would; then everything is healed, and the cluster must come back:
-a new change is applied within five election timeouts, everybody ends with the same state, and
-nobody waits without an answer.
+The seed selects the faults and their rates. The schedule then takes up to 2,000 random steps,
+biased towards harmful ones. Finally all faults are healed and the cluster must recover: a new
+change is applied within five election timeouts, all members reach the same state, and no call
+remains pending.
 
-Disks are lost only as long as a majority of every configuration in force keeps its own
-(``spares``): a cluster is not asked to survive more.
+A disk is lost only if a majority of every active configuration keeps its data (``spares``), because
+the protocol does not tolerate more.
 
 To look for failures::
 
@@ -53,7 +53,7 @@ WAIT_SECONDS = 5 * SMALL.election_timeout_seconds
 
 
 class Schedule:
-    """One seed's schedule, from the first step to the healed cluster."""
+    """The random steps of one seed, followed by the check that the cluster recovers."""
 
     def __init__(self, seed: int, *, tells: bool = False) -> None:
         self.seed = seed
@@ -110,7 +110,7 @@ class Schedule:
         self.waited = 0.0
 
     def run(self) -> None:
-        """Take all steps, heal, and see that the cluster comes back."""
+        """Take all steps, heal the faults, and check that the cluster recovers."""
         actions = [action for action, _ in self.actions]
         weights = [weight for _, weight in self.actions]
         for number in range(self.steps):
@@ -149,7 +149,7 @@ class Schedule:
                 first = self.somebody()
                 (last_call,) = cluster.submit(first, "n+1")
             if cluster.now > began + WAIT_SECONDS:
-                raise AssertionError(f"I-22: no change is applied within {WAIT_SECONDS} s")
+                raise AssertionError(f"I-22: no change was applied within {WAIT_SECONDS} s")
             cluster.run(0.1)
             for member in cluster.by_id.values():
                 cluster.send_calls(member)
@@ -163,20 +163,20 @@ class Schedule:
             if not self._unrest():
                 break
         else:
-            raise AssertionError(f"I-22: no rest: {self._unrest()}")
+            raise AssertionError(f"I-22: the cluster did not converge: {self._unrest()}")
         self._check_clients()
 
     def somebody(self) -> Member:
-        """A member that belongs to the cluster, and will."""
-        there = [
+        """Return a running member of the cluster, preferably one that is not being removed."""
+        running = [
             self.cluster.members[name]
             for name in self.cluster.ghost.configurations[-1][1].everyone
             if self.cluster.members[name].is_up
         ]
-        return next((member for member in there if self._belongs(member)), there[0])
+        return next((member for member in running if self._belongs(member)), running[0])
 
     def _belongs(self, member: Member) -> bool:
-        """Whether no configuration in force at anybody is without it."""
+        """Return whether the member is in the latest configuration of every running member."""
         return all(
             member.name in other.local.log.configuration.everyone
             for other in self.cluster.by_id.values()
@@ -184,11 +184,11 @@ class Schedule:
         )
 
     def _unrest(self) -> str:
-        """What keeps the cluster from being at rest; empty when nothing does."""
+        """Return why the cluster has not converged yet, or "" if it has."""
         cluster = self.cluster
         masters = [member for member in cluster.by_id.values() if member.serves]
         if len(masters) != 1:
-            return f"masters {[member.id for member in masters]}"
+            return f"the masters are {[member.id for member in masters]}"
         master = masters[0]
         configuration = master.local.log.configuration
         for seat in configuration.seats:
@@ -199,20 +199,20 @@ class Schedule:
             if machine.applied != master.local.log.last_seq:
                 return f"{seat.id} has applied {machine.applied} of {master.local.log.last_seq}"
             if machine.checksum != master.machine.checksum:
-                return f"{seat.id} has another checksum"
+                return f"{seat.id} has a different checksum than the master"
             if seat.promoting:
-                return f"{seat.id} is no voter yet"
+                return f"{seat.id} is not a voter yet"
             if member.local.recovering:
-                return f"{seat.id} is not whole yet"
+                return f"{seat.id} is still recovering"
         return ""
 
     def _check_clients(self) -> None:
-        """Everything acknowledged is there once; everything refused for good is not (I-15)."""
+        """Check that no call was executed twice, or after being reported as not applied (I-15)."""
         cluster = self.cluster
         machine = next(m for m in cluster.by_id.values() if m.serves).machine
         executed = {(session, number) for _, session, number, _ in machine.executed}
         if len(executed) != len(machine.executed):
-            raise AssertionError("I-15: a request took effect twice")
+            raise AssertionError("I-15: a request was executed twice")
         for member in cluster.by_id.values():
             client = member.client
             for call in client.ended.values():
@@ -223,16 +223,16 @@ class Schedule:
         if machine.values.get("n", 0) != added:
             raise AssertionError(f"I-15: n is {machine.values.get('n', 0)} after {added} additions")
         if any(member.diverged for member in cluster.by_id.values()):
-            raise AssertionError("I-13: a member was told that it has diverged")
+            raise AssertionError("I-13: a member was reported as diverged")
 
-    # -- what may happen
+    # -- random actions
 
     def link(self) -> tuple[str, str] | None:
         full = [link for link, waiting in self.cluster.links.items() if waiting]
         return self.random.choice(full) if full else None
 
     def progress(self) -> None:
-        """What would happen anyway goes on: messages, syncs, applying; time, if nothing else."""
+        """Take one normal step: a client call, delivery, sync or apply. If idle, advance time."""
         draw = self.random.random()
         cluster = self.cluster
         if draw < self.hurry:
@@ -278,7 +278,7 @@ class Schedule:
             self.cluster.deliver(*link, place, keep=self.random.random() < self.repeat)
 
     def wait(self) -> None:
-        """Nothing is under way: wait for the next deadline, or somewhat longer."""
+        """Advance time to the next deadline, or slightly beyond."""
         deadlines = [
             member.running.deadline - member.clock_offset
             for member in self.cluster.by_id.values()
@@ -293,7 +293,7 @@ class Schedule:
                 self.cluster.tick_due(self.cluster.by_id[member_id])
 
     def slow_down(self) -> None:
-        """Somebody's disk or state machine becomes slow, or quick again."""
+        """Stall or resume the disk and the state machine of a random member."""
         member = self.member()
         if member is not None and self.slow_disk:
             member.holds_disk = self.random.random() < 0.6
@@ -337,7 +337,7 @@ class Schedule:
             self._forget_submits_to(member)
 
     def _forget_submits_to(self, member: Member) -> None:
-        """A connection ends with its process: what it carried does not reach the next one."""
+        """Drop the submits in flight to a member, because connections end with its process."""
         for (_, target), waiting in self.cluster.links.items():
             if target == member.id:
                 waiting[:] = [packet for packet in waiting if packet.kind != "submit"]
@@ -399,14 +399,18 @@ class Schedule:
         return [m for m in self.cluster.by_id.values() if m.is_up and m.local.leads]
 
     def isolate_master(self) -> None:
-        """Right when a configuration is in force and not chosen, if there is one."""
+        """Isolate each master that has an uncommitted configuration, and other masters at
+        random.
+        """
         for member in self.masters():
             log = member.local.log
             if log.configuration_seq > member.local.commit or self.random.random() < 0.3:
                 self._isolate(member.id)
 
     def depose(self) -> None:
-        """A master is cut off, the others go on without it, and it is asked all the same."""
+        """Isolate a master, let a successor commit changes, then send requests to the old
+        master.
+        """
         masters = self.masters()
         if not masters:
             return
@@ -437,7 +441,7 @@ class Schedule:
             cluster.work(old)
 
     def one_accept_only(self) -> None:
-        """Of what a master has just sent, one accept arrives; then it is cut off."""
+        """Deliver exactly one of a master's in-flight accepts, then isolate the master."""
         for member in self.masters():
             links = [
                 link
@@ -481,7 +485,7 @@ class Schedule:
                 self.cluster.turn(self.cluster.by_id[target], [events.Disconnected(name)])
 
     def replay(self) -> None:
-        """Something old arrives, late or once more."""
+        """Deliver a delayed or duplicated message."""
         if self.attic:
             place = self.random.randrange(len(self.attic))
             target, packet = self.attic[place]
@@ -496,14 +500,14 @@ class Schedule:
                 self.cluster.turn(member, [events.CloseSessionsLocal(order)])
 
     def member(self) -> Member | None:
-        """Any member that runs."""
+        """Return a random running member, if any."""
         up = [member for member in self.cluster.by_id.values() if member.is_up]
         return self.random.choice(up) if up else None
 
     # -- snapshots
 
     def snapshot(self) -> None:
-        """Somebody takes one, or finishes one that was begun earlier."""
+        """Start a snapshot at a random member, or finish the one in progress."""
         member = self.member()
         if member is None:
             return
@@ -513,7 +517,7 @@ class Schedule:
             self.cluster.finish_snapshot(member)
 
     def snapshots_everywhere(self) -> None:
-        """All members, twice: nobody's log reaches far back any more."""
+        """Take two snapshots at most members, so that their logs are compacted."""
         for _ in range(2):
             for member in self.cluster.by_id.values():
                 if member.is_up and self.random.random() < 0.8:
@@ -522,7 +526,7 @@ class Schedule:
             self.cluster.settle()
 
     def spoil(self) -> None:
-        """The newest of two snapshots is damaged, and the log reaches back to the older one."""
+        """Corrupt a member's newest snapshot, so that it must restart from the previous one."""
         member = self.member()
         if member is None or len(member.store.snapshots) < 2:
             return
@@ -538,7 +542,7 @@ class Schedule:
     # -- disks
 
     def configurations(self) -> list[Configuration]:
-        """Those that may still decide anything: on a disk, or in a log that is on its way there."""
+        """Return the configurations that may still form a quorum, including unsynced ones."""
         found = [configuration for _, configuration in self.cluster.ghost.configurations[-1:]]
         for member in self.cluster.by_id.values():
             store = member.store
@@ -549,8 +553,11 @@ class Schedule:
         return found
 
     def spares(self, member: Member) -> bool:
-        """Whether a member may lose its disk, too. Not while somebody asks for a change: what that
-        leaves may live with fewer losses."""
+        """Return whether the cluster tolerates the loss of this member's disk.
+
+        The result is False during a membership change: the new configuration may tolerate fewer
+        losses.
+        """
         cluster = self.cluster
         if self._lost(member.name) or any(
             packet.kind in MEMBERSHIP_KINDS for held in cluster.links.values() for packet in held
@@ -571,7 +578,7 @@ class Schedule:
         return member.store.recovering or self.cluster.by_id[member.id] is not member
 
     def _has_heir(self, member: Member, configuration: Configuration) -> bool:
-        """Whether somebody else may lead, who has its disk."""
+        """Return whether another voter with an intact disk can become master."""
         return any(
             seat.is_voter and seat.priority and not self._lost(seat.incarnation)
             for seat in configuration.seats
@@ -579,14 +586,14 @@ class Schedule:
         )
 
     def damage(self) -> None:
-        """Somebody's log is damaged, and a start finds that out."""
+        """Crash a random member and corrupt its log."""
         member = self.member()
         if member is not None and self.spares(member):
             self.cluster.crash(member)
             member.store.salvage()
 
     def wipe(self) -> None:
-        """Somebody gets an empty disk, and should be replaced by itself."""
+        """Give a random member an empty disk, and request its readmission."""
         member = self.member()
         if member is None or not self.spares(member) or self.random.random() < 0.5:
             return
@@ -596,22 +603,22 @@ class Schedule:
         self.replace_lost()
 
     def replace_lost(self) -> bool:
-        """Ask for whoever came back with an empty disk to be replaced; whether there was one."""
+        """Request the readmission of members with wiped disks. Return whether there are any."""
         masters = [m for m in self.cluster.by_id.values() if m.is_up and m.local.leads]
-        asked = False
+        requested = False
         for via in masters[:1]:
             for seat in via.local.log.configuration.seats:
                 if self.cluster.by_id[seat.id].name != seat.incarnation:
-                    asked = True
+                    requested = True
                     waits = f"replace {seat.id}" in via.client.asked.values()
                     if via.is_up and not waits:
                         self.cluster.change(via, Action.REPLACE, seat.id)
-        return asked
+        return requested
 
     # -- membership
 
     def change_members(self) -> None:
-        """Somebody asks for some change of the membership."""
+        """Request a random membership change through a random member."""
         via = self.member()
         seated = self.cluster.ghost.configurations[-1][1].everyone
         if via is None or any(self._lost(name) for name in seated):
@@ -622,7 +629,7 @@ class Schedule:
         self.cluster.change(via, action, member_id, priority=priority)
 
     def transfer(self) -> None:
-        """Somebody asks for the mastership to be handed over."""
+        """Request a handover of the mastership through a random member."""
         via = self.member()
         if via is not None:
             target = self.random.choice(["", *sorted(self.cluster.by_id)])

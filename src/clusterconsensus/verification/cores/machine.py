@@ -1,5 +1,4 @@
-"""What a simulated member applies: the real ``Applier`` with a handful of named numbers, and a
-record of what took effect."""
+"""The core harness's state machine: the real ``Applier`` over a few named integers."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ STALE = b"stale"
 
 @dataclass(frozen=True)
 class Done:
-    """A group that was applied: its outcomes, None for each request of an unknown session."""
+    """The outcomes of an applied request group. They are None if its session is unknown."""
 
     seq: int
     place: int
@@ -43,15 +42,17 @@ class Opened:
 
 
 class Numbers:
-    """A state and its codec. A change reads ``x=5`` (set), ``x+5`` (add) or ``x!`` (raises); it
-    returns the new value."""
+    """A state of named integers, and its codec.
+
+    A change is ``x=5`` (set), ``x+5`` (add) or ``x!`` (raise), and returns the new value.
+    """
 
     def __init__(self) -> None:
         self.values: dict[str, int] = {}
         self.texts: list[str] = []
-        """What was applied since somebody looked."""
+        """The changes applied since ``Machine`` last collected them."""
         self.skew = 0
-        """Added to every result: a state machine that is not deterministic."""
+        """Added to every result, to simulate a nondeterministic state machine."""
 
     def apply(self, change: str, context: Context) -> int:
         self.texts.append(change)
@@ -81,7 +82,7 @@ class Numbers:
 
 
 class Machine(Applier):
-    """Applies entries, and hears itself what comes of them."""
+    """An applier that acts as its own listener and records every executed request."""
 
     def __init__(self) -> None:
         self.numbers = Numbers()
@@ -89,7 +90,7 @@ class Machine(Applier):
         self.executed: list[tuple[int, int, int, str]] = []
         """Each change that was executed: sequence, session, number, text."""
         self._known: set[tuple[int, int]] = set()
-        """Their sessions and numbers."""
+        """The session and number of each executed request."""
         self._told: list[Done | Opened] = []
 
     @property
@@ -97,9 +98,9 @@ class Machine(Applier):
         return self.numbers.values
 
     def apply(self, entry: Entry) -> list[Done | Opened]:
-        """Apply the next entry, whole."""
+        """Apply the next entry completely, and return its outcomes."""
         if entry.seq != self.applied + 1:
-            raise AssertionError(f"{entry} applied after {self.applied} (R8)")
+            raise AssertionError(f"{entry} was applied after sequence {self.applied} (R8)")
         if entry.time < self.time:
             raise AssertionError(f"replicated time goes back at {entry} (R10)")
         self._told = []
@@ -109,12 +110,14 @@ class Machine(Applier):
     def on_group(
         self, seq: int, place: int, session: int, first: int, found: Sequence[bytes | None]
     ) -> None:
-        """See ``Listener``. Each request that has an outcome was executed, now or before."""
+        """Record a group's outcomes, and check that exactly its new requests were executed."""
         requests = [(session, number) for number, held in enumerate(found, first) if held]
         new = [request for request in requests if request not in self._known]
         texts, self.numbers.texts = self.numbers.texts, []
         if len(texts) != len(new):
-            raise AssertionError(f"I-15: {seq} executes {texts}, and new are {new}")
+            raise AssertionError(
+                f"I-15: entry {seq} executed {texts}, but its new requests are {new}"
+            )
         self._known.update(new)
         self.executed += [(seq, *request, text) for request, text in zip(new, texts, strict=True)]
         self._told.append(Done(seq, place, session, first, tuple(map(_shown, found))))
@@ -127,22 +130,24 @@ class Machine(Applier):
         """See ``Listener``."""
 
     def save(self, position: Position, configuration: tuple[int, Configuration]) -> Snapshot:
-        """A snapshot of what is applied now.
+        """Return a snapshot of the applied state.
 
         Arguments:
             position: The last applied entry.
-            configuration: The newest configuration at or below it, behind its sequence.
+            configuration: The newest configuration at or before ``position``, with its sequence.
         """
         held = self.capture()
         if position.seq != held.seq:
-            raise AssertionError(f"a snapshot of {position}, applied is {held.seq} (S5)")
+            raise AssertionError(
+                f"the snapshot is labelled {position}, but ends at {held.seq} (S5)"
+            )
         assert isinstance(held.state, bytes)
         head = Head(position, *configuration, held.time, held.checksum)
         sessions = list(encode_saved(held.sessions))
         return Snapshot.make(Content(head, msgspec.Raw(held.state), sessions, list(self.executed)))
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Become what a snapshot holds; nothing of before remains (S4)."""
+        """Replace the entire state with the contents of a snapshot (S4)."""
         content = snapshot.content
         head, state = content.head, io.BytesIO(content.values)
         self.begin_install()
@@ -154,7 +159,7 @@ class Machine(Applier):
 
 
 def _shown(outcome: bytes | None) -> bytes | None:
-    """An outcome as clients of bare cores read it."""
+    """Convert an encoded outcome to the text that the harness's clients report."""
     if outcome is None:
         return None
     if outcome == outcomes.STALE:

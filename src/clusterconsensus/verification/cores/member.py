@@ -1,5 +1,7 @@
-"""One simulated member: its core, with a disk (``store``), a state machine (``machine``) and a
-client. Nothing here knows the protocol."""
+"""A member in the core harness: a core, a disk (``store``), a state machine and a client.
+
+This module contains no protocol logic.
+"""
 
 from __future__ import annotations
 
@@ -32,30 +34,30 @@ from clusterconsensus.verification.cores.machine import Machine
 
 @dataclass
 class Call:
-    """A change that the client waits for."""
+    """A change that the client has submitted."""
 
     number: int
     text: str
     open_attempts: set[int] = field(default_factory=set)
-    """Attempts of which no refusal came back: the change may be applied."""
+    """Attempts that were not refused. Any of them may have applied the change."""
     outcome: str = ""
-    """Empty while it waits; then the result, ``not applied`` or ``unknown``."""
+    """Empty while pending; then the result, ``not applied`` or ``unknown``."""
 
 
 @dataclass
 class ReadCall:
-    """A read that the client waits for: everything up to ``floor`` was acknowledged before it."""
+    """A read. It must observe all entries up to ``floor``, which were acknowledged before it."""
 
     nonce: int
     floor: int
     wanted: int | None = None
-    """Where it may be served, None until the master has told."""
+    """The sequence that must be applied first, or None until the master has responded."""
     outcome: str = ""
-    """Empty while it waits, then ``refused`` or what was read."""
+    """Empty while pending; then ``refused`` or the values read."""
 
 
 class Client:
-    """The application's side of one run of one member."""
+    """The client of one member. A restart replaces it."""
 
     def __init__(self, nonce: int) -> None:
         self.nonce = nonce
@@ -67,9 +69,9 @@ class Client:
         self.next_nonce = nonce * 1_000
         self.attempts: dict[int, tuple[int, ...]] = {}
         self.asked: dict[int, str] = {}
-        """What each membership request asks for, until it ends."""
+        """A description of each pending membership request, by request number."""
         self.answer = ""
-        """What came of the last one that ended: ``ok``, or why not."""
+        """The result of the last membership request: ``ok``, or the reason for its refusal."""
 
     def new_call(self, text: str) -> Call:
         call = Call(self.next_number, text)
@@ -82,7 +84,7 @@ class Client:
         return self.next_nonce
 
     def group(self, numbers: Sequence[int], attempt: int) -> Group:
-        """One group of consecutive requests, as a new attempt."""
+        """Return consecutive requests as a group, and record the new attempt."""
         acked_below = min(self.calls, default=self.next_number)
         for number in numbers:
             self.calls[number].open_attempts.add(attempt)
@@ -125,7 +127,7 @@ class Member:
         self.taking: Snapshot | None = None
         """A snapshot that is being written."""
         self.loads: deque[Event] = deque()
-        """What was read or kept beside the log, and is not told to the core yet."""
+        """Results of disk reads and snapshot writes that the core has not received yet."""
 
     def __str__(self) -> str:
         return self.id
@@ -133,7 +135,7 @@ class Member:
     @property
     def running(self) -> Replica:
         if self.replica is None:
-            raise AssertionError(f"{self.id} does not run")
+            raise AssertionError(f"{self.id} is not running")
         return self.replica
 
     @property
@@ -144,7 +146,7 @@ class Member:
     def is_up(self) -> bool:
         return self.replica is not None
 
-    # -- for the ghost: what a power failure would leave
+    # -- durable state, for the invariant checker
 
     @property
     def durable_promise(self) -> Ballot:
@@ -176,7 +178,7 @@ class Member:
 
     @property
     def leader(self) -> Incarnation | None:
-        """Whom this member's client would ask: itself, the master it hears, or nobody."""
+        """The master that this member knows, which may be itself, or None."""
         local = self.local
         if local.leads:
             return self.name
@@ -187,8 +189,7 @@ class Member:
         return self.is_up and self.local.role is Role.MASTER
 
     def start(self, now: float, chance: float, *, time_stands: bool = False) -> None:
-        """Start from the disk: install the newest snapshot, apply what is known to be chosen behind
-        it, then take part (W7)."""
+        """Install the newest snapshot, apply later committed entries, and start the core (W7)."""
         store = self.store
         commit = store.open()
         self.inbox.clear()
@@ -239,7 +240,7 @@ class Member:
     # -- snapshots
 
     def begin_snapshot(self) -> bool:
-        """Catch the state as it is now; False if there is nothing new to keep."""
+        """Capture the state. Return False if nothing was applied since the last snapshot."""
         applied = self.machine.applied
         if applied <= self.store.snapshot_seq or self.asked_install is not None:
             return False

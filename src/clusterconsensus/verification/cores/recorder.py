@@ -1,7 +1,6 @@
-"""Writes down what bare cores do, so that a story can be drawn like a run of a whole cluster.
+"""Records a run of the core harness, so that a story can be drawn like a simulator run.
 
-Bare cores have no time that passes by itself: whatever happens is a step of its own, and the steps
-are what the recording has instead of seconds.
+Most events in the harness take no time, so the recording counts steps instead of seconds.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ UNNUMBERED = -1
 
 
 class Notes:
-    """What a cluster of bare cores tells a recorder.
+    """An adapter that reports the harness's events to a ``Recorder``.
 
     Arguments:
-        recorder: Its times are steps.
+        recorder: Receives step numbers as timestamps.
     """
 
     def __init__(self, recorder: Recorder) -> None:
@@ -39,12 +38,12 @@ class Notes:
         self._commits: dict[str, int] = {}
 
     def step(self) -> float:
-        """One more thing happens. Returns its number."""
+        """Advance the step counter and return it."""
         self._step += 1
         return float(self._step)
 
     def sent(self, source: str, target: str, packet: Packet, *, again: bool = False) -> Packet:
-        """A packet leaves. Returns it with its number."""
+        """Record that a packet was sent, and return it with its number."""
         message = _decode(packet.data)
         kind = packet.kind
         if isinstance(message, Accept) and not message.entries:
@@ -55,7 +54,9 @@ class Notes:
         return replace(packet, number=number)
 
     def ended(self, target: str, packet: Packet, fate: Fate) -> None:
-        """What became of a packet. One that arrives again is a copy, or was forged."""
+        """Record a packet's delivery or loss. A duplicate or forged one is first recorded as
+        sent.
+        """
         if packet.number in self._arrived or packet.number == UNNUMBERED:
             again = packet.number != UNNUMBERED
             packet = self.sent(member_id_of(packet.source), target, packet, again=again)
@@ -63,16 +64,16 @@ class Notes:
         self.recorder.arrived(packet.number, self.step(), fate)
 
     def mark(self, member: str, kind: MarkKind, text: str = "") -> None:
-        """Something happened at a member."""
+        """Record an event at a member."""
         self.recorder.mark(self.step(), member, kind, text)
 
     def started(self, member: str) -> None:
-        """A member runs."""
+        """Record that a member has started."""
         self.recorder.member(member)
         self.recorder.span_ends(self.step(), member, "down")
 
     def crashed(self, member: str) -> None:
-        """A member runs no longer."""
+        """Record that a member has crashed."""
         self.mark(member, "crash")
         kinds: tuple[SpanKind, ...] = ("master", "candidate")
         for kind in kinds:
@@ -80,13 +81,13 @@ class Notes:
         self.recorder.span_begins(float(self._step), member, "down")
 
     def committed(self, member: str, commit: int) -> None:
-        """A member knows how much is chosen."""
+        """Record a member's commit sequence if it has advanced."""
         if commit > self._commits.get(member, 0):
             self._commits[member] = commit
             self.mark(member, "commit", str(commit))
 
     def role(self, member: str, effect: effects.RoleChanged) -> None:
-        """A member is something else from now on."""
+        """Record a member's new role."""
         now = self.step()
         spans: tuple[tuple[SpanKind, bool], ...] = (
             ("master", effect.role in (Role.MASTER, Role.PENDING_MASTER)),
@@ -103,9 +104,9 @@ class Notes:
             self.recorder.mark(now, member, "candidate", f"{effect.ballot}: {effect.reason}")
 
     def cut(self, source: str, target: str) -> None:
-        """A link carries nothing in this direction from now on."""
+        """Record that the link from ``source`` to ``target`` was cut."""
         self.recorder.cut(self.step(), source, target)
 
     def healed(self, source: str, target: str) -> None:
-        """A link works again in this direction."""
+        """Record that the link from ``source`` to ``target`` was restored."""
         self.recorder.healed(self.step(), source, target)

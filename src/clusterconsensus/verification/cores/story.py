@@ -1,77 +1,76 @@
-"""Runs stories: scripts of commands against the pure core, with what the members say as output.
+"""Runs stories: scripts that drive consensus cores, stored together with their output.
 
-A story is a text file. Lines with ``>`` are commands; the indented lines below one are what it made
-the members and their clients say, which ``REWRITE_STORIES=1`` writes anew. ``expect`` commands say
-nothing: they hold or fail, whether or not the output is rewritten.
+A story is a text file. Lines that start with ``>`` are commands. The indented lines below a command
+are its recorded output, which ``REWRITE_STORIES=1`` regenerates. ``expect`` commands are
+assertions: they have no output, and are checked even when the output is regenerated.
 
-Commands, with ``a``, ``b`` for members and ``a->b`` for the way from one to the other::
+In the commands, ``a`` and ``b`` are members, and ``a->b`` is the link from a to b::
 
-    lenient                    commands that make no sense are left out from here on; expectations
-                               are not
-    settings max_batch_bytes=1   other settings, before the cluster
-    time stands                replicated time waits for a wall clock that is behind it
-    notices lost               all commit notices are lost from here on (R7)
-    cluster a b c              a running cluster of these voters, without a master
-    machine d [of c2]          a running member that belongs to no cluster (or to another one)
-    elect a [with b c]         a's timer runs out and it becomes a serving master, by these alone
-    win a [with b c]           the same, but of its first accept nothing is delivered yet
-    tick a                     a looks at its clock
-    timeout a                  time passes until a's timer runs out; only a notices. If a leads, its
-                               own clock goes on until no answer counts any more
-    beat a                     a's own clock goes on until its heartbeat is due, and it leaves
-    wait 1.5                   time passes; nobody notices
-    run 1.5                    time passes, and everything works as it should
-    settle [a b]               everything under way (among these) is delivered
-    deliver a->b [accept]      the first message (of this kind) is delivered
-    deliver a->b all           all of them, one after another
-    deliver a->b 2             the second message (so too after repeat, drop and stash)
-    repeat a->b [accept]       it is delivered, and a copy stays under way
-    drop a->b [accept|all]     it is lost
-    stash a->b accept x        it is taken aside, as x
-    unstash x                  x is delivered, as often as one likes
+    lenient                    from here on, skip invalid commands (but not failed expectations)
+    settings max_batch_bytes=1   override settings; must precede ``cluster``
+    time stands                pause replicated time until a lagging wall clock catches up
+    notices lost               from here on, drop all commit notices (R7)
+    cluster a b c              start a cluster of these voters, without a master
+    machine d [of c2]          start a member that belongs to no cluster (or to another one)
+    elect a [with b c]         make a the serving master, involving only these members
+    win a [with b c]           the same, but stop before its first accept is delivered
+    tick a                     let a check its timers
+    timeout a                  advance time to a's election deadline, and tick only a. If a is
+                               master, advance its own clock until it has lost its quorum
+    beat a                     advance a's own clock until it sends a heartbeat
+    wait 1.5                   advance time without ticking any member
+    run 1.5                    advance time with timers and message delivery running
+    settle [a b]               deliver all messages in flight (between these members)
+    deliver a->b [accept]      deliver the first message (of this kind)
+    deliver a->b all           deliver all messages in order
+    deliver a->b 2             deliver the second message; also for repeat, drop and stash
+    repeat a->b [accept]       deliver the message, and leave a copy in flight
+    drop a->b [accept|all]     drop the message
+    stash a->b accept x        remove the message from the link, and save it as x
+    unstash x                  deliver x; may be repeated
     cut a b, cut a->b, isolate a, heal
-    wipe a                     a crashes and starts again with an empty disk
-    forge a->b accept 99       an accept (or prepare, probe) of this instance arrives from a
+    wipe a                     crash a, and restart it with an empty disk
+    forge a->b accept 99       deliver an accept (or prepare, probe) with this ballot instance
     crash a [kept 1], crash a at write 3 [kept], restart a
     hold disk a, sync a [1], release disk a, hold apply a, release apply a
-    session a b                the clients of these open their sessions
-    submit a x=1 y+1           a's client submits these in one group
-    append a x=1               a change that belongs to no session arrives at a
-    resend a                   a's client sends again what it waits for
-    give up a x=1              a's client stops waiting
-    read a [lease]             a's client reads (and the master's lease is proof enough)
-    add d via a [learner]      a's client has d added
+    session a b                open the sessions of these members' clients
+    submit a x=1 y+1           submit these changes from a's client, in one group
+    append a x=1               submit a change without a session at a
+    resend a                   resend the pending calls of a's client
+    give up a x=1              time out a call of a's client
+    read a [lease]             read from a's client (relying on the master's lease)
+    add d via a [learner]      request through a that d be added
     remove d via a [force], replace d via a [force], promote d via a, demote d via a
     priority d 3 via a, transfer b via a, transfer anybody via a
-    stand a                    a's application wants it to lead
-    disconnect a b             b hears that its connection to a broke
-    diverge a                  a's state machine computes something else from now on
-    snapshot a                 a takes a snapshot of what it has applied, and it is durable
-    snapshot a alone           the same, and the log is forgotten up to there: no older one counts
-    snapshot a begin           its state is caught as it is now; writing it takes until
-    snapshot a end             now
-    spoil a                    a's newest snapshot file is damaged, and so is none
-    damage a                   a is down and its log is damaged: it keeps its promise and its
-                               newest snapshot, and knows that it has lost something
-    damage a 2                 the last two entries of its log can still be read
-    lose a 2                   a is down and the last two entries of its log are gone
-    clock a -2                 a's clock is set back (or on)
-    wall a 86400               a's wall clock is so many seconds ahead of the right time
-    settings a lease_reads=0   a's next start is with other settings
-    freeze a 2                 time passes, but neither for a nor for its clock
+    stand a                    start an election at a, as an application would
+    disconnect a b             notify b that its connection to a broke
+    diverge a                  make a's state machine compute different results
+    snapshot a                 take a durable snapshot of a's applied state
+    snapshot a alone           the same, but delete older snapshots and compact the log up to it
+    snapshot a begin           capture a's state for a snapshot
+    snapshot a end             finish writing the captured snapshot
+    spoil a                    corrupt a's newest snapshot
+    damage a                   corrupt the log of a, which must be down. It keeps its promise and
+                               its newest snapshot, and detects the loss
+    damage a 2                 the same, but the last two entries remain readable
+    lose a 2                   silently remove the last two entries of a, which must be down
+    clock a -2                 shift a's monotonic clock by this many seconds
+    wall a 86400               set a's wall clock this many seconds ahead of true time
+    settings a lease_reads=0   override settings for a's next start
+    freeze a 2                 advance time while a and its clock are suspended
 
     expect master a [b] | no master | role a follower | leads a
     expect promised a 2:b | last a 3@2:b | commit a 3 | applied a 3 | entry a 3 2:b
     expect state a x=1 y=2 | same a b c | voters a b c at a
     expect client a x=1 gives 1 | client a x=1 waits | read a x=1
-    expect said some text | unsaid some text   (of the command before)
+    expect said some text | unsaid some text   (in the previous command's output)
     expect under way a->b accept | nothing a->b [accept]
-    expect time a 9.9 to 10.1  so many seconds of replicated time have passed, as a applied it
-    expect once x+1            executed once, as every member has it
-    expect ballots 3           no more than these many ballots led
+    expect time a 9.9 to 10.1  a has applied this many seconds of replicated time
+    expect once x+1            the change was executed, and by no member twice
+    expect ballots 3           at most this many ballots had a master
     expect wins a 3            a's last ballot has this instance
     expect snapshot a 5 | base a 3 | recovering a | whole a | lease a | without a (has no lease)
-    expect answer a ok | answer a some text      (to a's last question about the membership)
+    expect answer a ok | answer a some text      (the result of a's last membership request)
 """
 
 from __future__ import annotations
@@ -96,11 +95,11 @@ ELECTION_KINDS = ("probe", "probereply", "prepare", "promise", "promisepull", "p
 
 
 class StoryError(AssertionError):
-    """An expectation of a story does not hold, or a command makes no sense."""
+    """An expectation of a story failed, or a command is invalid in the current state."""
 
 
 def changed(settings: Settings, words: list[str]) -> Settings:
-    """Settings with some of them replaced, each given as ``name=value``."""
+    """Return the settings with overrides, each given as ``name=value``."""
     pairs = (word.partition("=") for word in words)
     changes = {name: type(getattr(settings, name))(float(value)) for name, _, value in pairs}
     return msgspec.structs.replace(settings, **changes)
@@ -114,7 +113,7 @@ class _LostNotices(CommitNotices):
 
 
 class Story:
-    """One story while it is told."""
+    """The interpreter of one story."""
 
     def __init__(self) -> None:
         self.cluster = Cluster(chance=random.Random(4).random)
@@ -213,7 +212,7 @@ class Story:
         }
 
     def command(self, line: str) -> list[str]:
-        """Do one command and return what was said."""
+        """Execute one command and return its output lines."""
         if self.loses_notices:
             self._lose_notices()
         name, *words = line.split()
@@ -231,7 +230,7 @@ class Story:
         except StoryError as error:
             if not self.is_lenient:
                 raise
-            self.cluster.say(f"left out: {error}")
+            self.cluster.say(f"skipped: {error}")
         self.rest()
         said, self.cluster.told = self.cluster.told, []
         self.said = said
@@ -241,14 +240,14 @@ class Story:
         return said
 
     def rest(self) -> None:
-        """Whatever members have to do at home they do at once: only messages wait."""
+        """Process the local events of all members, so that only messages remain pending."""
         for _ in range(1_000):
             busy = False
             for member in self.cluster.by_id.values():
                 busy = self.cluster.work(member) or busy
             if not busy:
                 return
-        raise StoryError("a member does not come to rest")
+        raise StoryError("a member never becomes idle")
 
     def step(self, member_id: str, event: events.Event) -> None:
         self.cluster.turn(self.member(member_id), [event])
@@ -287,7 +286,7 @@ class Story:
         self.cluster.receive(target, Packet(source.name, data, words[1]))
 
     def machine(self, words: list[str]) -> None:
-        if words[1:2] == ["of"]:  # another cluster, which has no other part in the story
+        if words[1:2] == ["of"]:  # only the id of the other cluster is simulated
             self.cluster.add_machine(words[0]).store.cluster_id = words[2]
             self.cluster.start(self.member(words[0]))
             return
@@ -300,7 +299,7 @@ class Story:
         return sorted(member.id for member in self.cluster.by_id.values() if member.is_up)
 
     def beat(self, member: Member) -> None:
-        """No tick: a tick would also ask who has answered lately."""
+        """Trigger a heartbeat without a tick, which would also check for a lost quorum."""
         wait = member.running.master.deadline - self.cluster.now - member.clock_offset
         self.expect(wait < math.inf, f"{member} leads")
         member.clock_offset += max(0.0, wait)
@@ -327,7 +326,7 @@ class Story:
                 self.rest()
                 return
             self.pass_on(group)
-        raise StoryError(f"{member} does not win: it is {member.local.role}")
+        raise StoryError(f"{member} did not win the election: it is {member.local.role}")
 
     def pass_on(self, group: list[str]) -> None:
         for source in group:
@@ -378,7 +377,7 @@ class Story:
 
     def unstash(self, words: list[str]) -> None:
         if words[0] not in self.stashed:
-            raise StoryError(f"nothing was taken aside as {words[0]}")
+            raise StoryError(f"no message was stashed as {words[0]}")
         target, packet = self.stashed[words[0]]
         self.cluster.receive(self.member(target), packet)
 
@@ -437,7 +436,7 @@ class Story:
         self.cluster.send_calls(member, [call.number for call in calls])
 
     def append(self, words: list[str]) -> None:
-        """What it is does not matter to the protocol; the state machine will not execute it."""
+        """Submit a change without a session. It is replicated normally, but never executed."""
         attempt = self.cluster.next_attempt
         self.cluster.next_attempt += 1
         group = Group(0, 1, 1, 1, encode_requests([words[1].encode()]))
@@ -450,7 +449,7 @@ class Story:
 
     def read(self, words: list[str]) -> None:
         call = self.cluster.read(self.member(words[0]), lease=words[1:] == ["lease"])
-        self.expect(call is not None, "there is one to ask")
+        self.expect(call is not None, "the member knows a master")
 
     def disconnect(self, words: list[str]) -> None:
         name = self.member(words[0]).name
@@ -460,7 +459,7 @@ class Story:
     def diverge(self, words: list[str]) -> None:
         self.member(words[0]).machine.numbers.skew = 1
 
-    # -- snapshots and damage
+    # -- snapshots and corruption
 
     def snapshot(self, words: list[str]) -> None:
         member = self.member(words[0])
@@ -473,7 +472,7 @@ class Story:
             self.cluster.finish_snapshot(member, alone=half == "alone")
 
     def spoil(self, words: list[str]) -> None:
-        """The newest snapshot file is damaged; whoever looks at it finds that out."""
+        """Corrupt the newest snapshot, so that it can no longer be read."""
         store = self.member(words[0]).store
         self.expect(bool(store.snapshots), f"{words[0]} has a snapshot")
         store.snapshots.pop()
@@ -492,8 +491,8 @@ class Story:
     # -- membership
 
     def change(self, action: Action, words: list[str], priority: int = 1) -> None:
-        """``words``: of whom, ``via``, whom to ask, and perhaps ``force``."""
-        self.expect(words[1] == "via", "it is said whom to ask")
+        """Request a membership change. ``words`` has the form ``MEMBER via MEMBER [force]``."""
+        self.expect(words[1] == "via", "the command must include `via MEMBER`")
         via = self.member(words[2])
         force = words[3:] == ["force"]
         self.cluster.change(via, action, words[0], priority=priority, force=force)
@@ -512,7 +511,7 @@ class Story:
     # -- settings
 
     def settings(self, words: list[str]) -> None:
-        """Every member that is made from now on has other settings, or one from its next start."""
+        """Change the settings of all members created later, or of one member at its next start."""
         if "=" in words[0]:
             self.cluster.settings = changed(self.cluster.settings, words)
             return
@@ -522,22 +521,22 @@ class Story:
     # -- clocks
 
     def wall(self, words: list[str]) -> None:
-        """A machine's wall clock is so many seconds ahead of the right time, or behind."""
+        """Set the offset of a member's wall clock from true time, in seconds."""
         self.member(words[0]).wall_skew = float(words[1])
 
     def clock(self, words: list[str]) -> None:
-        """A clock jumps; its member notices it in its next turn."""
+        """Make a member's monotonic clock jump. The member sees this in its next iteration."""
         member = self.member(words[0])
         member.clock_offset += float(words[1])
         if member.is_up:
             self.cluster.judge_lease(member)
 
     def freeze(self, words: list[str]) -> None:
-        """Time passes, and neither the member nor its clock notices."""
+        """Advance time while a member and its clock are suspended."""
         self.cluster.now += float(words[1])
         self.clock([words[0], f"-{words[1]}"])
 
-    # -- what is expected
+    # -- expectations
 
     def member(self, member_id: str) -> Member:
         if member_id not in self.cluster.by_id:
@@ -547,11 +546,11 @@ class Story:
     def link(self, text: str) -> tuple[str, str]:
         source, arrow, target = text.partition("->")
         if not arrow:
-            raise StoryError(f"{text} is no way from one member to another")
+            raise StoryError(f"a link must have the form a->b, got {text}")
         return self.member(source).id, self.member(target).id
 
     def place(self, link: tuple[str, str], kinds: list[str]) -> int:
-        """Where on a link the first message (of this kind) waits, or the one of this number."""
+        """Return the index of a message on a link, selected by kind or number, else the first."""
         if kinds and kinds[0].isdigit():
             if 0 < int(kinds[0]) <= len(self.cluster.links.get(link, ())):
                 return int(kinds[0]) - 1
@@ -564,7 +563,7 @@ class Story:
 
     def expect(self, holds: bool, text: str) -> None:
         if not holds:
-            raise StoryError(f"does not hold: {text}")
+            raise StoryError(f"check failed: {text}")
 
     def equal(self, found: str, words: list[str]) -> None:
         self.expect(found == words[1], f"{words[0]} has {found}, not {words[1]}")
@@ -602,11 +601,11 @@ class Story:
         calls = [*client.calls.values(), *client.ended.values()]
         found = [call.outcome or "waits" for call in calls if call.text == words[1]]
         wanted = " ".join(words[3:] if words[2] == "gives" else words[2:])
-        self.expect(found == [wanted], f"{words[1]} has {found}")
+        self.expect(found == [wanted], f"the outcomes of {words[1]} are {found}")
 
     def expect_read(self, words: list[str]) -> None:
         found = list(self.member(words[0]).client.reads.values())[-1].outcome or "waits"
-        self.expect(found == " ".join(words[1:]), f"the read has {found}")
+        self.expect(found == " ".join(words[1:]), f"the outcome of the read is {found}")
 
     def expect_said(self, words: list[str], *, present: bool) -> None:
         text = " ".join(words)
@@ -619,7 +618,7 @@ class Story:
     def expect_nothing(self, words: list[str]) -> None:
         waiting = [packet.kind for packet in self.cluster.links.get(self.link(words[0]), ())]
         found = [kind for kind in waiting if not words[1:] or kind == words[1]]
-        self.expect(not found, f"under way are {found}")
+        self.expect(not found, f"messages in flight: {found}")
 
     def expect_time(self, words: list[str]) -> None:
         found = self.member(words[0]).machine.time - WALL_START
@@ -640,14 +639,14 @@ class Story:
 
     def expect_ballots(self, words: list[str]) -> None:
         found = [str(ballot) for ballot in sorted(self.cluster.ghost.masters)]
-        self.expect(len(found) <= int(words[0]), f"led were {found}")
+        self.expect(len(found) <= int(words[0]), f"the ballots with a master were {found}")
 
     def expect_recovering(self, words: list[str], *, recovering: bool) -> None:
         found = self.member(words[0]).local.recovering
-        self.expect(found is recovering, f"{words[0]} is {'recovering' if found else 'whole'}")
+        self.expect(found is recovering, f"{words[0]} is {'recovering' if found else 'intact'}")
 
     def expect_lease(self, words: list[str], *, held: bool) -> None:
-        """By its own clock, as it would find at its next turn."""
+        """Check whether a member holds a read lease according to its own clock."""
         member = self.member(words[0])
         now = self.cluster.now + member.clock_offset
         found = now >= member.local.now and member.running.master.reads.has_lease(now)
@@ -657,29 +656,31 @@ class Story:
         client = self.member(words[0]).client
         found = "it waits" if client.asked else client.answer
         wanted = " ".join(words[1:])
-        self.expect(found == wanted if wanted == "ok" else wanted in found, f"answered: {found}")
+        self.expect(
+            found == wanted if wanted == "ok" else wanted in found, f"the response is: {found}"
+        )
 
     def expect_wins(self, words: list[str]) -> None:
         found = self.member(words[0]).running.master.ballot.instance
-        self.expect(found == int(words[1]), f"{words[0]} led in {found}")
+        self.expect(found == int(words[1]), f"{words[0]} was last master in instance {found}")
 
 
 def tell(text: str) -> str:
-    """Run a story and return it with the output that it really gives.
+    """Run a story, and return its text with the actual output.
 
     Raises:
-        StoryError: with the number of the line that does not hold.
+        StoryError: A command or an expectation failed. The message names the line.
     """
     story = Story()
-    told: list[str] = []
+    lines: list[str] = []
     for number, line in enumerate(text.splitlines(), 1):
         if line.startswith("    "):
             continue
-        told.append(line)
+        lines.append(line)
         if line.startswith("> "):
             try:
-                told.extend("    " + said for said in story.command(line[2:]))
+                lines.extend("    " + said for said in story.command(line[2:]))
             except AssertionError as error:
                 recent = "\n".join(["", *story.said[-5:], *story.cluster.told[-20:]])
                 raise StoryError(f"line {number}, {line[2:]}: {error}{recent}") from error
-    return "\n".join(told) + "\n"
+    return "\n".join(lines) + "\n"

@@ -1,8 +1,8 @@
-"""The explorer: every interleaving of a small cluster of real cores, one state after another.
+"""The explorer: a bounded model checker for a small cluster of real consensus cores.
 
-Where random schedules try what comes to their mind, this leaves nothing out: within its bounds
-every order of deliveries, losses, repetitions, syncs, crashes and elections is taken, and after
-every move the invariants are checked. What it finds comes with a short way there, as a story::
+Unlike random schedules, it is exhaustive. Within its bounds it tries every order of deliveries,
+losses, duplicates, syncs, crashes and elections, and checks the invariants after every move. It
+reports a violation as a short story that reproduces it::
 
     found = explore(Bounds(members=3, ballots=2, changes=1))
     if found.violation:
@@ -12,16 +12,14 @@ every move the invariants are checked. What it finds comes with a short way ther
 Theory of operation
 ===================
 
-The cores are those of production, and they are deterministic: what a member does is decided by its
-state and the event alone. So each step of one member is computed once, by a real core, and then
-looked up wherever it occurs again; the state of the cluster is a handful of numbers.
-``member_state``
-says what is left out (time, above all) and why that is safe to leave out.
+The production cores are deterministic: a step depends only on the member's state and the event.
+Each distinct step is therefore computed once and cached, and a cluster state is a tuple of a few
+integers. ``member_state`` explains what the model omits (mainly time) and why that is safe.
 
 Reading order: ``bounds``, ``freezing`` (a core's state as a value), ``member_state`` (one member),
 ``checks`` (the invariants), ``space`` (the cluster), ``search``, ``counterexample``.
 
-What it does not do: change the membership, read, open sessions, and let time decide anything.
+The explorer does not cover membership changes, reads, sessions or behaviour that depends on timing.
 """
 
 from clusterconsensus.verification.explorer.bounds import Bounds

@@ -1,7 +1,7 @@
-"""How far the explorer goes: what may happen how often, so that the space is finite and small.
+"""Limits on how often each kind of event occurs, which keep the state space finite and small.
 
-A bound counts happenings of the whole cluster, not of one member. All of them are small numbers:
-the space grows by about a factor of five with each.
+Each bound counts events in the entire cluster. Keep the bounds small: raising one by 1 makes the
+space about five times larger.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import msgspec
 
 MAX_MEMBERS = 7
 MAX_COUNT = 15
-"""The highest bound of anything that is counted."""
+"""The maximum value of each bound in ``COUNTED``."""
 
 
 COUNTED = (
@@ -24,54 +24,61 @@ COUNTED = (
     "snapshots",
     "damages",
 )
-"""The bounds that count happenings."""
+"""The bounds that count events."""
 
 
 class Bounds(msgspec.Struct, frozen=True, kw_only=True):
-    """What may happen, and how often.
+    """The cluster size, event limits and search limits of an exploration.
 
     Raises:
-        ValueError: a bound is out of range.
+        ValueError: A bound is out of range.
     """
 
     members: int = 3
-    """Voters of the cluster, 1 to 7."""
+    """The number of voters, 1 to 7."""
     ballots: int = 2
-    """How often an election timer runs out and a member stands, in all."""
+    """The number of elections that members may start."""
     changes: int = 2
-    """How many changes applications submit, each at a member that leads."""
+    """The number of changes submitted, each at a master."""
     crashes: int = 1
-    """How often a member crashes and starts again at once; of its unsynced writes it loses all or
-    keeps the first few."""
+    """The number of crashes. The member restarts at once, with any prefix of its unsynced
+    writes.
+    """
     hangs: int = 1
-    """How often a disk lets its writes wait, so that a crash can lose them. It waits until a sync,
-    which may come at any moment; all other writes are synced in the move that they are made in."""
+    """The number of delayed syncs, during which a crash can lose writes.
+
+    A delayed sync may complete at any time. All other writes are synced within the same move.
+    """
     losses: int = 1
-    """How many messages are lost. Counts for nothing with ``reorder``: there a message that is
-    never delivered is as good as lost."""
+    """The number of lost messages. Ignored with ``reorder``, where any message may stay
+    undelivered.
+    """
     repeats: int = 1
-    """How many messages arrive a second time, at any later moment."""
+    """The number of messages that are delivered a second time, at any later point."""
     ticks: int = 1
-    """How often a member that leads looks at its clock: either a heartbeat is due, or no majority
-    has answered for too long and it steps down."""
+    """The number of timer events at masters: a heartbeat, or stepping down for lack of a quorum."""
     snapshots: int = 0
-    """How often a member takes a snapshot, and forgets its log up to there."""
+    """The number of snapshots. Each one also compacts the member's log."""
     damages: int = 0
-    """How often a member loses its log and starts without a vote."""
+    """The number of times that a member loses its log and restarts in recovery."""
     reorder: bool = False
-    """Whether messages overtake each other on one link."""
+    """Whether messages on one link may be delivered out of order."""
     probes: bool = False
-    """Whether probes and their answers travel like other messages. Otherwise a member that stands
-    asks the others at once, one after another, until a majority has agreed: an answer to a probe
-    changes nothing where it is given (E2), so its delays matter to nobody's log."""
+    """Whether probes (pre-votes) and their replies are interleaved like other messages.
+
+    Otherwise a candidate probes the others within one move, until a majority agrees. Replying to a
+    probe changes no state (E2), so its delay cannot affect any log.
+    """
     states: int = 200_000
-    """Distinct states after which to stop."""
+    """The number of distinct states after which the search stops."""
     price: int = 6
-    """Near states come first, and this is how many moves each change, fault and tick counts for
-    beside its own: so long ways with few of them are not left behind by short ways with many. With
-    0 the moves alone count."""
+    """The extra cost, in moves, of each change, fault and tick.
+
+    The search visits the cheapest states first. The price keeps short paths with many faults from
+    crowding out long paths with few. With 0, the search is breadth-first.
+    """
     depth: int | None = None
-    """Moves from the start after which to stop, None for as many as there are."""
+    """The maximum number of moves from the initial state, or None for no limit."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.members <= MAX_MEMBERS:
@@ -80,8 +87,8 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
             if not 0 <= getattr(self, name) <= MAX_COUNT:
                 raise ValueError(f"{name} must be 0 to {MAX_COUNT}, not {getattr(self, name)}")
         if self.price < 0:
-            raise ValueError(f"price must not be negative, and is {self.price}")
+            raise ValueError(f"price must not be negative, got {self.price}")
         if self.states < 1:
             raise ValueError(f"states must be at least 1, not {self.states}")
         if self.depth is not None and self.depth < 0:
-            raise ValueError(f"depth must not be negative, and is {self.depth}")
+            raise ValueError(f"depth must not be negative, got {self.depth}")

@@ -1,12 +1,12 @@
-"""Which facts the explorer has for the invariants (``simulation.judges.rules``), and when.
+"""Applies the simulator's invariants (``Rules``) to the explorer's states.
 
-What one member does is looked at once, when its step is made; what needs the rest of the cluster
-becomes an ``Observation``, which is checked wherever that step is taken. The numbers are those of
-the protocol's list of invariants.
+A check that involves one member runs once, when the step is computed. A check that involves other
+members becomes an ``Observation``, which is evaluated in every state where that step is taken. Rule
+numbers refer to the invariants in ``docs/protocol.md``.
 
-The ghost remembers everything that ever happened. Here only what is in the state is known: the
-entries that are chosen and under which ballots (``Truth``), what each member has said (its moment),
-and all disks. So entries that exist nowhere any more are compared with nobody (I-3).
+The simulator's checker remembers the entire history, but these checks see only the current state:
+the committed entries and their ballots (``Truth``), the promises each member has sent, and all
+disks. An entry that no member still holds is therefore not compared (I-3).
 """
 
 from __future__ import annotations
@@ -48,21 +48,21 @@ rules = Rules()
 
 
 class Truth(msgspec.Struct, frozen=True):
-    """What no member knows: which entries are chosen, and since which ballot."""
+    """The global record of which entries are committed, and in which ballots."""
 
     chosen: tuple[tuple[Ballot, int], ...]
-    """Ballot and checksum of each chosen entry, from sequence 1 on."""
+    """The ballot and checksum of each committed entry, from sequence 1 on."""
     chosen_in: tuple[tuple[Ballot, int], ...]
-    """Under which ballot the commit first reached which sequence, ascending by sequence."""
+    """The ballot and sequence of each advance of the commit, in ascending order."""
 
     def has(self, position: Position) -> bool:
-        """Whether the entry at a position is the chosen one."""
+        """Return whether the entry at this position is committed."""
         seq = position.seq
         return seq == 0 or (seq <= len(self.chosen) and self.chosen[seq - 1][0] == position.ballot)
 
 
 class View:
-    """The cluster right after a step of one member. Commits move its ``truth``."""
+    """The cluster immediately after one member's step. A commit updates ``truth``."""
 
     def __init__(
         self,
@@ -77,19 +77,19 @@ class View:
         self.place = place
         self.names = names
         self.name = name
-        """Of the member that has just acted."""
+        """The id of the member that took the step."""
 
 
 class Observation(msgspec.Struct, frozen=True):
-    """Something to check against the whole cluster."""
+    """A fact about one step that must be checked against the entire cluster."""
 
     def check(self, view: View) -> None:
-        """Raise ``BrokenError`` if it may not be."""
+        """Raise ``BrokenError`` if the observation violates an invariant."""
         raise NotImplementedError
 
 
 class Broken(Observation, frozen=True):
-    """Already known to be wrong."""
+    """A violation that was detected from one member's state alone."""
 
     rule: str
     text: str
@@ -109,7 +109,7 @@ class Start(Observation, frozen=True):
 
 
 class Leads(Observation, frozen=True):
-    """A member leads in a ballot, with a log of these ballots behind its base."""
+    """A member became master in ``ballot``. ``ballots`` are those of its entries after ``base``."""
 
     ballot: Ballot
     base: int
@@ -127,19 +127,19 @@ class Leads(Observation, frozen=True):
         if lower:
             seq = max(lower)
             chosen = Position(view.truth.chosen[seq - 1][0], seq)
-            place = seq - self.base - 1
-            if place >= 0:
-                held = self.ballots[place] if place < len(self.ballots) else None
+            index = seq - self.base - 1
+            if index >= 0:
+                held = self.ballots[index] if index < len(self.ballots) else None
                 rules.leads_with(view.name, self.ballot, chosen, held)
 
 
 class Commits(Observation, frozen=True):
-    """A member moved its commit over these entries."""
+    """A member advanced its commit over these entries."""
 
     before: int
     entries: tuple[tuple[Ballot, int], ...]
     own: bool
-    """Whether it leads in the ballot of the last one."""
+    """Whether the member is the master of the last entry's ballot."""
 
     def check(self, view: View) -> None:
         truth = view.truth
@@ -165,7 +165,9 @@ class Commits(Observation, frozen=True):
 
 
 class Begins(Observation, frozen=True):
-    """A member's log begins behind this entry from now on; ``rule`` if it is not chosen."""
+    """A member's log now starts after ``base``. This violates ``rule`` unless ``base`` is
+    committed.
+    """
 
     rule: str
     base: Position
@@ -176,7 +178,7 @@ class Begins(Observation, frozen=True):
 
 
 class Recovers(Observation, frozen=True):
-    """A member that had this log wants its vote back, and has that one (W5)."""
+    """A member ends its recovery, and must again hold every committed entry that it lost (W5)."""
 
     lost: DurableLog
     has: DurableLog
@@ -190,23 +192,24 @@ class Recovers(Observation, frozen=True):
 
 
 class Lets(Observation, frozen=True):
-    """A member that has lost a log, which ended there, lets somebody lead, and shows it this much
-    (W4)."""
+    """A recovering member whose log ended at ``lost`` sends a promise that reports ``shown``
+    (W4).
+    """
 
     ballot: Ballot
     lost: Position
     shown: Position
 
     def check(self, view: View) -> None:
-        asker = view.members[view.names.index(self.ballot.owner)]
-        if asker.said > self.ballot or asker.disk.lost is not None:
-            return  # it does not stand any more
-        shown = max(self.shown, asker.log.last)
+        candidate = view.members[view.names.index(self.ballot.owner)]
+        if candidate.said > self.ballot or candidate.disk.lost is not None:
+            return  # the candidate has abandoned this ballot
+        shown = max(self.shown, candidate.log.last)
         rules.may_let_lead(view.name, self.ballot, shown, self.lost)
 
 
 class Cuts(Observation, frozen=True):
-    """A member cuts its log off from this entry on."""
+    """A member truncates its log from this entry on."""
 
     seq: int
     ballot: Ballot
@@ -217,15 +220,15 @@ class Cuts(Observation, frozen=True):
 
 
 class Writes(Observation, frozen=True):
-    """A member writes an entry behind another one of this ballot."""
+    """A member writes an entry whose predecessor has the ballot ``before``."""
 
     entry: Entry
     before: Ballot
 
     def check(self, view: View) -> None:
         entry = self.entry
-        for place, member in enumerate(view.members):
-            if place == view.place:
+        for index, member in enumerate(view.members):
+            if index == view.place:
                 continue
             theirs = member.log.entry(entry.seq)
             if theirs is not None and theirs.ballot == entry.ballot:
@@ -234,7 +237,7 @@ class Writes(Observation, frozen=True):
 
 
 class Claims(Observation, frozen=True):
-    """A member tells its master that their logs are equal up to ``match``."""
+    """A member reports to its master that their logs are equal up to ``match``."""
 
     ballot: Ballot
     match: int
@@ -245,14 +248,14 @@ class Claims(Observation, frozen=True):
             if name != self.ballot.owner or not master.leads or master.ballot != self.ballot:
                 continue
             if self.match < master.log.base.seq:
-                continue  # chosen, and its ballot is not known any more
+                continue  # the entry is committed and compacted, so its ballot is unknown
             theirs = master.log.ballot_at(self.match)
             rules.matches(view.name, name, self.match, self.held, theirs)
 
 
 @contextmanager
 def noted(found: list[Observation]) -> Iterator[None]:
-    """Whatever is broken already becomes an observation."""
+    """Catch a ``BrokenError`` and append it to ``found`` as an observation."""
     try:
         yield
     except BrokenError as error:
@@ -260,7 +263,7 @@ def noted(found: list[Observation]) -> Iterator[None]:
 
 
 def start(who: str, commit: int, promised: Ballot, said: Ballot) -> list[Observation]:
-    """A member starts; ``said`` is the highest ballot that it acted in before."""
+    """Check a member's startup. ``said`` is the highest ballot that it acted in before."""
     found: list[Observation] = []
     with noted(found):
         rules.remembers_promise(who, promised, said)
@@ -270,7 +273,7 @@ def start(who: str, commit: int, promised: Ballot, said: Ballot) -> list[Observa
 def turn(
     who: str, replica: Replica, promised: Ballot, commit: int, role: Role
 ) -> list[Observation]:
-    """What a turn changed, given what was before it."""
+    """Check one driver iteration, given the promise, commit and role that preceded it."""
     local = replica.local
     log = local.log
     found: list[Observation] = []
@@ -294,7 +297,7 @@ def turn(
 
 
 def forgets(who: str, replica: Replica, disk: Disk) -> list[Observation]:
-    """Where a member's log begins after a turn (S6), and on which snapshot it counts (D7)."""
+    """Check that a durable snapshot covers the compacted log (S6) and the core's snapshot (D7)."""
     local = replica.local
     base = local.log.base
     found: list[Observation] = []
@@ -311,7 +314,7 @@ def forgets(who: str, replica: Replica, disk: Disk) -> list[Observation]:
 def persist(
     who: str, batch: Persist, log: DurableLog, commit: int, disk: Disk
 ) -> list[Observation]:
-    """What a batch does to a log; ``commit`` is that of before the turn."""
+    """Check how a batch changes the log. ``commit`` is the value before the iteration."""
     found: list[Observation] = []
     cut = batch.truncate_from
     if cut is not None:
@@ -341,7 +344,7 @@ def persist(
 
 
 def acts_in(message: Message) -> Ballot:
-    """The ballot whose promise the sender of a message shows to have given, ``ZERO`` for none."""
+    """Return the ballot that the message's sender must have promised, or ``ZERO``."""
     if isinstance(message, Prepare | Accepted):
         return message.ballot
     if isinstance(message, Promise) and message.refusal is Refusal.NONE:
@@ -350,7 +353,7 @@ def acts_in(message: Message) -> Ballot:
 
 
 def send(who: str, message: Message, disk: Disk, said: Ballot) -> list[Observation]:
-    """What is said, given what is durable and what was said before."""
+    """Check an outgoing message against the sender's disk and its earlier messages."""
     found: list[Observation] = []
     with noted(found):
         found += _said(who, message, disk, said)
@@ -362,7 +365,7 @@ def _said(who: str, message: Message, disk: Disk, said: Ballot) -> list[Observat
     if isinstance(message, Probe | Prepare) and message.ballot != ZERO:
         rules.may_stand(who, message.ballot, recovering=lost is not None)
     if isinstance(message, Accept) and log.ballot_at(log.last_seq) != message.ballot:
-        raise BrokenError("D6", f"{who} sends accepts in {message.ballot}, its NOOP is not durable")
+        raise BrokenError("D6", f"{who} sent accepts in {message.ballot} with an unsynced NOOP")
     ballot = acts_in(message)
     if ballot == ZERO or not isinstance(message, Prepare | Promise | Accepted):
         return []

@@ -1,7 +1,7 @@
-"""A way to a violation, told as a story that the story runner can replay.
+"""Converts the path to a violation into a story that the story runner can replay.
 
-The moves are made once more; each act becomes a command. A message is named by its kind where it is
-the first of that kind on its link, and by its place there otherwise.
+The moves are replayed, and each action becomes a command. A message is identified by its kind if it
+is the first of that kind on its link, and by its position otherwise.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ from clusterconsensus.verification.explorer.space import Act, Move, Space, chang
 
 
 class Counterexample(msgspec.Struct, frozen=True):
-    """A way to a state in which an invariant does not hold."""
+    """A path to a state that violates an invariant."""
 
     rule: str
-    """The number of the invariant, or ``halt`` where a member stopped itself."""
+    """The number of the invariant, or ``halt`` if a member stopped itself."""
     text: str
-    """What is wrong."""
+    """A description of the violation."""
     members: tuple[str, ...]
     """The ids of the members."""
     moves: tuple[tuple[str, ...], ...]
-    """What happened, from the start on: for each move its commands in a story."""
+    """The story commands of each move, starting from the initial state."""
 
     def story(self) -> str:
-        """The moves in the language of ``verification.cores.story``.
+        """Return the moves as a script for ``verification.cores.story``.
 
-        The code that gave the violation gives it there too, at the last command; where it does not,
-        commands that make no sense any more are left out.
+        With the faulty code, the last command reproduces the violation. Once the bug is fixed,
+        commands that no longer apply are skipped.
         """
         settings = {
             name: int(getattr(LIMITS, name))
@@ -58,14 +58,14 @@ class Counterexample(msgspec.Struct, frozen=True):
 
 
 def counterexample(space: Space, rule: str, text: str, moves: Sequence[Move]) -> Counterexample:
-    """Tell a way from the start of a space."""
-    teller = _Teller(space)
-    told = tuple(tuple(teller.tell(move)) for move in moves)
-    return Counterexample(rule, text, tuple(space.ids), told)
+    """Build a counterexample from the moves that lead from the initial state to a violation."""
+    translator = _Teller(space)
+    commands = tuple(tuple(translator.tell(move)) for move in moves)
+    return Counterexample(rule, text, tuple(space.ids), commands)
 
 
 class _Teller:
-    """Follows a way, with every link in the order in which things were sent."""
+    """A translator from moves to story commands. It tracks each link's messages in send order."""
 
     def __init__(self, space: Space) -> None:
         self.space = space
@@ -76,7 +76,7 @@ class _Teller:
 
     def tell(self, move: Move) -> list[str]:
         acts: list[Act] = []
-        with suppress(BrokenError):  # the last move of all
+        with suppress(BrokenError):  # raised by the final move
             self.space.play(self.values, move, acts)
         lines: list[str] = []
         for act in acts:
@@ -115,13 +115,13 @@ class _Teller:
                 return [f"{verb} {member_id}"]
 
     def _take(self, act: Act) -> str:
-        """Take a message from its link, and say which."""
+        """Remove a message from its link, and return the story's reference to it."""
         space = self.space
         waiting = self.links[act.place]
         kinds = [type(space.messages[number]).__name__.lower() for number in waiting]
-        place = waiting.index(act.message)
-        kind = kinds[place]
-        del waiting[place]
+        index = waiting.index(act.message)
+        kind = kinds[index]
+        del waiting[index]
         source, target = divmod(act.place, space.count)
-        which = kind if kinds.index(kind) == place else str(place + 1)
+        which = kind if kinds.index(kind) == index else str(index + 1)
         return f"{space.ids[source]}->{space.ids[target]} {which}"

@@ -1,8 +1,8 @@
-"""What a member has written, as a value: its log behind a base, a snapshot, and what is unsynced.
+"""An immutable model of a member's disk: its log, its snapshot and its unsynced writes.
 
-A snapshot is a file that is there as a whole; what it holds does not matter here, because all that
-is applied follows from the log. Only the newest is kept, and the log may be forgotten up to it:
-that is the most that the rules allow (S6).
+A snapshot is stored atomically. Its contents are not modelled, because the log determines the
+applied state. Only the newest snapshot is kept, and the log may be compacted up to it, which is the
+most that the protocol allows (S6).
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ from clusterconsensus.verification.durable_log import DurableLog
 
 
 class Disk(msgspec.Struct, frozen=True):
-    """What is durable, and what is written behind it."""
+    """A member's durable state and unsynced writes."""
 
     promised: Ballot
     log: DurableLog
     commit_hint: int
     pending: tuple[Persist, ...] = ()
-    """Without the numbers of their tickets."""
+    """Unsynced batches, with their ticket numbers cleared."""
     snapshot: SnapshotStored | None = None
-    """The newest one, with its head."""
+    """The newest snapshot, with its header."""
     lost: DurableLog | None = None
-    """While the member is recovering: the log that it had before it was damaged (W4)."""
+    """The log as it was before the corruption, while the member is recovering (W4)."""
     runs: int = 0
-    """How many starts there were while it was recovering: each asks under another number (W5)."""
+    """The number of starts during this recovery. Each uses a different nonce (W5)."""
 
     @property
     def snapshot_seq(self) -> int:
         return 0 if self.snapshot is None else self.snapshot.snapshot.seq
 
     def sync(self, batches: int) -> Disk:
-        """The oldest batches become durable, the others are gone."""
+        """Return the disk with this many pending batches made durable and the rest discarded."""
         promised, log, hint = self.promised, self.log, self.commit_hint
         lost, runs = self.lost, self.runs
         for batch in self.pending[:batches]:
@@ -49,14 +49,16 @@ class Disk(msgspec.Struct, frozen=True):
         return Disk(promised, log, hint, (), self.snapshot, lost, runs)
 
     def written(self) -> DurableLog:
-        """The log that the disk will hold when everything is synced."""
+        """Return the log as it will be once all writes are synced."""
         log = self.log
         for batch in self.pending:
             log = log.after(batch)
         return log
 
     def opened(self) -> Disk:
-        """What a start makes of it: the log follows a snapshot that it does not lead to (S4)."""
+        """Return the disk after startup, which discards a log that conflicts with the snapshot
+        (S4).
+        """
         log, newest = self.log, self.snapshot
         if newest is not None:
             position = newest.snapshot.position
@@ -68,7 +70,7 @@ class Disk(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, log=log, commit_hint=hint, runs=runs)
 
     def damaged(self) -> Disk:
-        """The log is lost: it begins anew at the snapshot, with the promise and without a vote."""
+        """Return the disk after log corruption: only the snapshot and the promise remain."""
         base = NOWHERE if self.snapshot is None else self.snapshot.snapshot.position
         lost = self.log
         if self.lost is not None and self.lost.last >= lost.last:
@@ -76,8 +78,11 @@ class Disk(msgspec.Struct, frozen=True):
         return Disk(self.promised, DurableLog(base), base.seq, (), self.snapshot, lost, self.runs)
 
     def holds(self, seq: int, ballot: Ballot) -> bool:
-        """Whether an entry counts as held here: it is durable, in the log or in the snapshot; or it
-        was, and the member has no vote until it is again (I-8)."""
+        """Return whether this disk counts as a copy of an entry (I-8).
+
+        It does if the entry is durable in the log or the snapshot, or if the member lost the entry
+        and cannot vote until it has recovered it.
+        """
         if self.log.ballot_at(seq) == ballot or seq <= self.snapshot_seq:
             return True
         return self.lost is not None and self.lost.ballot_at(seq) == ballot

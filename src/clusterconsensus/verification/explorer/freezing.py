@@ -1,17 +1,16 @@
-"""The state of a core as one hashable value, and back.
+"""Converts the state of a consensus core to a hashable value, and back.
 
-``freeze`` turns everything that a ``Replica`` holds into nested tuples; ``thaw`` pours such a value
-into a replica, a new one or one that is at hand. So a core is cloned by ``thaw(freeze(it))``, and
-two cores with equal frozen states behave the same from there on.
+``freeze`` converts a ``Replica`` to nested tuples, and ``thaw`` loads them into a new or an
+existing replica. ``thaw(freeze(replica))`` is a clone, and two cores with equal frozen states
+behave identically.
 
-The walk is by type and complete: every attribute of every part is taken. Whatever it does not know
-(a new class, a function, a struct that is not frozen) raises ``TypeError`` as soon as it appears,
-so a change of the core cannot be copied wrongly in silence. Values that nobody can change are
-shared; containers and parts are made anew.
+The traversal covers every attribute of every component. An unsupported type, such as a new class or
+a function, raises ``TypeError``, so a change to the core cannot silently produce a wrong copy.
+Immutable values are shared; containers and components are rebuilt.
 
-Some parts are there as long as the replica is and know each other (``PLACES``). They keep their
-identity: a reference to one is not part of the value, and ``thaw`` refills them in place, so what
-the replica's tables of handlers are bound to stays right.
+Permanent components (``PLACES``) live as long as the replica and refer to each other. References to
+them are not frozen, and ``thaw`` refills them in place, so the bound methods in the replica's
+handler tables stay valid.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ from clusterconsensus.consensus.types import NOBODY
 from clusterconsensus.settings import Settings
 
 Frozen = tuple[Any, ...]
-"""The state of one replica. Hashable; holds nothing that can change."""
+"""The immutable, hashable state of one replica."""
 
 PLACES = (
     "local",
@@ -65,7 +64,7 @@ PLACES = (
     "receiver",
     "recovery",
 )
-"""Where the standing parts of a replica are."""
+"""The attribute paths of a replica's permanent components."""
 
 _STANDING = frozenset(
     {
@@ -88,10 +87,10 @@ _STANDING = frozenset(
     }
 )
 _PASSING = frozenset({Candidacy, Progress, CatchUpRound, Request, Departure, SnapshotTransfer})
-"""Parts that come and go. They refer to no other part."""
+"""Transient components. They do not refer to other components."""
 
 _OWN = ("_attempts_seen", "_halted", "settled")
-"""What the replica itself holds beside its parts and its tables of handlers."""
+"""The attributes of ``Replica`` other than its components and handler tables."""
 _TABLES = ("_events", "_messages")
 
 _parts_of = attrgetter(*PLACES)
@@ -100,16 +99,16 @@ _ATOMS: frozenset[type] = frozenset({int, float, str, bytes, bool, type(None)})
 # -- freezing
 
 _shared: set[type] = set(_ATOMS)
-"""Types whose values are taken as they are; frozen structs and enums join when they are met."""
+"""Immutable types, which need no copy. Frozen structs and enums are added on first use."""
 _names: dict[type, tuple[str, ...]] = {}
-"""The attributes of each class of parts, as its constructor makes them."""
+"""The attribute names of each component class, in the order its constructor sets them."""
 
 
 def freeze(replica: Replica) -> Frozen:
-    """Everything that a replica holds, as one hashable value.
+    """Return the complete state of a replica as one hashable value.
 
     Raises:
-        TypeError: it holds something of a kind that is not known here.
+        TypeError: The replica holds a value of an unsupported type.
     """
     _check_own(replica)
     parts = _parts_of(replica)
@@ -122,7 +121,9 @@ def freeze(replica: Replica) -> Frozen:
 def _check_own(replica: Replica) -> None:
     wanted = {name for name in PLACES if "." not in name} | {*_OWN, *_TABLES}
     if replica.__dict__.keys() != wanted:
-        raise TypeError(f"a replica holds {sorted(replica.__dict__.keys() ^ wanted)} beside it")
+        raise TypeError(
+            f"unknown or missing attributes: {sorted(replica.__dict__.keys() ^ wanted)}"
+        )
 
 
 def _freeze_attributes(part: Any, standing: tuple[Any, ...] = ()) -> Frozen:
@@ -139,12 +140,12 @@ def _freeze_attributes(part: Any, standing: tuple[Any, ...] = ()) -> Frozen:
         elif kind not in _STANDING:
             frozen.append(_freeze(value))
         elif not any(value is known for known in standing):
-            raise TypeError(f"{name} of {part!r} is a part of another replica")
+            raise TypeError(f"{name} of {part!r} belongs to another replica")
     return tuple(frozen)
 
 
 def _learn(part: Any) -> tuple[str, ...]:
-    """Note the attributes of a class; all its objects must have the same."""
+    """Record the attribute names of a class. They must be the same for all its instances."""
     names = tuple(part.__dict__)
     if _names.setdefault(type(part), names) != names:
         raise TypeError(f"{type(part).__name__} has attributes {names}, not {_names[type(part)]}")
@@ -160,7 +161,7 @@ def _freeze(value: Any) -> Any:
 
 
 def _meet(value: Any) -> Any:
-    """A value of a type that was not met before."""
+    """Register a type on first use, and freeze its value."""
     kind = type(value)
     if isinstance(value, msgspec.Struct):
         if not kind.__struct_config__.frozen:
@@ -168,7 +169,7 @@ def _meet(value: Any) -> Any:
             _THAWERS[kind] = _thaw_struct
             return _freeze_struct(value)
     elif not isinstance(value, Enum):
-        raise TypeError(f"a core holds {value!r}; how to freeze {kind.__qualname__} is not known")
+        raise TypeError(f"cannot freeze {value!r}: unsupported type {kind.__qualname__}")
     _shared.add(kind)
     return value
 
@@ -208,12 +209,12 @@ _FREEZERS: dict[type, Callable[[Any], Frozen]] = {
 
 
 def thaw(frozen: Frozen, into: Replica | None = None) -> Replica:
-    """A replica in this state.
+    """Return a replica that has the frozen state.
 
     Arguments:
-        frozen: What ``freeze`` returned.
-        into: A replica to refill; it shares nothing that can change with any other afterwards.
-            None makes a new one.
+        frozen: A result of ``freeze``.
+        into: The replica to overwrite, or None to create one. The result shares no mutable state
+            with other replicas.
     """
     replica = Replica(ReplicaState(NOBODY, Settings(), Log())) if into is None else into
     for part, values in zip(_parts_of(replica), frozen, strict=False):
@@ -230,13 +231,13 @@ def _refill(part: Any, values: Frozen) -> None:
         for name, value in zip(names, values, strict=True):
             attributes[name] = value if type(value) is not tuple else _THAWERS[value[0]](value)
         return
-    # References to standing parts are not among the values.
-    place = 0
+    # The frozen values omit references to permanent components.
+    index = 0
     for name in names:
         if type(attributes[name]) in _STANDING:
             continue
-        value = values[place]
-        place += 1
+        value = values[index]
+        index += 1
         attributes[name] = value if type(value) is not tuple else _THAWERS[value[0]](value)
 
 

@@ -1,20 +1,17 @@
-"""One member at one moment, and what it makes of one event.
+"""The state of one member in the explorer, and its transitions.
 
-A ``MemberState`` is all that a member is between two events: its core, frozen, its disk, and the
-highest
-ballot that it has ever told anybody to have promised. Moments are interned: equal ones are one
-object with one number. What an event does to a member depends on the moment and the event alone, so
-the real core is stepped once for each such pair, and never again (``Members.step``).
+A ``MemberState`` describes a member between two events: its frozen core, its disk, and the highest
+promise that it has revealed in a message. States are interned, so equal states are one object with
+one number. A transition depends only on the state and the event, so the real core runs once for
+each such pair (``Members.step``).
 
-Time is left out. The limits are such that clocks decide nothing by themselves (``LIMITS``):
-nobody who does not lead counts as hearing a master, so ``STICKY`` protects none but a master itself
-(E2), and a timer may run out at any moment. Each member's clock stands still but for the two things
-that a master does by the clock: a heartbeat, and stepping down. Chance only spreads timers, and is
-fixed.
+The model omits time. With ``LIMITS``, no decision depends on a clock: any timer may expire at any
+point, and no follower counts as being in contact with a master, so only a master itself refuses
+with ``STICKY`` (E2). A clock advances only when a master sends a heartbeat or steps down.
+Randomness only spreads timers, so a constant replaces it.
 
-``normalise`` brings what cannot matter under these circumstances to one value, so that cores which
-behave the same are the same moment. Only what is listed there is left out; everything else that the
-core holds tells moments apart.
+``normalise`` resets the fields that are irrelevant under these conditions, so that cores with the
+same behaviour have the same state. Every other field of the core distinguishes states.
 """
 
 from __future__ import annotations
@@ -60,20 +57,23 @@ LIMITS = Settings(
     disk_timeout_seconds=1_000_000,
     keep_log_entries=0,
 )
-"""E of 0: who heard a master in an earlier turn does not count as hearing it, every timer has run
-out already, and a master that looks at its clock once it has moved finds no majority in time. So
-nobody hands over either (E11): whoever may lead stands by himself, at any moment."""
+"""Settings with an election timeout of 0.
+
+Contact with a master in an earlier iteration does not count, every timer has already expired, and a
+master loses its quorum at the first tick after its clock advances. There are no handovers either
+(E11): any eligible member may start an election at any point.
+"""
 
 WALL_START = 1_700_000_000.0
 CHANCE = 0.5
 
 TICK = events.Tick()
 BEAT = events.EndOfTurn(WALL_START)
-"""Stands for a turn with nothing in it, at the moment when a heartbeat is due."""
+"""Represents an iteration without events, at the time when a heartbeat is due."""
 
 
 class MemberState:
-    """A member between two events. ``number`` is its place among all moments."""
+    """The state of a member between two events. ``number`` is its index among all such states."""
 
     __slots__ = (
         "ballot",
@@ -99,7 +99,7 @@ class MemberState:
         self.frozen = frozen
         self.disk = disk
         self.said = said
-        """The highest ballot that it acted in towards others (I-5)."""
+        """The highest promise that the member has revealed in a message (I-5)."""
         self.log = disk.written()
         self.leads = replica.local.leads
         self.ballot = replica.master.ballot
@@ -109,20 +109,20 @@ class MemberState:
         self.probes = candidacy is not None and candidacy.phase is Phase.PROBING
         self.can_stand = not self.leads and not self.probes
         self.can_keep = replica.local.applied > disk.snapshot_seq
-        """Whether it has applied something that no snapshot holds."""
+        """Whether the member has applied entries since its last snapshot."""
 
 
 class Step(msgspec.Struct, frozen=True):
-    """What one event did to one member."""
+    """The result of one event at one member."""
 
     after: int
-    """The number of the moment that it led to."""
+    """The number of the resulting member state."""
     sends: tuple[tuple[int, bytes], ...]
-    """Messages that left: the place of the addressee, and the encoded message."""
+    """The recipient's index and the encoded bytes of each message sent."""
     observations: tuple[Observation, ...]
-    """What is to be checked against the rest of the cluster, in order."""
+    """The checks to run against the rest of the cluster, in order."""
     marks: tuple[str, ...] = ()
-    """What happened that should happen now and then."""
+    """The coverage points that the step reached."""
 
 
 encode = msgspec.msgpack.Encoder().encode
@@ -131,16 +131,16 @@ _decode_head = msgspec.msgpack.Decoder(tuple[int, Configuration]).decode
 
 
 def _head(snapshot: events.SnapshotStored) -> bytes:
-    """What a snapshot consists of here."""
+    """Return the bytes of a modelled snapshot, which consists only of its configuration."""
     return encode((snapshot.configuration_seq, snapshot.configuration))
 
 
 class Members:
-    """All moments of all members, and the real cores that lead from one to the next.
+    """The interned states of all members, and the real cores that compute their transitions.
 
     Arguments:
-        names: The members of the cluster, by place.
-        founding: The log that every disk begins with; all of it is committed.
+        names: The members of the cluster, by index.
+        founding: The initial log of every disk. All its entries are committed.
     """
 
     def __init__(self, names: Sequence[Incarnation], founding: tuple[Entry, ...]) -> None:
@@ -157,10 +157,10 @@ class Members:
         )
 
     def step(self, number: int, happened: events.Event) -> Step:
-        """Let a member take one event, in a turn of its own, and what follows from it at home.
+        """Process one event at a member, followed by the local events that it causes.
 
         Arguments:
-            number: Of the moment of the member.
+            number: The number of the member's state.
             happened: An event, or ``BEAT``.
         """
         moment = self.moments[number]
@@ -175,7 +175,7 @@ class Members:
         return self._end(turn)
 
     def sync(self, number: int) -> Step:
-        """The disk of a member finishes everything that is written."""
+        """Make all pending writes of a member durable."""
         moment = self.moments[number]
         replica = thaw(moment.frozen, self._replicas[moment.place])
         turn = _Turn(moment.place, moment, replica)
@@ -184,7 +184,7 @@ class Members:
         return self._end(turn)
 
     def keep(self, number: int) -> Step:
-        """A member takes a snapshot of all that it has applied, and forgets its log up to there."""
+        """Take a snapshot of a member's applied state, and compact its log up to it."""
         moment = self.moments[number]
         replica = thaw(moment.frozen, self._replicas[moment.place])
         turn = _Turn(moment.place, moment, replica)
@@ -199,12 +199,12 @@ class Members:
         return self._end(turn)
 
     def damage(self, number: int) -> Step:
-        """A member crashes, its log turns out to be damaged, and it starts without a vote (W4)."""
+        """Crash a member, corrupt its log, and restart it in recovery (W4)."""
         moment = self.moments[number]
         return self._begin(moment.place, moment.disk.sync(0).damaged(), moment.said)
 
     def restart(self, number: int, kept: int) -> Step:
-        """A member crashes, loses what is unsynced but the first ``kept`` batches, and starts."""
+        """Crash and restart a member. Only the first ``kept`` unsynced batches survive."""
         moment = self.moments[number]
         lost = len(moment.disk.pending) - kept
         step = self._begin(moment.place, moment.disk.sync(kept), moment.said)
@@ -267,7 +267,7 @@ class Members:
 
 
 class _Turn:
-    """The turns of one member that one happening brings about."""
+    """The driver iterations that one event causes at one member."""
 
     def __init__(self, place: int, moment: MemberState, replica: Replica) -> None:
         self.place = place
@@ -283,7 +283,7 @@ class _Turn:
         self._adopts = False
 
     def run(self, happened: Iterable[events.Event], now: float) -> None:
-        """One turn with this, and more until the member has nothing to do at home."""
+        """Process the events, then iterate until the member has no local work left."""
         inbox: deque[events.Event] = deque(happened)
         loads: deque[events.Event] = deque()
         while True:
@@ -327,7 +327,7 @@ class _Turn:
             self.observations += found
             self.said = max(self.said, checks.acts_in(message))
             if isinstance(message, Accepted):
-                # What it tells of the applied state is compared (R9) and changes no log.
+                # These fields only serve divergence detection (R9) and affect no log.
                 message = msgspec.structs.replace(message, applied=0, checksum=0)
             self.sends.append((effect.to, encode(message)))
         elif isinstance(effect, effects.Load):
@@ -337,8 +337,8 @@ class _Turn:
         elif isinstance(effect, effects.LoadChunk):
             newest = self.disk.snapshot
             kept = newest is not None and newest.snapshot == effect.snapshot
-            piece = _head(newest) if kept and newest is not None else b""
-            loads.append(events.ChunkLoaded(effect.to, effect.snapshot, effect.offset, piece))
+            chunk = _head(newest) if kept and newest is not None else b""
+            loads.append(events.ChunkLoaded(effect.to, effect.snapshot, effect.offset, chunk))
         elif isinstance(effect, effects.StoreChunk):
             loads.append(self._store(effect))
         elif isinstance(effect, effects.Install):
@@ -348,7 +348,7 @@ class _Turn:
             self.disk = msgspec.structs.replace(self.disk, log=self.disk.log.compacted(effect.seq))
             self.log = self.log.compacted(effect.seq)
         elif isinstance(effect, effects.Recovered):
-            self.marks.append("members whole again")
+            self.marks.append("members recovered")
         elif isinstance(effect, effects.Apply):
             inbox.append(events.Applied(effect.seq, 0))
         elif isinstance(effect, effects.Halt):
@@ -356,7 +356,7 @@ class _Turn:
             self.observations.append(checks.Broken(rule, text))
 
     def _store(self, effect: effects.StoreChunk) -> events.Event:
-        """A snapshot comes in one piece, which is its head."""
+        """Store a received snapshot, which is a single chunk that holds its header."""
         snapshot = effect.snapshot
         stored = events.SnapshotStored(snapshot, *_decode_head(effect.chunk), 0.0)
         if snapshot.seq > self.disk.snapshot_seq:
@@ -377,13 +377,13 @@ class _Turn:
 
 
 def normalise(replica: Replica) -> None:
-    """Forget what cannot matter: times, places in sequences, and what only limits or reads ask."""
+    """Reset irrelevant fields: times, counters, and state used only by flow control or reads."""
     local = replica.local
     election = replica.election
     master = replica.master
-    # Whatever was applied since the last turn, a heartbeat that tells nothing new needs none (R7).
+    # An unchanged heartbeat needs no iteration, whatever was applied since the last one (R7).
     replica.settled = True
-    # Times. Every turn begins at 0 or, for a master's clock, at the next heartbeat.
+    # Times: every iteration starts at 0, or at the next heartbeat for a master's timer.
     local.now = local.chance = local.wall_seconds = 0.0
     local.heard_at = local.bound_until = -math.inf
     local.time._stamp = local.time._time = local.log.last_time
@@ -393,16 +393,16 @@ def normalise(replica: Replica) -> None:
     if master.deadline < math.inf:
         master._heartbeat_at = LIMITS.heartbeat_seconds if master.started else 0.0
     master._round_sent_at.clear()  # forgotten rounds count as sent long ago
-    master.notices.reset()  # no bursts: a notice that is held back is like a delayed or lost one
+    master.notices.reset()  # no bursts: a deferred notice acts like a delayed or lost one
     local.recent_syncs.clear()
-    # Tickets: only which batches are unsynced, and whether the NOOP is among them (D6).
+    # Tickets: keep only which batches are unsynced, and whether the NOOP is among them (D6).
     base = local.tickets[0].number - 1 if local.tickets else local._next_ticket - 1
     local._next_ticket -= base
     for ticket in local.tickets:
         ticket.number -= base
         ticket.since = 0.0
     master._noop_ticket = max(0, master._noop_ticket - base)
-    # A candidacy: the timer is always over, and who refused is only told to an application.
+    # Candidacy: the timer has always expired, and refusals are only reported to the application.
     candidacy = election.candidacy
     election._failed_prepares = 0
     if candidacy is None or candidacy.phase is not Phase.PROBING:
@@ -410,27 +410,27 @@ def normalise(replica: Replica) -> None:
     if candidacy is not None:
         candidacy.progress_at = 0.0
         candidacy.refusals.clear()
-    # Recovering: asked is in every turn, and only who recovers asks.
+    # Recovery: a recovering member queries in every iteration; other members never do.
     recovery = replica.recovery
     recovery._ask_at = -math.inf
     recovery._ticket = max(0, recovery._ticket - base) if local.recovering else 0
     if not local.recovering:
         recovery._nonce = recovery.target_seq = 0
         recovery._ballot = ZERO
-    # Snapshots: pieces are sent again with the next heartbeat, not with every turn.
+    # Snapshots: chunks are resent with the next heartbeat, not in every iteration.
     for sending in master.catch_up.sending.values():
         sending.progress_at = sending.acked_at = 0.0
         sending.send_at = LIMITS.heartbeat_seconds if sending.next > sending.acked else 0.0
     receiver = replica.receiver
     if receiver.snapshot is None:
         receiver._source, receiver._ballot = NOBODY, ZERO
-    # Handing over and leases need time.
+    # Handovers and leases depend on time, which is not modelled.
     handover = replica.membership.handover
     handover._ballot, handover._calm_until = ZERO, math.inf
     master.reads._lease_off = False
     master.reads.lease_ends = -math.inf
-    # A master: who waits for what, windows that are never full, rounds that only reads ask for, and
-    # the comparison of states (R9), which agreement on the log (I-1) makes needless here.
+    # Master: drop waiting callers, send windows (never full here), rounds (used only by reads) and
+    # divergence detection (R9), which log agreement (I-1) makes redundant here.
     if not local.leads:
         master.ballot = ZERO
         master._round = master._noop_seq = master._noop_ticket = 0

@@ -1,10 +1,9 @@
-"""The search: every state that can be reached, each once, the nearest first.
+"""A cheapest-first search that visits every reachable state once.
 
-How far a state is counts in moves, and what does not happen by itself (a change, a fault, a
-master's look at the clock) costs some more (``Bounds.price``). So the search finds violations with
-few moves and few faults first, and what it finds is not much longer than it must be. Where the
-space is larger than the limit of states, this also spends them well: the product of all faults is
-so large that going by moves alone would end before anybody leads twice.
+Each move costs 1, and a change, a fault or a master's tick costs ``Bounds.price`` more. The search
+therefore finds violations with few moves and faults first, and counterexamples are close to
+minimal. The price also makes good use of a limited number of states: faults have so many
+combinations that a breadth-first search would stop before the second master is elected.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ from clusterconsensus.verification.explorer.counterexample import Counterexample
 from clusterconsensus.verification.explorer.space import Act, Move, Played, Space, State
 
 PROGRESS_STATES = 10_000
-"""After how many new states ``on_progress`` is called."""
+"""The number of new states between calls of ``on_progress``."""
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """How far an exploration has come."""
+    """The progress of a running exploration."""
 
     states: int
     """Distinct states found."""
@@ -37,24 +36,24 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 class Exploration(msgspec.Struct, frozen=True):
-    """What an exploration has found."""
+    """The result of an exploration."""
 
     bounds: Bounds
     states: int
     """Distinct states found."""
     transitions: int
-    """Moves taken, those that led to known states included."""
+    """Moves taken, including those that led to known states."""
     depth: int
-    """The most moves that a state found is away from the start."""
+    """The largest number of moves from the initial state to any state found."""
     exhausted: bool
-    """Whether there are no more states within the bounds."""
+    """Whether every state within the bounds was visited."""
     seconds: float
     moments: int
     """Distinct states of single members."""
     steps: int
-    """Turns of real cores that were computed; all others were known by then."""
+    """Distinct member steps that real cores computed. All other steps came from the cache."""
     sometimes: dict[str, int]
-    """How many of the moves that led to new states did something that should happen at times."""
+    """How often each coverage point was reached by moves that led to new states."""
     violation: Counterexample | None
 
     @property
@@ -63,15 +62,15 @@ class Exploration(msgspec.Struct, frozen=True):
 
 
 def explore(bounds: Bounds, on_progress: Callable[[Progress], None] | None = None) -> Exploration:
-    """Go through every interleaving of a small cluster, until something is wrong.
+    """Try every interleaving of a small cluster, and stop at the first violation.
 
     Arguments:
-        bounds: What may happen how often, and when to stop.
-        on_progress: Told now and then how far it is.
+        bounds: The limits on events and on the search.
+        on_progress: Called periodically with the progress.
 
     Returns:
-        The counts, and a short way to a violation if there is one. The same bounds give the
-        same, whatever the machine and the hash seed; but for the seconds.
+        Statistics, and a short counterexample if a violation was found. Apart from the duration,
+        the result depends only on the bounds, not on the machine or the hash seed.
     """
     return _Search(bounds, on_progress).run()
 
@@ -86,13 +85,13 @@ class _Search:
         self.depth = 0
         self.numbers: dict[State, int] = {self.space.start: 0}
         self.reached_by: list[tuple[int, Move]] = [(0, ("", 0, 0, False))]
-        """For each state the one before, and the move from there."""
+        """The predecessor of each state, and the move from it."""
         self.moves = [0]
-        """For each state how many moves it is away from the start."""
+        """The number of moves from the initial state to each state."""
         self.costs = [0]
-        """For each state how far it is."""
+        """The cost of the cheapest known path to each state."""
         self.waiting: dict[int, list[State]] = {0: [self.space.start]}
-        """By how far they are, the states whose moves were not taken yet."""
+        """The states that have not been expanded yet, by cost."""
         self.sometimes: Counter[str] = Counter()
 
     def run(self) -> Exploration:
@@ -102,7 +101,7 @@ class _Search:
             for state in self.waiting.pop(cost):
                 number = self.numbers[state]
                 if self.costs[number] != cost:
-                    continue  # a shorter way to it was found meanwhile
+                    continue  # a cheaper path to this state has been found since
                 if self.moves[number] == self.bounds.depth:
                     complete = False
                     continue
@@ -126,15 +125,15 @@ class _Search:
                     move = (*move[:3], True)
                     self._take(state, number, move)
             except BrokenError as error:
-                way = self._way(number, move)
-                self.depth = max(self.depth, len(way))
-                return counterexample(space, error.rule, error.text, way)
+                path = self._way(number, move)
+                self.depth = max(self.depth, len(path))
+                return counterexample(space, error.rule, error.text, path)
             if self._is_full():
                 break
         return None
 
     def _take(self, state: State, origin: int, move: Move) -> Played:
-        """Take one move, and note the state that it leads to."""
+        """Take one move, and record the resulting state."""
         values = list(state)
         acts: list[Act] = []
         self.transitions += 1
@@ -169,7 +168,7 @@ class _Search:
         if move[0] in _VERBS:
             sometimes[_VERBS[move[0]]] += 1
         if move[3]:
-            sometimes["writes that waited"] += 1
+            sometimes["delayed syncs"] += 1
         for act in acts:
             if act.record is not None:
                 for mark in act.record.marks:
@@ -202,11 +201,11 @@ class _Search:
 
 _PRICED = frozenset({"submit", "crash", "lose", "repeat", "tick", "beat", "snapshot", "damage"})
 _VERBS = {
-    "late": "repeated messages that came late",
+    "late": "late duplicate messages",
     "lose": "messages lost",
     "stand": "candidacies",
     "submit": "changes submitted",
     "beat": "heartbeats",
     "tick": "masters without a majority",
-    "damage": "damaged logs",
+    "damage": "corrupt logs",
 }

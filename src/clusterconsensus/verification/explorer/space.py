@@ -1,12 +1,12 @@
-"""The states of a whole cluster, and the moves between them.
+"""The state space of a cluster: its states, and the moves between them.
 
-A state is a flat tuple of small numbers: one for each member's moment, one for what is under way on
-each link, one for the late copies, one for how often what has happened, one for the truth. Each
-number stands for an interned value, so states are cheap to make, to hash and to keep. What a move
-does is looked up; only a step that no member ever took before costs a turn of a real core.
+A state is a flat tuple of small integers: one per member, one per link, and one each for the
+pending duplicates, the event counters and the commit record (``Truth``). The integers refer to
+interned values, so states are cheap to create, hash and store. Steps are cached, and a real core
+runs only for a step that has not occurred before.
 
-Messages wait on their link until they are delivered or lost: the first of a link, or any one with
-``reorder``. One that is repeated leaves a copy that may arrive at any later moment, or never.
+A message stays on its link until it is delivered or lost. Links are FIFO unless ``reorder`` is set.
+A duplicate may be delivered at any later point, or never.
 """
 
 from __future__ import annotations
@@ -42,8 +42,9 @@ from clusterconsensus.verification.explorer.member_state import (
 
 State = tuple[int, ...]
 Move = tuple[str, int, int, bool]
-"""What happens; to which member, or on which link; which message, or how much is kept; and whether
-the disk lets wait what is written."""
+"""The action, its member or link, its message or number of surviving batches, and whether the sync
+of its writes is delayed.
+"""
 
 _BITS = 4
 _SHIFT = {name: _BITS * place for place, name in enumerate(COUNTED)}
@@ -53,41 +54,44 @@ _ON_LINKS = frozenset({"deliver", "late", "repeat", "lose"})
 
 
 class Played(Enum):
-    """Where a move has led."""
+    """The result of a move: no new state, a new state, or a new state after a write."""
 
     NOWHERE = auto()
     ON = auto()
     WROTE = auto()
-    """Something was written, and synced; the disk could have let it wait."""
+    """The move wrote and synced data, so a variant with a delayed sync exists."""
 
 
 class Record(msgspec.Struct, frozen=True):
-    """A step, in the numbers of a space."""
+    """A cached ``Step`` whose links and messages are interned as numbers."""
 
     after: int
     pushes: tuple[tuple[int, int], ...]
-    """Link and message of everything that leaves."""
+    """The link and number of each message sent."""
     observations: tuple[Observation, ...]
     marks: tuple[str, ...]
 
     def is_idle(self, before: int) -> bool:
-        """Whether nothing came of it. A message of which nothing comes may as well stay under way,
-        where it blocks no other: whatever can happen without it can happen with it."""
+        """Return whether the step had no effect.
+
+        A message without effect can stay in flight if it blocks no other message: every behaviour
+        that is possible without it is also possible with it.
+        """
         return self.after == before and not self.pushes and not self.observations
 
 
 class Act(msgspec.Struct, frozen=True):
-    """One thing of those that a move consists of, as a story tells it."""
+    """One action within a move, at the granularity of a story command."""
 
     verb: str
     place: int
-    """The member that acts, or the link that a message leaves."""
+    """The index of the acting member, or of the link that the message is taken from."""
     message: int = -1
     record: Record | None = None
 
 
 def change_text(number: int) -> str:
-    """The change that is the ``number``-th to be submitted."""
+    """Return the text of the ``number``-th submitted change."""
     return f"x={number}"
 
 
@@ -95,7 +99,7 @@ class Space:
     """All states of a small cluster.
 
     Arguments:
-        bounds: What may happen how often.
+        bounds: The cluster size and the limits on events.
     """
 
     def __init__(self, bounds: Bounds) -> None:
@@ -170,7 +174,7 @@ class Space:
         return number
 
     def _record(self, number: int, *happened: object) -> Record:
-        """What a happening makes of a moment; computed once."""
+        """Return the cached result of an event in a member state, computing it if necessary."""
         records = self._records
         while len(records) <= number:
             records.append({})
@@ -201,7 +205,7 @@ class Space:
             case (events.Tick() | events.EndOfTurn() as event,):
                 step = members.step(number, event)
             case _:
-                raise AssertionError(f"unknown happening {happened}")
+                raise AssertionError(f"unknown event {happened}")
         pushes = tuple(
             (place * self.count + target, self._message_number(data)) for target, data in step.sends
         )
@@ -209,19 +213,19 @@ class Space:
 
     @property
     def steps(self) -> int:
-        """How many different steps of single members were computed."""
+        """The number of distinct member steps computed so far."""
         return sum(map(len, self._records))
 
     # -- applying
 
     def _apply(self, values: list[int], place: int, record: Record, *, sends: bool = True) -> None:
-        """Let a member take a step.
+        """Apply a member's step to the cluster state ``values``.
 
         Arguments:
-            sends: Whether what it sends is put under way.
+            sends: Whether to queue the step's messages on their links.
 
         Raises:
-            BrokenError: an invariant does not hold after it.
+            BrokenError: The step violates an invariant.
         """
         values[place] = record.after
         for link, message in record.pushes if sends else ():
@@ -240,7 +244,7 @@ class Space:
     # -- moves
 
     def moves(self, state: State) -> Iterator[Move]:
-        """Everything that may happen next."""
+        """Yield every move that is possible in a state."""
         bounds = self.bounds
         count = self.count
         used = state[self._used]
@@ -287,23 +291,23 @@ class Space:
                     yield "crash", place, kept, False
 
     def _somebody_recovers(self, state: State) -> bool:
-        """More than one loss at a time is more than a cluster of three is asked to survive."""
+        """Return whether any member is recovering. A cluster of three tolerates one lost log."""
         moments = self.members.moments
         return any(moments[number].disk.lost is not None for number in state[: self.count])
 
     def play(self, values: list[int], move: Move, acts: list[Act]) -> Played:
-        """Make a move: change ``values`` from a state into the next one.
+        """Make a move, updating ``values`` in place.
 
         Arguments:
-            values: The numbers of a state.
+            values: The state, as a list.
             move: One of ``moves``.
-            acts: Takes what the move consists of, each act before it is done.
+            acts: Receives each action of the move before it is executed.
 
         Returns:
-            Where the move leads; ``values`` are worth nothing if nowhere.
+            The result of the move. After ``NOWHERE``, ``values`` is invalid.
 
         Raises:
-            BrokenError: an invariant does not hold after the last of ``acts``.
+            BrokenError: The last action in ``acts`` violates an invariant.
         """
         verb, where, which, hangs = move
         count = self.count
@@ -372,47 +376,50 @@ class Space:
         return Played.WROTE
 
     def may_hang(self, state: State) -> bool:
-        """Whether a disk may let writes wait once more."""
+        """Return whether the bounds allow another delayed sync."""
         return (state[self._used] >> _SHIFT["hangs"]) & _MASK < self.bounds.hangs
 
     def _stand(self, values: list[int], place: int, acts: list[Act]) -> bool:
-        """A timer runs out, twice where a candidacy without success must end first; and unless
-        probes travel like other messages, the others are asked until a majority agrees."""
+        """Start an election at a member, and return whether it could proceed.
+
+        The timer expires twice if a failed candidacy must end first. Unless ``Bounds.probes`` is
+        set, the other members are probed immediately, until a majority agrees.
+        """
         moments = self.members.moments
-        asked: list[tuple[int, int]] = []
+        probes: list[tuple[int, int]] = []
         for _ in range(2):
             record = self._record(values[place], TICK)
             acts.append(Act("timeout", place, record=record))
-            asked = self._set_apart(values, place, record)
+            probes = self._set_apart(values, place, record)
             if moments[values[place]].stands:
                 break
         else:
             return False
         if self.bounds.probes:
-            for link, message in asked:
+            for link, message in probes:
                 slot = self.count + link
                 values[slot] = self._push(values[slot], message, sort=self._sorts)
             return True
-        while asked and moments[values[place]].probes:
-            link, message = asked.pop(0)
-            for answer_link, answer in self._ask(values, link, message, "deliver", acts):
-                again = self._ask(values, answer_link, answer, "deliver", acts)
-                if again:  # told of a higher ballot, it stands for the next one
-                    acts += [Act("drop", *late) for late in asked]
-                    asked = again
-        acts += [Act("drop", *late) for late in asked]
+        while probes and moments[values[place]].probes:
+            link, message = probes.pop(0)
+            for reply_link, reply in self._ask(values, link, message, "deliver", acts):
+                again = self._ask(values, reply_link, reply, "deliver", acts)
+                if again:  # the candidate learned of a higher ballot and probes again
+                    acts += [Act("drop", *late) for late in probes]
+                    probes = again
+        acts += [Act("drop", *late) for late in probes]
         return not moments[values[place]].probes
 
     def _ask(
         self, values: list[int], link: int, message: int, verb: str, acts: list[Act]
     ) -> list[tuple[int, int]]:
-        """Deliver a message at once, and return what it makes the addressee send."""
+        """Deliver a message immediately, and return the messages that its recipient sends."""
         source, target = divmod(link, self.count)
         record = self._record(values[target], source, message)
         acts.append(Act(verb, link, message, record))
         return self._set_apart(values, target, record)
 
     def _set_apart(self, values: list[int], place: int, record: Record) -> list[tuple[int, int]]:
-        """Let a member take a step, without putting what it sends under way."""
+        """Apply a member's step, and return its messages instead of queueing them."""
         self._apply(values, place, record, sends=False)
         return list(record.pushes)

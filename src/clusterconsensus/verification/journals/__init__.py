@@ -1,6 +1,5 @@
-"""Every disk that a power failure may leave of a journal, and every byte of one flipped.
+"""Tests the journal against every disk state after a power failure, and against bit flips.
 
-``checks`` runs the real journal through both; ``scenarios`` are what it goes through, ``model`` is
-what
-it must hold, ``crash_states`` enumerates the disks.
+``checks`` runs both tests on the real journal. ``scenarios`` defines the operations, ``model`` the
+expected contents, and ``crash_states`` enumerates the disk states.
 """

@@ -1,20 +1,18 @@
-"""The proof of the journal: what a power failure leaves, and what rots.
+"""Exhaustive checks of the journal under power failures and bit flips.
 
-``check_crash_states`` lives a member's life and opens every disk that a power failure could leave
-at any operation (``scenarios``). ``check_flips`` lets every byte of a small directory rot in turn.
-Both
-run the real identity and journal; they stop at the first thing that is wrong and tell it in their
-report.
+``check_crash_states`` runs ``scenarios`` and opens every disk state that a power failure could
+leave at any operation. ``check_flips`` corrupts each byte of a small directory in turn. Both use
+the real identity and journal code, stop at the first failure, and describe it in their report.
 
-What may follow a flip (W1, W3):
+Opening a directory after a bit flip must have one of these results (W1, W3):
 
-* A ``StorageError``, with nothing on the disk changed. This is the rule.
-* Exactly the same content: only if the byte lay in unused space, or in the closing note, which
-  adds nothing.
-* Everything but the last write: only if the byte lay in that write and nothing was written after
-  it, for then it looks like a write that a crash tore. With ``paranoid``, never.
+* A ``StorageError``, with the disk unchanged. This is the normal result.
+* The original contents, but only if the byte was in unused space or in the clean-shutdown record,
+  which holds no data.
+* Everything except the last write, but only if the byte was in that write, which then looks torn by
+  a crash. This is never allowed with ``paranoid``.
 
-An open journal whose bytes rot under it may read what is right or raise, and nothing else.
+If a bit flips while the journal is open, a read must return the correct data or raise.
 """
 
 from __future__ import annotations
@@ -46,16 +44,16 @@ from clusterconsensus.verification.journals.model import (
 from clusterconsensus.verification.journals.scenarios import DisprovedError, JournalScenario, live
 
 Progress = Callable[[int], None]
-"""Told now and then how much has been checked."""
+"""A callback that periodically receives the number of cases checked."""
 
 PROGRESS_EVERY = 500
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What a check has found.
+    """The result of a check.
 
-    ``counts`` tells how much was checked, in the order to show it. ``failure`` is empty, or tells
-    the first thing that was wrong, and where.
+    ``counts`` holds statistics in display order. ``failure`` describes the first failure and its
+    location, or is empty.
     """
 
     title: str
@@ -63,25 +61,26 @@ class Report(msgspec.Struct, frozen=True):
     failure: str = ""
 
     def __str__(self) -> str:
-        told = ", ".join(f"{count:,} {name}" for name, count in self.counts.items())
-        return f"{self.title}: {told}" + (f"\nFAILED: {self.failure}" if self.failure else "")
+        summary = ", ".join(f"{count:,} {name}" for name, count in self.counts.items())
+        return f"{self.title}: {summary}" + (f"\nFAILED: {self.failure}" if self.failure else "")
 
 
 def check_crash_states(
     states_at_least: int = 10_000, on_progress: Progress | None = None, first_life: int = 0
 ) -> Report:
-    """Open every disk that a power failure could leave, in one life after the other.
+    """Run scenarios, and open every disk state that a power failure could leave.
 
     Arguments:
-        states_at_least: How many disks. A life has some thousand, and is always finished.
-        on_progress: Told the number of disks so far.
-        first_life: Where to begin. Life ``n`` is always the same.
+        states_at_least: The minimum number of disk states. A scenario has a few thousand, and
+            always runs to its end.
+        on_progress: Called with the number of states checked so far.
+        first_life: The number of the first scenario. Each scenario is deterministic.
 
     Returns:
-        Counts: ``states`` (disks opened), ``torn writes`` (that were found), ``interrupted
-        recoveries`` (disks that a power failure during a recovery left), ``deaths`` (of processes,
-        whose unsynced writes the next one found), ``salvaged`` (damaged journals that began anew)
-        and ``scenarios``.
+        A report that counts ``states`` (disks opened), ``torn writes`` (detected),
+        ``interrupted recoveries`` (states after a power failure during recovery), ``deaths``
+        (process crashes that left unsynced writes), ``salvaged`` (corrupt journals that were reset)
+        and ``lives`` (scenarios).
     """
     names = ("states", "torn writes", "interrupted recoveries", "deaths", "salvaged", "lives")
     counts = dict.fromkeys(names, 0)
@@ -97,8 +96,8 @@ def check_crash_states(
             try:
                 live(life, number)
             except Exception as error:
-                # Whatever it is: the journal did not do what it should.
-                failure = f"life {number}: {type(error).__name__}: {error}"
+                # Any exception counts as a failure of the journal.
+                failure = f"scenario {number}: {type(error).__name__}: {error}"
             found = (life.states, life.torn, life.nested, life.deaths, life.salvaged, 1)
             for name, count in zip(names, found, strict=True):
                 counts[name] += count
@@ -112,20 +111,20 @@ def check_flips(
     padding_every: int = 1,
     bytes_every: int = 1,
 ) -> Report:
-    """Flip every byte of a small directory, each by itself, and open what comes of it.
+    """Corrupt each byte of a small data directory in turn, and open the result.
 
-    Two directories are taken: one closed in good order, and one of a member that was killed when
-    the next segment had been prepared.
+    The check uses two directories: one that was closed cleanly, and one whose member was killed
+    after preparing the next segment.
 
     Arguments:
-        on_progress: Told the number of flips so far.
-        all_bits_every: Each byte has one bit flipped; every so many bytes, each of the eight.
-        padding_every: Of the zeros behind the last batch of a segment, only every so many bytes.
-        bytes_every: The same for all other bytes.
+        on_progress: Called with the number of flips so far.
+        all_bits_every: Try all eight bits of every Nth byte. Other bytes have one bit flipped.
+        padding_every: Test only every Nth byte of the zeros after a segment's last batch.
+        bytes_every: Test only every Nth of the other bytes.
 
     Returns:
-        Counts: ``flips``, and what came of them: ``refused``, ``harmless``, ``taken for torn``
-        (W3); and ``flips under an open journal``.
+        A report that counts ``flips``, their results (``refused``, ``harmless``,
+        ``taken for torn``; see W3) and ``flips under an open journal``.
     """
     names = ("flips", "refused", "harmless", "taken for torn", "flips under an open journal")
     counts = dict.fromkeys(names, 0)
@@ -144,7 +143,7 @@ def check_flips(
 
 @contextlib.contextmanager
 def _quiet() -> Iterator[None]:
-    """Each torn write is a warning, and here it is the usual thing."""
+    """Suppress the warnings about torn writes, which are expected here."""
     logger = logging.getLogger("clusterconsensus.storage")
     level = logger.level
     logger.setLevel(logging.ERROR)
@@ -161,11 +160,11 @@ UNITS = (
     Persist(4, None, None, entries(6, 3, 2, 400), 5),
     Persist(5, None, None, entries(9, 3, 2, 300), 8),
 )
-"""Two segments full, each unit a write of its own."""
+"""Batches that fill two segments. Each is written separately."""
 
 
 class _Flips:
-    """One small directory and what flipping its bytes has come to."""
+    """The bit-flip test of one small directory."""
 
     def __init__(self, kind: str, counts: dict[str, int], on_progress: Progress | None) -> None:
         self.kind = kind
@@ -184,7 +183,7 @@ class _Flips:
         disk = Disk()
 
         def on_durable(path: str, offset: int, data: bytes) -> None:
-            # A segment that is being filled still has another name.
+            # A segment that is being preallocated still has a temporary name.
             if path.endswith(".log"):
                 self.last_write = (path, offset, offset + len(data))
                 self.used[path] = offset + len(data)
@@ -206,7 +205,7 @@ class _Flips:
         return image
 
     def at_rest(self, all_bits_every: int, padding_every: int, bytes_every: int) -> None:
-        """Flip, and open."""
+        """Flip each bit while the journal is closed, then open it."""
         number = 0
         for path, data in self.image.files.items():
             used = self.used[path]
@@ -227,12 +226,12 @@ class _Flips:
             counts["harmless"] += 1
         else:
             counts["taken for torn"] += 1
-        # The same question again costs too much where it is sure to be answered in the same way.
+        # Reopening is expensive, so skip it where the result is certain to be the same.
         if is_thorough or (journal is not None and offset < self.used[path]):
             if journal is not None:
                 again = self._open(path, where, paranoid=True)
                 if again is None or not self._same(journal, again):
-                    raise DisprovedError(f"{where}: opened again, it is something else")
+                    raise DisprovedError(f"{where}: the second open found different contents")
             if self.changes:
                 self._restore()
                 disk.flip(path, offset, bit)
@@ -242,7 +241,7 @@ class _Flips:
                 or paranoid.recovered.torn is not None
                 or not self.complete.matches(paranoid)
             ):
-                raise DisprovedError(f"{where}: paranoid, and yet {paranoid.recovered}")
+                raise DisprovedError(f"{where}: a paranoid open accepted {paranoid.recovered}")
         if self.changes:
             self._restore()
         else:
@@ -252,17 +251,19 @@ class _Flips:
             self.on_progress(counts["flips"])
 
     def _is_harmless(self, journal: Journal, path: str, offset: int, where: str) -> bool:
-        """Whether everything is still there; if not, it must have been the last write."""
+        """Return True if no data was lost, False if only the last write was, and raise
+        otherwise.
+        """
         written, start, end = self.last_write
         is_last = path == written and start <= offset < end
         if self.complete.matches(journal) and (is_last or offset >= self.used[path]):
             return True
         if is_last and journal.recovered.torn and self.shortened.matches(journal):
             return False
-        raise DisprovedError(f"{where}: nobody has noticed; {journal.recovered}")
+        raise DisprovedError(f"{where}: the corruption was not detected; {journal.recovered}")
 
     def _same(self, journal: Journal, again: Journal) -> bool:
-        """Whether what was opened before is still there, and what was torn is gone for good."""
+        """Return whether a second open found the same contents, and no torn write."""
         one, other = journal.recovered, again.recovered
         return (one.promised, one.last_seq, one.runs) == (
             other.promised,
@@ -275,11 +276,11 @@ class _Flips:
         self.changes = 0
 
     def _open(self, path: str, where: str, *, paranoid: bool) -> Journal | None:
-        """The journal, None if it was refused."""
+        """Open the journal, or return None if that raises ``StorageError``."""
         changes = self.changes
         try:
             disk_id = DISK_ID
-            if path.endswith(IDENTITY):  # a segment's content is nothing to the identity
+            if path.endswith(IDENTITY):  # a flip in a segment cannot affect the identity
                 directory = open_directory(self.disk, DIRECTORY, "shop", "a", "another")
                 disk_id = directory.identity.disk_id
                 directory.close()
@@ -292,7 +293,7 @@ class _Flips:
             )
         except StorageError as error:
             if self.changes != changes:
-                raise DisprovedError(f"{where}: changed, and then refused: {error}") from error
+                raise DisprovedError(f"{where}: a failed open changed the disk: {error}") from error
             return None
         except Exception as error:
             raise DisprovedError(f"{where}: {type(error).__name__}: {error}") from error
@@ -302,7 +303,7 @@ class _Flips:
             self.changes += 1
 
     def under_an_open_journal(self, bytes_every: int) -> None:
-        """Open, flip, and read."""
+        """Flip each bit while the journal is open, then read all entries."""
         self._restore()
         disk = self.disk
         journal = Journal.open(disk, DIRECTORY, disk_id=DISK_ID, segment_bytes=SEGMENT_BYTES)
@@ -312,8 +313,8 @@ class _Flips:
                 with contextlib.suppress(StorageError):
                     if read_all(journal) != [*self.complete.log.entries]:
                         raise DisprovedError(
-                            f"{self.kind} directory, {path}, offset {offset} flipped under an open "
-                            "journal: it reads something else"
+                            f"{self.kind} directory, {path}, offset {offset} flipped under an "
+                            "open journal: a read returned wrong data"
                         )
                 disk.flip(path, offset, offset % 8)
                 self.counts["flips under an open journal"] += 1

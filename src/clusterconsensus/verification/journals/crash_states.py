@@ -1,14 +1,13 @@
-"""Every disk that a power failure may leave.
+"""Enumerates every disk state that a power failure may leave.
 
-``Disk.after_power_failure`` draws one of them; here they are enumerated, so that a check can open
-each one. What is unsynced at that moment is: directories that were made, changes of names, and
-writes into files. Any subset of each may have survived, whatever the order in which they were made,
-and any write of that subset may be torn. A torn write is cut at any byte, from either side, or
-has any run of sectors lost, or alone kept.
+``Disk.after_power_failure`` picks one state at random; this module yields all of them. Directory
+creations, name changes and file writes can be unsynced. Any subset of them may survive, regardless
+of their order, and any surviving write may be torn. A torn write loses a prefix or a suffix of any
+length, loses any run of sectors, or keeps only that run.
 
-That is exhaustive for one torn write among up to eight, and it grows with two to the power of
-their number; where that is too much, ``whole_writes`` takes each write as a whole, and cuts only
-the last one.
+The enumeration is exhaustive for one torn write among up to eight, and is exponential in their
+number. The cheaper ``whole_writes`` keeps or loses each write entirely, and tears only the last
+one.
 """
 
 from __future__ import annotations
@@ -21,24 +20,23 @@ from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage.files import parent_of
 
 MOST_WRITES = 8
-"""How many unsynced writes of one file are enumerated."""
+"""The maximum number of unsynced writes per file that can be enumerated."""
 
 SMALL_SECTOR_BYTES = 64
-"""Smaller than any real sector, so that small writes have several."""
+"""Smaller than any real sector, so that small writes span several sectors."""
 
 Outcomes = Callable[[Content], list[bytes]]
-"""What may be found of a file. The first one is that nothing unsynced has survived."""
+"""Returns a file's possible contents after a power failure, first the one with no unsynced data."""
 
 
 def crash_states(disk: Disk, outcomes: Outcomes | None = None) -> Iterator[Image]:
-    """Every image that a power failure now could leave on a disk, the first with everything
-    unsynced lost.
+    """Yield every disk image that a power failure could leave now. The first has no unsynced data.
 
     Arguments:
-        outcomes: What may be found of one file: ``every_cut`` (without it) or ``whole_writes``.
+        outcomes: Enumerates one file's contents: ``every_cut`` (the default) or ``whole_writes``.
 
     Raises:
-        ValueError: more than ``MOST_WRITES`` writes of one file are unsynced.
+        ValueError: A file has more than ``MOST_WRITES`` unsynced writes.
     """
     outcomes = outcomes or every_cut
     for directories, names in _names(disk):
@@ -48,7 +46,7 @@ def crash_states(disk: Disk, outcomes: Outcomes | None = None) -> Iterator[Image
 
 
 def _names(disk: Disk) -> Iterator[tuple[tuple[str, ...], dict[str, Content]]]:
-    """Every choice of directories and names, each once."""
+    """Yield each distinct combination of surviving directories and file names."""
     made = sorted(disk.directories - disk.durable_directories)
     changes = [change for path in sorted(disk.changes) for change in disk.changes[path]]
     seen: set[tuple[tuple[str, ...], tuple[tuple[str, int], ...]]] = set()
@@ -71,27 +69,27 @@ def _names(disk: Disk) -> Iterator[tuple[tuple[str, ...], dict[str, Content]]]:
 
 
 def every_cut(content: Content) -> list[bytes]:
-    """Every content a file may have: any subset of its unsynced writes, one of them torn in any
-    way, or none."""
+    """Return a file's contents for every subset of its unsynced writes, with at most one torn."""
     found: dict[bytes, None] = {}
     for kept in _subsets(content):
         found[_after(content, [write for write in kept if write is not None])] = None
-    for place, (offset, data) in enumerate(content.writes):
+    for index, (offset, data) in enumerate(content.writes):
         tears = _tears(offset, data)
         for kept in _subsets(content):
-            if kept[place] is None:
+            if kept[index] is None:
                 continue
-            before = [write for write in kept[:place] if write is not None]
-            behind = [write for write in kept[place + 1 :] if write is not None]
+            before = [write for write in kept[:index] if write is not None]
+            after = [write for write in kept[index + 1 :] if write is not None]
             for parts in tears:
                 torn = [(offset + start, data[start:end]) for start, end in parts]
-                found[_after(content, [*before, *torn, *behind])] = None
+                found[_after(content, [*before, *torn, *after])] = None
     return list(found)
 
 
 def whole_writes(content: Content) -> list[bytes]:
-    """The contents a file may have if each write is lost or kept as a whole, and the last one that
-    is kept may be cut in the middle."""
+    """Return a file's contents for every subset of its unsynced writes, the last optionally
+    halved.
+    """
     found: dict[bytes, None] = {}
     for kept in _subsets(content):
         writes = [write for write in kept if write is not None]
@@ -103,7 +101,7 @@ def whole_writes(content: Content) -> list[bytes]:
 
 
 def _subsets(content: Content) -> Iterator[list[tuple[int, bytes] | None]]:
-    """The unsynced writes with None for each that is lost; first, all lost."""
+    """Yield each subset of the unsynced writes, with None for a lost write. The first loses all."""
     writes = content.writes
     if len(writes) > MOST_WRITES:
         raise ValueError(f"{len(writes)} unsynced writes; at most {MOST_WRITES} are enumerated")
@@ -112,9 +110,9 @@ def _subsets(content: Content) -> Iterator[list[tuple[int, bytes] | None]]:
 
 
 def _tears(offset: int, data: bytes) -> list[tuple[tuple[int, int], ...]]:
-    """Which parts of a torn write, as start and end within it, may have survived."""
+    """Return each combination of byte ranges of a torn write that may survive."""
     size = len(data)
-    # A long run of zeros is the same wherever it is cut, but for the file's size.
+    # Within a long run of zeros, the position of the tear affects only the file size.
     step = 1 if size <= 1024 else 256 if data.strip(b"\0") else 2048
     found: dict[tuple[tuple[int, int], ...], None] = {}
     for cut in range(0, size, step):
@@ -125,8 +123,8 @@ def _tears(offset: int, data: bytes) -> list[tuple[tuple[int, int], ...]]:
         (max(start - offset, 0), min(start - offset + SMALL_SECTOR_BYTES, size))
         for start in range(first, offset + size, max(SMALL_SECTOR_BYTES, step))
     ]
-    for place, (start, _) in enumerate(sectors):
-        for _, end in sectors[place:]:
+    for index, (start, _) in enumerate(sectors):
+        for _, end in sectors[index:]:
             found[((start, end),)] = None
             found[((0, start), (end, size))] = None
     return list(found)
@@ -135,7 +133,7 @@ def _tears(offset: int, data: bytes) -> list[tuple[tuple[int, int], ...]]:
 def _after(content: Content, writes: list[tuple[int, bytes]]) -> bytes:
     found = bytearray(content.durable)
     for offset, data in writes:
-        # Of a part without bytes nothing is left, not even the file's size.
+        # An empty write has no effect, not even on the file size.
         if data:
             put(found, offset, data)
     return bytes(found)

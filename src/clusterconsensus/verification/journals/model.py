@@ -1,7 +1,7 @@
-"""What a journal must hold after a sequence of units, computed in the plainest way.
+"""A minimal reference model of a journal's contents after a sequence of operations.
 
-The checks of the journal (``journals``) compare with this. The entries are made up: each has a
-payload of its own size, filled with a byte that tells its sequence.
+The checks compare the real journal with this model. The entries are synthetic: each payload repeats
+a byte that is derived from the entry's sequence.
 """
 
 from __future__ import annotations
@@ -34,19 +34,19 @@ SEGMENT_BYTES = 8192
 
 
 def ballot(instance: int, member_id: str = "a") -> Ballot:
-    """A ballot of a member whose disk is ``DISK_ID``."""
+    """Return a ballot of a member whose disk is ``DISK_ID``."""
     return Ballot(instance, incarnation(member_id, DISK_ID))
 
 
 def entry(
     seq: int, instance: int = 1, payload: bytes = b"", kind: EntryKind = EntryKind.CHANGES
 ) -> Entry:
-    """An entry as the master of a ballot would make it."""
+    """Return an entry created by the master of ballot ``instance``."""
     return Entry.make(seq, ballot(instance), kind, 1000.0 + seq, payload)
 
 
 def entries(first: int, count: int, instance: int = 1, size_bytes: int = 10) -> tuple[Entry, ...]:
-    """Entries from the sequence ``first`` on, of equal size."""
+    """Return ``count`` entries of equal size, starting at sequence ``first``."""
     return tuple(
         entry(seq, instance, bytes([seq % 251 + 1]) * size_bytes)
         for seq in range(first, first + count)
@@ -54,7 +54,7 @@ def entries(first: int, count: int, instance: int = 1, size_bytes: int = 10) -> 
 
 
 def configuration(seq: int, instance: int = 1) -> Entry:
-    """An entry with a configuration of one member."""
+    """Return a configuration entry with a single member."""
     seat = Seat("a", DISK_ID, "127.0.0.1:1", Standing.VOTER)
     return entry(
         seq, instance, encode_configuration(Configuration((seat,), seq - 1)), EntryKind.CONFIG
@@ -62,26 +62,26 @@ def configuration(seq: int, instance: int = 1) -> Entry:
 
 
 class Forgotten(msgspec.Struct, frozen=True):
-    """The log was compacted: it begins behind ``base``."""
+    """A compaction: the log now starts after ``base``."""
 
     base: Position
 
 
 class Salvaged(msgspec.Struct, frozen=True):
-    """The journal was damaged and began anew: the log begins behind ``base``, and is empty."""
+    """A reset of a corrupt journal: the log is now empty and starts after ``base``."""
 
     base: Position
 
 
 Deed = Persist | Forgotten | Salvaged
-"""What may happen to a journal."""
+"""An operation on a journal."""
 
 
 class Expected:
-    """A log and a promise.
+    """The log, promise and commit that a journal is expected to hold.
 
     Arguments:
-        deeds: What has been appended since the journal was made, and done to it.
+        deeds: The operations since the journal was created.
     """
 
     def __init__(self, deeds: Sequence[Deed] = ()) -> None:
@@ -93,7 +93,7 @@ class Expected:
             self.take(deed)
 
     def take(self, deed: Deed) -> None:
-        """One thing more has happened."""
+        """Apply one operation to the model."""
         if isinstance(deed, Forgotten):
             self.log = self.log.compacted(deed.base.seq)
             self.commit = max(self.commit, deed.base.seq)
@@ -110,11 +110,11 @@ class Expected:
         self.commit = max(self.commit, self.log.base.seq, min(deed.commit, self.log.last_seq))
 
     def copy(self) -> Expected:
-        """The same, apart from this."""
+        """Return an independent copy."""
         return copy(self)
 
     def compacted(self, seq: int) -> list[Forgotten]:
-        """What compaction up to ``seq`` may leave, if it goes on and on: each place to begin."""
+        """Return every base that a partial or complete compaction up to ``seq`` may leave."""
         return [
             Forgotten(Position(held.ballot, held.seq))
             for held in self.log.entries
@@ -122,7 +122,7 @@ class Expected:
         ]
 
     def matches(self, journal: Journal) -> bool:
-        """Whether a freshly opened journal holds exactly this."""
+        """Return whether a freshly opened journal has exactly the expected contents."""
         recovered = journal.recovered
         return (
             recovered.promised == self.promised
@@ -137,7 +137,7 @@ class Expected:
 
 
 def read_all(journal: Journal, max_bytes: int = 4000) -> list[Entry]:
-    """All entries of a journal, read in pieces of about ``max_bytes``."""
+    """Return all entries of a journal, read in chunks of about ``max_bytes``."""
     found: list[Entry] = []
     first = journal.base.seq + 1
     while more := journal.read(first, 1 << 60, max_bytes):

@@ -1,18 +1,16 @@
-"""A member's life with its journal, on a disk that may lose power at any operation.
+"""Sequences of journal operations on a disk that may lose power at any point.
 
-Before each operation every disk that a power failure could leave is opened again by the real code,
-and compared with what was acknowledged so far and what was under way: everything acknowledged must
-be there, of the rest whole units from its beginning, and nothing else (I-21, C-56). Of some of
-these disks the recovery is itself interrupted, at each of its operations.
+Before each disk operation, the real code opens every state that a power failure could leave. The
+journal must hold all acknowledged batches, a prefix of the batches in flight, and nothing else
+(I-21, C-56). For some states, the recovery is itself interrupted at each of its operations.
 
-A log may be compacted, or given up for a snapshot; of what is allowed to go, any part may still be
-there. A journal may be damaged and begin anew: then whatever is found is either still damaged, and
-is salvaged once more, or it is the new one.
+When a log is compacted, or discarded for a snapshot, any of the obsolete data may remain. When a
+corrupt journal is reset, a crash must leave either the new journal or the corrupt one, which is
+then salvaged again.
 
-Three lives are told by hand and come by every way in which the journal writes. The others are
-drawn: units of random shapes, processes that die in the middle of an operation and leave unsynced
-writes to the next one, syncs that fail and forget their pages (W2), and power failures after which
-life goes on.
+Three scripted scenarios cover every write path of the journal. The others are random. They include
+batches of random shapes, processes that crash during an operation and leave unsynced writes to
+their successor, failed syncs that drop their dirty pages (W2), and restarts after power failures.
 """
 
 from __future__ import annotations
@@ -46,28 +44,28 @@ CLUSTER_ID = "c" * 32
 OTHER_DISK_ID = "another"
 
 NESTED_EVERY = 149
-"""Every how many states recoveries are interrupted too."""
+"""The recovery is also interrupted for every Nth state."""
 
 USED_EVERY = 4
-"""Every how many states the journal that was recovered is written to, and lost power again."""
+"""For every Nth state, the recovered journal is written to and loses power again."""
 
 
 class DisprovedError(Exception):
-    """The journal has shown something that it must not; says where, and what."""
+    """The journal violated a guarantee. The message describes where and how."""
 
 
 Possible = tuple[Expected, list[Deed]]
 
 
 class JournalScenario:
-    """One member on one disk.
+    """A journal whose possible crash states are checked before every disk operation.
 
     Arguments:
-        outcomes: Which contents of a file a power failure may leave (``crash_states``).
-        on_state: Called for each disk that was opened and found right.
+        outcomes: Enumerates a file's contents after a power failure (see ``crash_states``).
+        on_state: Called for each disk state that passed the check.
 
     Raises:
-        DisprovedError: from whatever is done with the journal.
+        DisprovedError: Raised by any operation during which a check fails.
     """
 
     def __init__(self, outcomes: Outcomes, on_state: Callable[[], None] | None = None) -> None:
@@ -92,31 +90,33 @@ class JournalScenario:
         self._directory: Directory | None = None
         self._journal: Journal | None = None
 
-    # -- what a member does
+    # -- journal operations
 
     def open(self) -> None:
-        """Open the directory and the journal. What it shows counts as acknowledged from now on."""
+        """Open the directory and the journal. The recovered contents now count as acknowledged."""
         self._directory = open_directory(self.disk, DIRECTORY, "shop", "a", DISK_ID)
         self.has_identity = True
         self._journal = self._open(self.disk, DISK_ID)
         shown = self._shown(self._journal, self._possible())
         if shown is None:
-            raise DisprovedError(f"after opening: {self._journal.recovered}")
+            raise DisprovedError(f"unexpected contents after opening: {self._journal.recovered}")
         self.acknowledged += shown[1]
         self.under_way = []
         self.compacting_to = 0
         self.salvaging_at = None
 
     def join(self) -> None:
-        """Belong to a cluster."""
+        """Write the cluster id to the identity file."""
         assert self._directory is not None
         self.joining = True
         self._directory.join(CLUSTER_ID)
         self.joined = True
 
     def append(self, *units: Persist) -> None:
-        """Append units as a running member does: small ones in steps, and meanwhile a part of the
-        next file is made."""
+        """Append batches as a running member does.
+
+        Small batches are written in stages, and part of the next segment is prepared in between.
+        """
         self.under_way = list(units)
         write = self.journal.stage(units)
         if write is None:
@@ -134,29 +134,29 @@ class JournalScenario:
         self.under_way = []
 
     def compact(self, seq: int) -> None:
-        """Let the log forget what is up to ``seq``."""
+        """Compact the log up to ``seq``."""
         self.compacting_to = seq
         forgotten = self.journal.compact(seq)
         before = Expected(self.acknowledged)
         if forgotten != before.log.base.seq:
             if forgotten > seq:
-                raise DisprovedError(f"asked to forget {seq}, {forgotten} are forgotten")
+                raise DisprovedError(f"compaction up to {seq} discarded entries up to {forgotten}")
             self.acknowledged += before.compacted(forgotten)[-1:]
         self.compacting_to = 0
 
     def rot(self, number: int, offset: int) -> None:
-        """A byte of a segment that others follow rots while the member is down."""
+        """Flip a bit in a segment other than the last, while the member is down."""
         path = segment_path(DIRECTORY, number)
         if not self.disk.flip(path, offset, offset % 8):
             raise DisprovedError(f"{path} has no offset {offset}")
 
     def salvage(self, base: Position) -> None:
-        """The journal, which is damaged, begins anew; open it."""
+        """Reset the corrupt journal to ``base`` and open it."""
         self.salvaging_at = base
         self.open()
 
     def close(self, commit: int) -> None:
-        """An orderly end."""
+        """Close the journal and the directory cleanly."""
         assert self._directory is not None
         self.closed_at = max(self.closed_at, commit)
         self.journal.close(commit)
@@ -168,10 +168,10 @@ class JournalScenario:
         assert self._journal is not None
         return self._journal
 
-    # -- what the disk could be found with
+    # -- crash states
 
     def before(self, operation: str, path: str) -> None:
-        """Check every disk that could be found now."""
+        """Check every disk state that a power failure before this operation could leave."""
         possible = self._possible()
         where = f"before operation {self.disk.operations}, {operation} {path}"
         for found in crash_states(self.disk, self.outcomes):
@@ -186,17 +186,19 @@ class JournalScenario:
             raise PowerFailure(where)
 
     def _possible(self) -> list[Possible]:
-        """What may be found, with what has happened since what is acknowledged."""
+        """Return each valid result of a recovery, with the unacknowledged operations it
+        includes.
+        """
         expected = Expected(self.acknowledged)
         if self.salvaging_at is not None:
-            deed = Salvaged(self.salvaging_at)
-            expected.take(deed)
-            return [(expected, [deed])]
+            operation = Salvaged(self.salvaging_at)
+            expected.take(operation)
+            return [(expected, [operation])]
         found: list[Possible] = [(expected, [])]
-        for place, unit in enumerate(self.under_way, 1):
+        for count, unit in enumerate(self.under_way, 1):
             expected = expected.copy()
             expected.take(unit)
-            found.append((expected, [*self.under_way[:place]]))
+            found.append((expected, [*self.under_way[:count]]))
         for forgotten in expected.compacted(self.compacting_to):
             shorter = expected.copy()
             shorter.take(forgotten)
@@ -204,7 +206,7 @@ class JournalScenario:
         return found
 
     def _shown(self, journal: Journal, possible: list[Possible]) -> Possible | None:
-        """Which of the possible journals this is, down to what it knows to be chosen (W7)."""
+        """Return the valid result that the journal and its commit hint match (W7), or None."""
         hint = journal.recovered.commit_hint
         for expected, deeds in possible:
             is_known = expected.commit <= hint <= max(expected.commit, self.closed_at)
@@ -213,7 +215,7 @@ class JournalScenario:
         return None
 
     def _open(self, disk: Disk, disk_id: str) -> Journal:
-        """Open a journal as a member would, whether it is damaged or not."""
+        """Open a journal as a member would, salvaging it if corruption is expected."""
         try:
             return Journal.open(disk, DIRECTORY, disk_id=disk_id, segment_bytes=SEGMENT_BYTES)
         except DamagedError:
@@ -241,13 +243,13 @@ class JournalScenario:
         directory = open_directory(found, DIRECTORY, "shop", "a", OTHER_DISK_ID)
         identity = directory.identity
         if identity.disk_id != DISK_ID and (self.has_identity or identity.disk_id != OTHER_DISK_ID):
-            raise DisprovedError(f"{where}: the identity is {identity}")
+            raise DisprovedError(f"{where}: wrong disk id in {identity}")
         if (
             identity.cluster_id != CLUSTER_ID
             if self.joined
             else (identity.cluster_id and not self.joining)
         ):
-            raise DisprovedError(f"{where}: the cluster of {identity}")
+            raise DisprovedError(f"{where}: wrong cluster id in {identity}")
         journal = self._open(found, identity.disk_id)
         recovered = journal.recovered
         self.torn += recovered.torn is not None
@@ -256,7 +258,7 @@ class JournalScenario:
             raise DisprovedError(f"{where}: {recovered}")
         if self.states % USED_EVERY:
             return
-        # It must be usable, and what it showed must be durable now.
+        # The journal must be writable, and its recovered contents must now be durable.
         expected = shown[0].copy()
         unit = Persist(0, ballot(1000), None, entries(expected.log.last_seq + 1, 1, 1000))
         journal.append([unit])
@@ -266,10 +268,10 @@ class JournalScenario:
             after, DIRECTORY, disk_id=identity.disk_id, segment_bytes=SEGMENT_BYTES
         )
         if not expected.matches(again):
-            raise DisprovedError(f"{where}, used and found again: {again.recovered}")
+            raise DisprovedError(f"{where}, after another write and crash: {again.recovered}")
 
     def _interrupt_recoveries(self, possible: list[Possible], where: str) -> None:
-        """The same again for a crash during the recovery from a crash."""
+        """Check the disk states that a second crash during recovery could leave."""
         first = self.states % 5 * 23
         for image in islice(crash_states(self.disk, self.outcomes), first, first + 345, 115):
             disk = Disk(image)
@@ -286,7 +288,7 @@ class JournalScenario:
 
 
 def told(life: JournalScenario) -> None:
-    """Creation, batches, groups, truncation, rollover, preparation, a large batch."""
+    """Cover creation, group commits, truncation, rollover, preallocation and a large batch."""
     life.open()
     life.join()
     life.append(Persist(1, ballot(1)))
@@ -304,13 +306,13 @@ def told(life: JournalScenario) -> None:
     while life.journal.prepare_next():
         pass
     life.append(Persist(9, None, None, entries(12, 3, 3, 400), 11))
-    # Two units of which the second needs the next segment.
+    # The second of these batches needs the next segment.
     life.append(
         Persist(10, None, None, entries(15, 1, 3, 300), 11),
         Persist(11, None, None, entries(16, 2, 3, 700), 14),
         Persist(12, ballot(4), 17, entries(17, 1, 4, 20), 14),
     )
-    # One that is larger than any segment.
+    # This batch is larger than a segment.
     life.append(Persist(13, None, None, entries(18, 2, 4, 5000), 17))
     life.append(Persist(14, None, 19, (), 18))
     life.close(18)
@@ -318,7 +320,7 @@ def told(life: JournalScenario) -> None:
 
 
 def told_again(life: JournalScenario) -> None:
-    """An orderly end and what comes after it: cutting off, promises, several of both at once."""
+    """Cover a clean restart, followed by truncations and promises, several per write."""
     life.open()
     life.join()
     life.append(
@@ -328,7 +330,7 @@ def told_again(life: JournalScenario) -> None:
     life.close(2)
     life.open()
     if not life.journal.recovered.clean:
-        raise DisprovedError("the journal was closed in good order, and does not know of it")
+        raise DisprovedError("the journal did not record its clean shutdown")
     life.append(Persist(3, ballot(5), 3, entries(3, 2, 5), 2))
     life.append(
         Persist(4, ballot(6), 4, entries(4, 2, 6, 30), 3),
@@ -342,19 +344,19 @@ def told_again(life: JournalScenario) -> None:
 
 
 def told_at_last(life: JournalScenario) -> None:
-    """Compaction, a log that is given up, damage and what comes after it."""
+    """Cover compaction, discarding the log for a snapshot, corruption and recovery from it."""
     life.open()
     life.join()
     life.append(Persist(1, ballot(1), None, (configuration(1), *entries(2, 7, 1, 400)), 6))
     life.append(Persist(2, ballot(2), None, entries(9, 8, 2, 400), 7))
-    # The second segment begins behind an entry that is cut off here; the log cannot begin there.
+    # This truncates the entry before the second segment, so the log cannot start at that segment.
     life.append(Persist(3, ballot(3), 8, entries(8, 9, 3, 400), 7))
     life.append(Persist(4, None, None, entries(17, 8, 3, 400), 16))
     life.compact(15)
     life.compact(23)
     life.close(23)
     life.open()
-    # A log that is longer than what it is given up for.
+    # Discard a log that extends beyond the snapshot that replaces it.
     life.append(Persist(5, ballot(4), None, (), 23, Position(ballot(3), 24)))
     life.append(Persist(6, None, None, entries(25, 12, 4, 300), 24))
     life.append(Persist(7, ballot(5), None, entries(28, 2, 5, 30), 24, Position(ballot(4), 27)))
@@ -375,15 +377,15 @@ def told_at_last(life: JournalScenario) -> None:
     life.close(55)
     life.before("the end", DIRECTORY)
     if not life.salvaged:
-        raise DisprovedError("the journal was damaged, and nobody has noticed")
+        raise DisprovedError("the corruption of the journal was not detected")
 
 
 class RandomScenario:
-    """A life that chance decides.
+    """A random sequence of journal operations and faults.
 
     Arguments:
-        chance: The same state gives the same life.
-        steps: How many things happen.
+        chance: The random number generator, which determines the scenario.
+        steps: The number of operations and faults.
     """
 
     def __init__(self, life: JournalScenario, chance: Random, steps: int = 12) -> None:
@@ -393,7 +395,7 @@ class RandomScenario:
         self.instance = 1
 
     def run(self) -> None:
-        """Live, to the end."""
+        """Run all steps."""
         life, chance = self.life, self.chance
         life.open()
         life.join()
@@ -414,7 +416,7 @@ class RandomScenario:
         life.before("the end", DIRECTORY)
 
     def _rot(self) -> None:
-        """The member stops, and its first segment rots, if another one follows."""
+        """Restart the member, corrupting its first segment if a later one is in use."""
         life, chance = self.life, self.chance
         expected = Expected(life.acknowledged)
         life.close(expected.commit)
@@ -427,8 +429,7 @@ class RandomScenario:
             life.open()
 
     def _die(self) -> None:
-        """The process dies before an operation or of a failure; the next one opens what it left,
-        and may die over it as well."""
+        """Crash the process or fail a disk operation, then reopen. The recovery may crash too."""
         life, chance = self.life, self.chance
         units = self._units()
         while True:
@@ -489,7 +490,7 @@ class RandomScenario:
 
 
 def live(life: JournalScenario, number: int) -> None:
-    """Live one of the lives: 0 to 2 are told, every other is drawn, always the same."""
+    """Run a scenario: 0 to 2 are scripted, and any other number seeds a random one."""
     if number == 0:
         told(life)
     elif number == 1:

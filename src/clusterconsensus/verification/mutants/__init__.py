@@ -1,11 +1,12 @@
-"""Deliberate bugs of this library, and the proof that each is caught.
+"""Deliberate bugs (mutants), and the checks that catch them.
 
-``mutants.txt`` has them as diffs; ``MUTANTS`` is the same by name. ``apply`` puts one of them into
-the running program for a while; ``kill`` runs the cheapest check that is known to catch it,
-``spare`` the same check without it. Reading order: ``table`` (what a mutant is), ``diffs`` (how it
-is put in), ``unit_checks``, ``runtime_checks`` and ``transport_checks`` (small checks of single
-parts),
-``cluster_checks`` (whole clusters in one moment), ``kills``.
+``mutants.txt`` defines the bugs as diffs, and ``MUTANTS`` holds them by name. ``apply`` temporarily
+patches one into the running program. ``kill`` runs the cheapest check known to catch it, and
+``spare`` runs the same check without the bug.
+
+Reading order: ``table`` (the file format), ``simulation.runner.patching`` (applying a diff),
+``unit_checks``, ``runtime_checks`` and ``transport_checks`` (targeted checks of components),
+``cluster_checks`` and ``deploy_checks`` (targeted checks of clusters), ``kills``.
 """
 
 from __future__ import annotations
@@ -36,16 +37,16 @@ __all__ = [
 
 
 def apply(name: str) -> AbstractContextManager[None]:
-    """The context in which the library has a bug of this name.
+    """Return a context manager that patches the named bug into the library.
 
     Raises:
-        KeyError: there is no such mutant.
-        StaleMutantError: on entering: it no longer fits the source that it changes.
+        KeyError: There is no such mutant.
+        StaleMutantError: On entry, if the diff no longer matches the source.
     """
     return MUTANTS[name].patch()
 
 
 def order_under(name: str = "") -> str:
-    """A checksum over some random schedules, with a mutant in place or with none."""
+    """Return a digest of a few random schedules, run with the named mutant if one is given."""
     with apply(name) if name else nullcontext():
         return order_digest()

@@ -1,6 +1,6 @@
-"""Drills with whole clusters: each leads real members into a moment that random seeds seldom meet.
+"""Targeted checks that steer a simulated cluster into situations that random seeds rarely reach.
 
-Little is expected here: the judges watch as they watch every cluster.
+They need few assertions, because the simulator's invariant checks run throughout.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ async def _remove_c(participant: Participant[Any]) -> None:
 
 
 def snapshot_before_a_configuration() -> None:
-    """A snapshot is taken where a later configuration is chosen and not applied yet (S5)."""
+    """Take a snapshot while a later configuration is committed but not yet applied (S5)."""
     cluster = _cluster()
 
     async def main() -> None:
@@ -70,8 +70,10 @@ def snapshot_before_a_configuration() -> None:
 
 
 def crash_before_the_log_gives_way() -> None:
-    """A deposed master, whose log ends in a configuration that nobody else has, is sent a snapshot,
-    and loses power before the journal has given up that log (S4)."""
+    """Cut the power after a member stores a received snapshot, before it discards its log (S4).
+
+    The member is a deposed master whose log ends in a configuration that no other member has.
+    """
     cluster = _cluster(keep_log_entries=1)
 
     async def main() -> None:
@@ -79,9 +81,9 @@ def crash_before_the_log_gives_way() -> None:
         a, b, c = (cluster.machines[each] for each in "abc")
         for other in "bc":
             cluster.network.cuts |= {("a", other), (other, "a")}
-        unheard = a.ask(_remove_c)
+        removal = a.ask(_remove_c)
         await cluster.until(lambda: cluster.leads(b) or cluster.leads(c), 10)
-        for _ in range(3):  # so often that the log begins behind what a has
+        for _ in range(3):  # enough to compact the log beyond a's last entry
             await b.ask(_add)
             for machine in (b, c):
                 await machine.ask(_take_snapshot)
@@ -95,18 +97,19 @@ def crash_before_the_log_gives_way() -> None:
         cluster.on_install = crash
         cluster.network.cuts.clear()
         expect(
-            await cluster.until(lambda: crashes and not a.runs, 10), "S4", "nothing is installed"
+            await cluster.until(lambda: crashes and not a.runs, 10),
+            "S4",
+            "no snapshot was installed",
         )
         a.start()
         expect(await cluster.until(lambda: a.participant, 10), "S4", f"a is down: {a.reason}")
-        unheard.exception()
+        removal.exception()
 
     cluster.run(main(), until=LIMIT_SECONDS)
 
 
 def clients_are_answered() -> None:
-    """Clients that are no members ask a follower; once they have their answers it holds nothing of
-    them any more (I-22)."""
+    """Check that a follower retains nothing of external clients' completed requests (I-22)."""
     cluster = _cluster()
 
     async def ask(participant: Participant[Any]) -> None:
@@ -120,14 +123,13 @@ def clients_are_answered() -> None:
         await b.ask(ask)
         await asyncio.sleep(5)
         left = left_over(b.participant)
-        expect(not left, "I-22", f"a member that answered everybody is not at rest: {left}")
+        expect(not left, "I-22", f"a member is not idle after serving all requests: {left}")
 
     cluster.run(main(), until=LIMIT_SECONDS)
 
 
 def unknown_outcome_and_a_later_session() -> None:
-    """The answer to a client's change is lost, and its session ends meanwhile; the change is not
-    applied again in the next one (X1)."""
+    """Lose a response and end the client's session: a retry must not reapply the change (X1)."""
     cluster = _cluster()
 
     async def main() -> None:
@@ -143,12 +145,12 @@ def unknown_outcome_and_a_later_session() -> None:
                     return found
                 answered.set()
                 await lost.wait()
-                raise OutcomeUnknownError("the answer is lost")
+                raise OutcomeUnknownError("the response was lost")
 
             client.failover.ask = hold  # type: ignore[method-assign]
             slow = asyncio.create_task(client.submit(["add", 1]))
             await answered.wait()
-            # The same name opens a session in the place of the one before.
+            # A client with the same name replaces the first client's session.
             async with ExternalClient(cluster, "shop", Random(2)) as other:
                 await other.submit(["add", 10])
             await client.submit(["add", 100])
@@ -159,13 +161,13 @@ def unknown_outcome_and_a_later_session() -> None:
                 with suppress(SessionExpiredError):
                     await client.retry(error)
             total = await client.submit(["get"])
-            expect(total == 111, "X1", f"1, 10 and 100 were added once each, and give {total}")
+            expect(total == 111, "X1", f"1, 10 and 100 were added, but the total is {total}")
 
     cluster.run(main(), until=LIMIT_SECONDS)
 
 
 def batch_before_a_change() -> None:
-    """An atomic batch and a change that follows it share an entry (I-15)."""
+    """Apply an atomic batch and a subsequent change in the same entry (I-15)."""
     cluster = _cluster()
 
     async def ask(participant: Participant[Any]) -> None:
@@ -181,7 +183,7 @@ def batch_before_a_change() -> None:
 
 
 def carrier_stops() -> None:
-    """A member stops in order while it carries a client's change, which the master has (X4)."""
+    """Stop a member cleanly after it has forwarded a client's change to the master (X4)."""
     cluster = _cluster()
 
     async def ask(participant: Participant[Any]) -> None:
@@ -192,22 +194,21 @@ def carrier_stops() -> None:
     async def main() -> None:
         await cluster.found("abc")
         b = cluster.machines["b"]
-        answer = b.ask(ask)
+        response = b.ask(ask)
         await asyncio.sleep(0.3)
         b.close()
         try:
-            await answer
+            await response
         except OutcomeUnknownError as error:
-            expect(error.refusal is None, "X4", f"b says that this call did nothing: {error}")
+            expect(error.refusal is None, "X4", f"b reported the call as not applied: {error}")
         else:
-            raise DrillError("X4: nobody can know an outcome yet")
+            raise DrillError("X4: the call succeeded before its entry was committed")
 
     cluster.run(main(), until=LIMIT_SECONDS)
 
 
 def snapshot_within_an_entry() -> None:
-    """A slow member has applied an entry by half when a snapshot comes that holds all of it
-    (I-15)."""
+    """Send a slow member a snapshot that covers the entry it is partway through (I-15)."""
     cluster = _cluster(keep_log_entries=1)
 
     async def add_many(participant: Participant[Any]) -> None:
@@ -222,15 +223,17 @@ def snapshot_within_an_entry() -> None:
         await asyncio.sleep(0.5)
         for other in "ac":
             cluster.network.cuts |= {("b", other), (other, "b")}
-        for _ in range(3):  # so often that the log begins behind what b has
+        for _ in range(3):  # enough to compact the log beyond b's last entry
             await a.ask(_add)
             for machine in (a, c):
                 await machine.ask(_take_snapshot)
         assert b.witness is not None
-        expect(1 < b.witness.applied < 41, "I-15", "the slow member is not within the entry")
+        expect(
+            1 < b.witness.applied < 41, "I-15", "the slow member is not partway through the entry"
+        )
         cluster.network.cuts.clear()
         received = await cluster.until(lambda: cluster.sometimes["snapshot received"], 30)
-        expect(received, "S1", "no snapshot is sent")
+        expect(received, "S1", "no snapshot was sent")
         await asyncio.sleep(2)
         await a.ask(_add)
         await asyncio.sleep(5)
@@ -239,9 +242,11 @@ def snapshot_within_an_entry() -> None:
 
 
 def outcome_within_a_snapshot() -> None:
-    """What a member sent, for itself and for a client, is applied in entries that it never gets: a
-    snapshot holds them, and both sessions end before that comes. So b may neither send it again in
-    a later session (I-15) nor say that nothing was done (X4)."""
+    """Make a member skip, by snapshot, the entries that hold its own change and a client's.
+
+    Both sessions expire before the snapshot arrives. The member must neither resend the changes in
+    a new session (I-15) nor report them as not applied (X4).
+    """
     cluster = _cluster(keep_log_entries=1, session_expiry_seconds=10.0)
 
     async def add(participant: Participant[Any]) -> None:
@@ -263,29 +268,29 @@ def outcome_within_a_snapshot() -> None:
         waiting = [b.ask(add), b.ask(add_for_client)]
         await asyncio.sleep(0.1)
         assert a.witness is not None
-        expect(a.witness.applied == 3, "X3", "what b sent did not arrive")
+        expect(a.witness.applied == 3, "X3", "b's changes did not reach the master")
         closed = await cluster.until(lambda: cluster.sometimes["sessions closed"], 30)
-        expect(closed, "X2", "idle sessions stay")
-        for _ in range(3):  # so often that the log begins behind what b has
+        expect(closed, "X2", "idle sessions did not expire")
+        for _ in range(3):  # enough to compact the log beyond b's last entry
             await a.ask(_add)
             for machine in (a, c):
                 await machine.ask(_take_snapshot)
         cluster.network.cuts.clear()
-        told = await asyncio.gather(*waiting, return_exceptions=True)
+        outcomes = await asyncio.gather(*waiting, return_exceptions=True)
         applied = a.witness.applied
-        expect(applied == 6, "I-15", f"six changes were sent, and {applied} took effect")
-        for error in told:
+        expect(applied == 6, "I-15", f"six changes were sent, but {applied} were applied")
+        for error in outcomes:
             unknown = isinstance(error, OutcomeUnknownError | SessionExpiredError)
-            expect(unknown, "X4", f"b says of what it cannot know: {error!r}")
+            expect(unknown, "X4", f"b reported an unknown outcome as {error!r}")
             refusal = getattr(error, "refusal", None)
-            expect(refusal is None, "X4", f"b says that this call did nothing: {refusal!r}")
-        expect(cluster.sometimes["snapshot received"] > 0, "S1", "no snapshot is sent")
+            expect(refusal is None, "X4", f"b reported the call as not applied: {refusal!r}")
+        expect(cluster.sometimes["snapshot received"] > 0, "S1", "no snapshot was sent")
 
     cluster.run(main(), until=2 * LIMIT_SECONDS)
 
 
 def founder_with_a_damaged_beginning() -> None:
-    """The block of a founder's log that names the others is damaged (W4)."""
+    """Corrupt the block of the first member's log that records the other members (W4)."""
     cluster = _cluster()
 
     async def main() -> None:
@@ -308,7 +313,7 @@ def founder_with_a_damaged_beginning() -> None:
 
 
 def forming_from_a_list() -> None:
-    """Members form a cluster by themselves, whatever happens to them meanwhile (I6)."""
+    """Bootstrap clusters from a member list, under faults (I6)."""
     for seed in FORMING_SEEDS:
         bootstrap(seed)
 

@@ -1,4 +1,4 @@
-"""A running member of which one part alone is real: it notes what that part does with the rest."""
+"""A fake host for testing one runtime component in isolation."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from clusterconsensus.settings import Settings
 
 
 class FakeHost:
-    """A ``Host``, and the ``Messenger`` of it.
+    """A fake ``Host`` and ``Messenger`` that records the calls it receives.
 
     Arguments:
-        settings: The member's.
-        parts: What the real part needs of ``MemberComponents``, by name.
+        settings: The member's settings.
+        parts: The attributes of ``MemberComponents`` that the tested component needs.
     """
 
     def __init__(self, settings: Settings | None = None, **parts: Any) -> None:
@@ -32,9 +32,9 @@ class FakeHost:
         self.leader: Incarnation | None = None
         self.first_number = 1
         self.asked: list[tuple[Incarnation, events.Event | messages.Message]] = []
-        """All that was put into the own inbox (NOBODY) or sent to a member, in order."""
+        """Every message sent and every local event posted (recipient ``NOBODY``), in order."""
         self.contacted: list[tuple[Member, messages.Message]] = []
-        """What was sent to addresses."""
+        """The messages sent by address, through ``contact``."""
         self.wakes = 0
         self.published: list[ParticipantEvent] = []
         self.failures: list[Exception] = []
@@ -45,12 +45,12 @@ class FakeHost:
         self.unreached = ""
 
     def clock(self) -> float:
-        """Stands still but for what is done to ``now``."""
+        """Return ``now``, which only the test advances."""
         return self.now
 
     @property
     def groups(self) -> list[tuple[Incarnation, int, messages.Group]]:
-        """Everything that was to be appended: by whom, under which number, and what."""
+        """The recipient, attempt number and request group of every submit."""
         return [
             (to, asked.attempt, asked.group)
             for to, asked in self.asked

@@ -1,8 +1,8 @@
-"""How a mutant is killed, and which rule the killer reports.
+"""Runs the check that kills (catches) a mutant, and determines which rule it reports.
 
-``kill`` runs the cheapest way that is known: a story, then lives of a journal, then a drill, then
-random schedules of bare cores, then whole clusters. A kill is any failure; what it reports is read
-from the failure's text, which begins with the rule wherever a check knows it.
+``kill`` runs the mutant's cheapest known check. In order of preference, that is a story, journal
+scenarios, a targeted check, random core schedules or simulated clusters. Any failure counts as a
+kill. The rule is parsed from the failure message, which starts with it if the check knows the rule.
 """
 
 from __future__ import annotations
@@ -40,22 +40,22 @@ _LABEL = re.compile(r"(?<![\w-])(I-?\d+|[A-Z]\d+[a-z]?): ")
 _MENTION = re.compile(r"\((I-\d+|[A-Z]\d+[a-z]?)\b[^()]*\)")
 
 UNLABELLED = (
-    ("no rest after", "I-22"),
-    ("does not come to rest", "I-22"),
+    ("not idle after", "I-22"),
+    ("never becomes idle", "I-22"),
 )
-"""Assertions of bare cores that do not name their rule."""
+"""Failure messages of the core harness that name no rule, and the rule that each implies."""
 
 
 @dataclass(frozen=True)
 class Kill:
-    """What became of a mutant.
+    """The result of running a check against a mutant.
 
     Arguments:
-        how: What was run: ``story NAME``, ``core seeds 0 to 9`` and the like.
-        rule: What was reported, empty if the mutant has survived.
+        how: The check that ran, such as ``story NAME``.
+        rule: The reported rule, or "" if the mutant survived.
         text: The failure's first line.
-        seconds: How long it took, without the clean run.
-        seeds: How many seeds, or lives, were needed; 1 for a story or a drill.
+        seconds: The duration of the check.
+        seeds: The number of seeds or scenarios run; 1 for a story or a targeted check.
     """
 
     how: str
@@ -70,7 +70,7 @@ class Kill:
 
 
 class ViolationError(AssertionError):
-    """A seed of whole clusters has found something."""
+    """A simulated cluster violated a rule."""
 
     def __init__(self, violation: seeds.Violation) -> None:
         super().__init__(f"{violation.rule}: {violation.text}")
@@ -78,7 +78,7 @@ class ViolationError(AssertionError):
 
 
 def rule_of(error: BaseException) -> str:
-    """The rule that a failure reports."""
+    """Return the rule that a failure reports."""
     if isinstance(error, ViolationError):
         return error.rule
     text = (str(error).splitlines() or [""])[0]
@@ -94,28 +94,28 @@ def rule_of(error: BaseException) -> str:
 
 
 def kill(mutant: Mutant) -> Kill:
-    """Run the cheapest known kill with the mutant in place.
+    """Apply the mutant and run the cheapest check known to catch it.
 
     Raises:
-        StaleMutantError: the mutant no longer fits the source that it changes.
-        ValueError: no kill is known.
+        StaleMutantError: The mutant's diff no longer matches the source.
+        ValueError: The mutant names no check.
     """
     return _run(mutant, mutant.patch)
 
 
 def spare(mutant: Mutant) -> Kill:
-    """Run the same without the mutant: nothing may die."""
+    """Run the mutant's check on the unmodified code, where it must pass."""
     return _run(mutant, nullcontext)
 
 
 def kill_by_seeds(mutant: Mutant) -> Kill:
-    """Run the random schedules of bare cores that are known to kill it.
+    """Apply the mutant and run the random core schedules known to catch it.
 
     Raises:
-        ValueError: none are known.
+        ValueError: The mutant has no core seeds.
     """
     if mutant.core_seeds is None:
-        raise ValueError(f"no seeds of bare cores are known to kill {mutant.name}")
+        raise ValueError(f"the mutant {mutant.name} has no core seeds")
     return _first(f"core seeds {mutant.core_seeds}", mutant.core_seeds, mutant.patch, _schedule)
 
 
@@ -139,7 +139,7 @@ def _run(mutant: Mutant, context: Callable[[], AbstractContextManager[None]]) ->
         numbers = mutant.cluster_seeds
         cluster = partial(_cluster, workload=mutant.workload, faults=mutant.faults)
         return _first(f"cluster seeds {numbers}", numbers, context, cluster)
-    raise ValueError(f"no kill is known for {mutant.name}")
+    raise ValueError(f"no check is known to catch {mutant.name}")
 
 
 def _cluster(seed: int, workload: str | None, faults: tuple[str, ...] | None) -> None:
@@ -162,7 +162,7 @@ def _first(
     context: Callable[[], AbstractContextManager[None]],
     attempt: Callable[[int], object],
 ) -> Kill:
-    """Attempt one number after the other until one fails."""
+    """Call ``attempt`` with each number until one call fails."""
     began = time.perf_counter()
     for count, number in enumerate(numbers, 1):
         try:
@@ -175,13 +175,13 @@ def _first(
     return Kill(how, "", "", time.perf_counter() - began, len(numbers))
 
 
-# -- the order of things
+# -- determinism
 
 ORDER_SEEDS = range(4)
 
 
 def order_digest(seeds: range = ORDER_SEEDS) -> str:
-    """A checksum over everything that is said and sent, in order, in some random schedules."""
+    """Return a digest of all messages and output of a few random schedules, in order."""
     digest = hashlib.sha256()
     send = Cluster.send
 
@@ -198,15 +198,15 @@ def order_digest(seeds: range = ORDER_SEEDS) -> str:
 
 
 def _kill_by_order(name: str) -> Kill:
-    """Compare runs under several values of ``PYTHONHASHSEED``, each in a process of its own."""
+    """Compare runs under several values of ``PYTHONHASHSEED``, each in a separate process."""
     began = time.perf_counter()
     program = "from clusterconsensus.verification.mutants import order_under; print(order_under())"
     found: list[str] = []
     for number in range(1, 4):
-        told = answer("-c", program.replace("()", f"({name!r})"), PYTHONHASHSEED=str(number))
-        found.append(told.decode().strip())
+        output = answer("-c", program.replace("()", f"({name!r})"), PYTHONHASHSEED=str(number))
+        found.append(output.decode().strip())
         if found[-1] != found[0]:
-            text = f"{ORDER}: PYTHONHASHSEED {number} tells another story than 1"
+            text = f"{ORDER}: the runs with PYTHONHASHSEED 1 and {number} differ"
             seconds = time.perf_counter() - began
             return Kill("runs under several hash seeds", ORDER, text, seconds, number)
     return Kill("runs under several hash seeds", "", "", time.perf_counter() - began, len(found))

@@ -1,4 +1,4 @@
-"""Drills of the runtime's parts: applier, submits, reads, writing, opening, envelope."""
+"""Targeted checks of the runtime: applier, submits, reads, journal writer, startup, envelopes."""
 
 from __future__ import annotations
 
@@ -63,7 +63,9 @@ SESSION = 2
 
 
 class Counter:
-    """Counts; tells the time; raises with an address in the text; runs out of memory."""
+    """A counter that can also return the time, raise an error with a memory address in its message,
+    or raise ``MemoryError``.
+    """
 
     def __init__(self) -> None:
         self.count = 0
@@ -97,7 +99,9 @@ def _changes(seq: int, acked_below: int, first: int, *texts: str) -> Entry:
 
 
 def appliers() -> None:
-    """Two members on different clocks apply the same entries, with repetitions among them."""
+    """Apply the same entries, including duplicate requests, at two members with different
+    clocks.
+    """
     log = [
         _entry(1, EntryKind.NOOP),
         _entry(2, EntryKind.SESSION, encode_session_order(NewSession(A, 1))),
@@ -112,7 +116,7 @@ def appliers() -> None:
         applier = Applier(state, MsgpackCodec(), NullListener(), lambda clock=clock: clock, 1.0)  # type: ignore[misc]  # mypy cannot infer a lambda with a default
         applier.run(lambda seq: log[seq - 1], len(log))
         if not found:
-            expect(state.count == 2, "I-15", f"two additions took effect {state.count} times")
+            expect(state.count == 2, "I-15", f"two additions resulted in a count of {state.count}")
         found.append((state.count, applier.checksum))
     expect(found[0] == found[1], "I-13", f"two members differ: {found}")
     _installs(applier)
@@ -121,7 +125,7 @@ def appliers() -> None:
 
 
 def _installs(applier: Applier) -> None:
-    """A member that begins with a snapshot would take the very same one."""
+    """Check that installing a snapshot and capturing it again gives the same snapshot."""
     taken = applier.capture()
     other = Applier(Counter(), MsgpackCodec(), NullListener(), lambda: 0.0, 1.0)
     other.begin_install()
@@ -130,7 +134,7 @@ def _installs(applier: Applier) -> None:
         other.install(taken.seq, taken.checksum, taken.time, sessions, state, taken.level)
     )
     again = other.capture()
-    expect(again == taken, "I-14", f"the snapshot {taken} becomes {again}")
+    expect(again == taken, "I-14", f"the snapshot {taken} was installed as {again}")
 
 
 def _refuses(applier: Applier, entry: Entry, error: type[BaseException], rule: str) -> None:
@@ -139,7 +143,7 @@ def _refuses(applier: Applier, entry: Entry, error: type[BaseException], rule: s
     except error:
         applier._running = None
         return
-    raise DrillError(f"{rule}: {entry.seq} was applied where {error.__name__} is due")
+    raise DrillError(f"{rule}: entry {entry.seq} was applied instead of raising {error.__name__}")
 
 
 # -- submits and reads
@@ -160,18 +164,18 @@ async def _submits() -> None:
     expect(
         isinstance(lost.exception(), OutcomeUnknownError),
         "X4",
-        f"a change that was sent and not answered ends as {type(lost.exception()).__name__}",
+        f"a sent change without a response failed with {type(lost.exception()).__name__}",
     )
     other = submits.submit(b"two", 3, None)
     submits.flush()
     below = host.groups[-1][2].acked_below
-    expect(below <= number, "X1", f"request {number} is unknown, all below {below} acknowledged")
+    expect(below <= number, "X1", f"request {number} has no outcome, but acked_below is {below}")
     again = submits.retry(number, None)
     submits.flush()
     repeated = host.groups[-1][2].first
-    expect(repeated == number, "X1", f"request {number} is sent again as {repeated}")
+    expect(repeated == number, "X1", f"request {number} was resent as {repeated}")
     below = host.groups[-1][2].acked_below
-    expect(below <= number, "X1", f"{number} is asked for again, all below {below} acknowledged")
+    expect(below <= number, "X1", f"request {number} is being retried, but acked_below is {below}")
     third = submits.submit(b"three", 5, None)
     submits.flush()
     before = len(host.groups)
@@ -180,14 +184,14 @@ async def _submits() -> None:
     submits.on_session(submits.nonce, SESSION + 7)
     submits.flush()
     resent = [group.first for _, _, group in host.groups[before:]]
-    # Looked at before anything is judged: nobody else asks for these exceptions.
+    # Retrieve the exceptions before a check can fail, or asyncio would log them.
     ends = [future.exception() if future.done() else None for future in (other, again, third)]
-    expect(not resent, "X2", f"requests {resent} of an expired session are sent in another one")
-    expect(None not in ends, "X2", "a request is left waiting")
+    expect(not resent, "X2", f"requests {resent} of an expired session were resent in a new one")
+    expect(None not in ends, "X2", "a request of an expired session is still pending")
 
 
 def submits() -> None:
-    """A change is sent and not answered; it is asked for again; its session expires."""
+    """Time out a sent change, retry it, and then expire its session."""
     asyncio.run(_submits())
 
 
@@ -200,13 +204,13 @@ async def _questions() -> None:
     future = reads.read(None)
     reads.flush()
     reads.on_read_tell(ReadTell(host.first_number, True, 5))
-    expect(not future.done, "L3", "a read of sequence 5 is served at 3")
+    expect(not future.done, "L3", "a read that needs sequence 5 was served at 3")
     reads.on_applied(5)
-    expect(future.done, "L3", "a read of sequence 5 is not served at 5")
+    expect(future.done, "L3", "a read that needs sequence 5 was not served at 5")
 
 
 def questions() -> None:
-    """A follower is told up to where it must have applied."""
+    """Check that a follower serves a read only after applying the sequence the master returned."""
     asyncio.run(_questions())
 
 
@@ -214,7 +218,7 @@ def questions() -> None:
 
 
 class SlowWorker:
-    """Does what it was called for when it is told to, and tells of all that afterwards."""
+    """A worker that defers its jobs until ``go_on``, which runs them all before their callbacks."""
 
     def __init__(self) -> None:
         self.jobs: list[tuple[Callable[[], Any], Callable[[Any, Exception | None], None]]] = []
@@ -233,8 +237,8 @@ class SlowWorker:
                     ended.append(partial(done, function(), None))
                 except Exception as error:
                     ended.append(partial(done, None, error))
-            for tell in ended:
-                tell()
+            for callback in ended:
+                callback()
 
     async def aclose(self) -> None:
         self.go_on()
@@ -254,17 +258,17 @@ async def _writing() -> None:
         writing.flush()
 
     write(1)
-    expect(not durable, "D3", "a write counts as durable when it begins")
+    expect(not durable, "D3", "a write was reported as durable before it completed")
     worker.go_on()
-    expect(durable == [1], "D3", f"durable are {durable}")
+    expect(durable == [1], "D3", f"expected ticket 1 to be durable, got {durable}")
     disk.fail_next("pwrite", OSError(errno.ENOSPC, "no space"))
     write(2)
-    write(3)  # gathers meanwhile
+    write(3)  # queued while the previous write is in flight
     worker.go_on()
-    writing._resume()  # as after the pause
+    writing._resume()  # skip the retry delay
     worker.go_on()
     found = [entry.seq for entry in read_all(journal)]
-    expect(found == [1, 2, 3], "W2", f"after a full disk are written {found}")
+    expect(found == [1, 2, 3], "W2", f"after a full disk, the journal holds {found}")
     for number in range(4, 9):  # several segments, the last one with room
         write(number, SEGMENT_BYTES // 2 if number < 8 else 10)
         worker.go_on()
@@ -272,25 +276,25 @@ async def _writing() -> None:
     compacted: list[int | None] = []
     writing.call(lambda: journal.compact(7), lambda seq, error: compacted.append(seq))
     worker.go_on()
-    expect(compacted == [journal.base.seq] != [0], "S6", f"begins at {journal.base}: {compacted}")
+    expect(
+        compacted == [journal.base.seq] != [0], "S6", f"base {journal.base}, expected {compacted}"
+    )
     disk.fail_next("datasync", OSError(errno.EIO, "broken"))
     write(10)
     worker.go_on()
-    expect(
-        len(host.failures) == 1 and 10 not in durable, "W2", "a write that failed counts as durable"
-    )
+    expect(len(host.failures) == 1 and 10 not in durable, "W2", "a failed write counts as durable")
 
 
 def writing() -> None:
-    """A write takes its time; the disk is full; the log is compacted meanwhile; the disk breaks."""
+    """Check the journal writer with a slow write, a full disk, a compaction and a failed sync."""
     asyncio.run(_writing())
 
 
-# -- opening
+# -- startup
 
 
 class QuickWorker:
-    """Does at once what it is called for."""
+    """A worker that runs each job synchronously."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -332,23 +336,22 @@ async def _opening() -> None:
     directory.close()
     opened = await _start(disk)
     applied = opened.parts.applier.applied
-    expect(applied == 2, "W7", f"a start applies up to {applied}, known to be chosen is 2")
-    # A successor's first accept replaces entries 3 and 4, and the member is stopped before any of
-    # that is written: the disk holds the old ones, which are not what is chosen there.
+    expect(applied == 2, "W7", f"startup applied up to {applied}, but the known commit is 2")
+    # A new master's first accept replaces entries 3 and 4, and the member stops before writing
+    # them. The disk still holds the old entries, which are not the committed ones.
     replica, later = opened.parts.replica, Ballot(2, B)
     replica.start(0.0, 0.5)
     chosen = tuple(Entry.make(seq, later, EntryKind.NOOP, 2_000.0, b"") for seq in (3, 4))
     accept = Accept(later, Position(ballot(1), 2), chosen, 4, 1)
     replica.step(Received(B, accept), 0.0, 0.5)
-    expect(replica.local.commit == 4, "R6", "the successor's entries are not known to be chosen")
+    expect(replica.local.commit == 4, "R6", "the new master's entries were not committed")
     await opened.aclose()
     applied = (await _start(disk)).parts.applier.applied
-    expect(applied == 2, "W7", f"after a stop entry {applied} counts as chosen, which was replaced")
+    expect(applied == 2, "W7", f"the replaced entry {applied} was applied after a restart")
 
 
 def opening() -> None:
-    """A member starts with a log of which only the beginning is known to be chosen, and is stopped
-    while the rest is being replaced."""
+    """Start a member with an uncommitted log suffix, and stop it while that is being replaced."""
     asyncio.run(_opening())
 
 
@@ -356,22 +359,22 @@ def opening() -> None:
 
 
 def gate() -> None:
-    """Messages come from another cluster, for another disk, and before there is a cluster."""
+    """Check messages from another cluster, for another disk, and to a member without a cluster."""
     here = EnvelopeValidator(Member("b", "b:1"), "d2", "k1")
-    friend = EnvelopeValidator(Member("a", "a:1"), "d1", "k1")
-    stranger = EnvelopeValidator(Member("a", "a:1"), "d1", "k2")
+    peer = EnvelopeValidator(Member("a", "a:1"), "d1", "k1")
+    foreign = EnvelopeValidator(Member("a", "a:1"), "d1", "k2")
     prepare = encode_message(Prepare(Ballot(3, A), 0, Position(ZERO, 0)))
     accept = encode_message(Accept(Ballot(3, A), Position(ZERO, 0), (), 0, 1))
-    expect(here.admit(friend.header("b", "d2") + prepare) is not None, "I4", "a friend is dropped")
-    taken = here.admit(stranger.header("b", "d2") + prepare)
-    expect(taken is None, "I4", "a message of another cluster is taken")
-    taken = here.admit(friend.header("b", "d9") + prepare)
-    expect(taken is None, "I0", "a message for another disk is taken")
+    expect(here.admit(peer.header("b", "d2") + prepare) is not None, "I4", "a peer was rejected")
+    taken = here.admit(foreign.header("b", "d2") + prepare)
+    expect(taken is None, "I4", "a message from another cluster was accepted")
+    taken = here.admit(peer.header("b", "d9") + prepare)
+    expect(taken is None, "I0", "a message for another disk was accepted")
     blank = EnvelopeValidator(Member("b", "b:1"), "d2", "")
-    taken = blank.admit(friend.header("b", "d2") + prepare)
-    expect(taken is None, "I1", "a member without a cluster is asked for a promise")
-    taken = blank.admit(friend.header("b", "d2") + accept)
-    expect(taken is not None, "I1", "a master cannot take in a member without a cluster")
+    taken = blank.admit(peer.header("b", "d2") + prepare)
+    expect(taken is None, "I1", "a member without a cluster accepted a prepare")
+    taken = blank.admit(peer.header("b", "d2") + accept)
+    expect(taken is not None, "I1", "a member without a cluster rejected a master's accept")
 
 
 RUNTIME_DRILLS: dict[str, Callable[[], None]] = {

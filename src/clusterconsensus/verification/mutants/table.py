@@ -1,8 +1,7 @@
-"""The table of deliberate bugs: ``mutants.txt``, and how it is read.
+"""Parses ``mutants.txt``, the table of deliberate bugs.
 
-A *mutant* is a deliberate bug of this library: one line of thought that some other system really
-got wrong, as a small diff. It exists to prove that the checks can fail: a suite that kills nothing
-is not a suite. In the text it looks like this::
+A *mutant* is a small diff that introduces a bug into this library, often one that another system
+really had. Mutants prove that the checks can fail. An entry looks like this::
 
     own-copy-before-sync: a master counts its own copy before its disk has it (C-4)
     breaks I-10 D4 I-17 I-21
@@ -11,9 +10,9 @@ is not a suite. In the text it looks like this::
     -matches[local.name] = local.log.durable_seq
     +matches[local.name] = local.log.last_seq
 
-A story that expects something else reports no rule,
-as it must where what is lost is progress: then it says ``caught by``. Mutants stand in sections,
-each below a line that begins with ``#``.
+A failed ``expect`` command in a story names no rule, which is typical of liveness bugs. Such an
+entry has ``caught by`` without ``as RULE``. ``drill`` names a targeted check, and ``lives`` selects
+journal scenarios. A line that starts with ``#`` begins a section.
 """
 
 from __future__ import annotations
@@ -29,30 +28,29 @@ from clusterconsensus.simulation.runner.patching import Hunk, applied
 TEXT = Path(__file__).with_name("mutants.txt")
 
 EXPECT = "expect"
-"""What a story reports that expects something else, without any rule being named."""
+"""Reported instead of a rule when an ``expect`` command of a story fails."""
 
 
 @dataclass(frozen=True)
 class Mutant:
-    """One deliberate bug and how it is known to die.
+    """A deliberate bug, and the checks known to catch it.
 
     Arguments:
-        name: In kebab-case, unique.
-        what: The bug, in one line.
+        name: A unique name in kebab-case.
+        what: A one-line description of the bug.
         violates: The rules and invariants of ``docs/protocol.md`` that it breaks.
         hunks: The diff.
-        reported: The rule that the kill reports: one of ``violates``, or ``EXPECT``.
-        story: The name of a story that holds without it and fails with it.
-        core_seeds: Seeds of random schedules of bare cores of which one fails.
-        lives: Lives of a journal of which one is disproved at some power failure: 0 to 2 are told
-            by hand, the others drawn.
-        drill: The name of a drill (``unit_checks``) that fails with it.
-        cluster_seeds: Seeds of the simulator of whole clusters of which one fails.
-        workload: What the clients of these clusters do, if not what is drawn.
-        faults: The kinds of trouble they are in, if not what is drawn.
-        is_order: It makes the order of things depend on ``PYTHONHASHSEED``: two runs of one seed
-            of bare cores differ.
-        section: The heading below which it stands.
+        reported: The rule that the failing check reports: one of ``violates``, or ``EXPECT``.
+        story: A story that passes without the bug and fails with it.
+        core_seeds: Seeds of random core schedules, at least one of which fails.
+        lives: Journal scenarios, at least one of which fails. 0 to 2 are scripted, the others
+            random.
+        drill: The name of a targeted check (in a ``*_checks`` module) that fails.
+        cluster_seeds: Seeds of the cluster simulator, at least one of which fails.
+        workload: The simulator's workload, or None to let the seed choose.
+        faults: The simulator's faults, or None to let the seed choose.
+        is_order: Whether the bug makes the run of a core schedule depend on ``PYTHONHASHSEED``.
+        section: The heading of the mutant's section.
     """
 
     name: str
@@ -71,19 +69,19 @@ class Mutant:
     section: str = ""
 
     def patch(self) -> AbstractContextManager[None]:
-        """The context in which the library has this bug.
+        """Return a context manager that patches this bug into the library.
 
         Raises:
-            StaleMutantError: on entering: it no longer fits the source that it changes.
+            StaleMutantError: On entry, if the diff no longer matches the source.
         """
         return applied(self.hunks)
 
 
 def read(text: str) -> dict[str, Mutant]:
-    """Mutants by name, sorted.
+    """Parse a table of mutants, and return them sorted by name.
 
     Raises:
-        ValueError: a line is not understood, or a name occurs twice; it names the line.
+        ValueError: An entry is malformed, or a name occurs twice. The message names the line.
     """
     found: dict[str, Mutant] = {}
     section = ""
@@ -113,7 +111,7 @@ _HEAD = re.compile(
 def _mutant(lines: list[str], section: str) -> Mutant:
     head = _HEAD.fullmatch("\n".join(lines[:3]))
     if head is None:
-        raise ValueError("a mutant begins with 'NAME: ...', 'breaks ...' and 'caught by ...'")
+        raise ValueError("a mutant must begin with 'NAME: ...', 'breaks ...' and 'caught by ...'")
     return Mutant(
         head["name"],
         head["what"],
@@ -126,7 +124,7 @@ def _mutant(lines: list[str], section: str) -> Mutant:
 
 
 def _way(text: str) -> tuple[str, Any]:
-    """A field of a mutant that says what catches it."""
+    """Parse one item of a ``caught by`` line into a ``Mutant`` field name and its value."""
     seeds = re.fullmatch(r"(core seeds|cluster seeds|lives) (\d+)(?:-(\d+))?", text)
     if seeds:
         return seeds[1].replace(" ", "_"), range(int(seeds[2]), int(seeds[3] or seeds[2]) + 1)
@@ -137,7 +135,7 @@ def _way(text: str) -> tuple[str, Any]:
         return kind, tuple(value.split())
     if text == "hash seeds":
         return "is_order", True
-    raise ValueError(f"nothing catches a mutant by {text!r}")
+    raise ValueError(f"unknown kind of check: {text!r}")
 
 
 def _hunks(lines: list[str]) -> list[Hunk]:
@@ -150,9 +148,9 @@ def _hunks(lines: list[str]) -> list[Hunk]:
             hunk = found.pop()
             found.append(Hunk(hunk.path, hunk.function, (*hunk.lines, line)))
         else:
-            raise ValueError(f"a diff has lines behind '@@ ', '-', '+' or ' ', not {line!r}")
+            raise ValueError(f"a diff line must start with '@@ ', '-', '+' or ' ', not {line!r}")
     if not all(hunk.old for hunk in found):
-        raise ValueError("a diff needs a line that stands in the source")
+        raise ValueError("each hunk must contain a line of the original source")
     return found
 
 

@@ -1,7 +1,7 @@
-"""Drills of what lies around the runtime's parts: joining, calls and replies, frames, channels.
+"""Targeted checks of joining, retries, replies, frames and channels.
 
-They are for bugs that whole clusters meet too seldom: a power failure in the one moment in which a
-member joins, two losses in a row of one request's answer, a flipped bit that goes unnoticed.
+They cover situations that simulated clusters reach too rarely: a power failure just as a member
+joins, two consecutive lost responses to one request, or an undetected bit flip.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ HEARTBEAT = encode_message(Accept(Ballot(1, A), START, (), 0, 1))
 
 
 class Held:
-    """A worker that does at once what it is called for, unless it is held."""
+    """A worker that runs each job synchronously, or queues it while ``held`` is set."""
 
     def __init__(self) -> None:
         self.held = False
@@ -78,7 +78,7 @@ class Held:
             job()
 
     def let_go(self) -> None:
-        """Do what has gathered."""
+        """Clear ``held`` and run the queued jobs."""
         self.held = False
         jobs, self._jobs = self._jobs, []
         for job in jobs:
@@ -89,7 +89,7 @@ class Held:
 
 
 class RecordingTransport:
-    """A transport that keeps what is sent: to whom, and the whole message."""
+    """A transport that records the recipient and the bytes of each message."""
 
     max_message_bytes = 64 * 1024 * 1024
 
@@ -103,7 +103,7 @@ class RecordingTransport:
 async def _member(
     disk: Disk, worker: Held, posted: RecordingTransport
 ) -> tuple[OpenedMember, Driver]:
-    """Member b, which belongs to no cluster yet."""
+    """Open member b, which belongs to no cluster yet."""
     opened = await open_member(
         cluster="shop",
         member=Member("b", "b:1"),
@@ -112,7 +112,7 @@ async def _member(
         directory=DIRECTORY,
         settings=Settings(segment_bytes=SEGMENT_BYTES),
         environment=Environment(files=disk, make_worker=lambda name: worker),
-        transport=cast(Transport, posted),  # nothing else of it is called
+        transport=cast(Transport, posted),  # only ``send`` is called
     )
     driver = Driver(
         opened.parts, EventPublisher(EventHandler(), lambda data: data, 1), lambda error: None
@@ -131,25 +131,25 @@ async def _joining() -> None:
         driver.receive([heartbeat])
         driver._turn()
     early = opened.parts.envelopes.cluster_id or posted.sent
-    expect(not early, "D9", "a member takes part before its cluster's id is durable")
+    expect(not early, "D9", "a member participated before its cluster id was durable")
     worker.let_go()
     driver.receive([heartbeat])
     driver.stop()
     found = read_identity(disk, DIRECTORY)
     joined = found is not None and found.cluster_id == opened.parts.envelopes.cluster_id == "k1"
-    expect(joined, "D9", f"after joining k1 the directory says {found}")
+    expect(joined, "D9", f"after joining k1, the stored identity is {found}")
 
 
 def joining() -> None:
-    """A master takes a member in, whose disk is slow."""
+    """Check that a joining member with a slow disk waits until its cluster id is durable."""
     asyncio.run(_joining())
 
 
-# -- asking again
+# -- retries
 
 
 async def _unknown(end: Callable[[SubmitQueue], None]) -> BaseException | None:
-    """What a caller is told that asks again for an unknown outcome while nobody leads."""
+    """Return the error from retrying a change of unknown outcome while there is no master."""
     host = FakeHost(Settings(submit_timeout_seconds=5.0))
     submits = SubmitQueue(host, SendWindow(host))
     host.follow(B)
@@ -162,10 +162,10 @@ async def _unknown(end: Callable[[SubmitQueue], None]) -> BaseException | None:
     submits.on_tick(host.now)
     error = first.exception()
     number = error.request if isinstance(error, OutcomeUnknownError) else None
-    expect(number is not None, "X4", f"a change that was sent ends as {type(error).__name__}")
+    expect(number is not None, "X4", f"a sent change failed with {type(error).__name__}")
     host.follow(None)
     submits.on_leader()
-    submits.on_tick(host.now + 1.0)  # the attempt is forgotten, not that there was one
+    submits.on_tick(host.now + 1.0)  # drops the attempt; the outcome stays unknown
     again = submits.retry(number or 0, None)
     host.now += 6.0
     end(submits)
@@ -173,28 +173,28 @@ async def _unknown(end: Callable[[SubmitQueue], None]) -> BaseException | None:
 
 
 def asking_again() -> None:
-    """Of a request whose outcome is unknown nothing more is learnt: its time is up, or it ends."""
+    """Check that an unknown outcome stays unknown if its retry times out or the member closes."""
     closed = NotAppliedError("closed")
     ends: dict[str, Callable[[SubmitQueue], None]] = {
-        "its time is up": lambda submits: submits.on_tick(math.inf),
-        "the participant is closed": lambda submits: submits.close(closed, "closed"),
+        "it timed out": lambda submits: submits.on_tick(math.inf),
+        "the participant closed": lambda submits: submits.close(closed, "closed"),
     }
     for when, end in ends.items():
         error = asyncio.run(_unknown(end))
         known = isinstance(error, OutcomeUnknownError)
-        expect(known, "X4", f"when {when} what was sent once ends as {type(error).__name__}")
+        expect(known, "X4", f"a retry failed with {type(error).__name__} when {when}")
     member, silent = Member("a", "a:1"), cast(Transport, RecordingTransport())
     stopped = Participant(
         cluster="shop", member=member, state=MapState(), directory=DIRECTORY, transport=silent
     )
     try:
-        asyncio.run(stopped.retry(OutcomeUnknownError("no answer", 7)))
+        asyncio.run(stopped.retry(OutcomeUnknownError("no response", 7)))
     except ConsensusError as error:
         known = isinstance(error, OutcomeUnknownError)
-        expect(known, "X4", f"where nothing runs it ends as {type(error).__name__}")
+        expect(known, "X4", f"a retry at a stopped participant failed with {type(error).__name__}")
 
 
-# -- the mail
+# -- the messenger
 
 
 async def _answers() -> None:
@@ -202,37 +202,37 @@ async def _answers() -> None:
     opened, driver = await _member(Disk(), Held(), posted)
     here = opened.parts.envelopes
     here.cluster_id = "k1"
-    friends = {
+    peers = {
         "a": EnvelopeValidator(Member("a", "a:1"), "d1", "k1"),
         "c": EnvelopeValidator(Member("c", "c:1"), "d3", "k1"),
     }
-    for friend in friends.values():
-        here.admit(friend.header("b", here.disk_id) + HEARTBEAT)
+    for peer in peers.values():
+        here.admit(peer.header("b", here.disk_id) + HEARTBEAT)
     driver._perform[Send](Send((A, C), Accept(Ballot(1, B), START, (), 0, 1)))
     to = [name for name, _ in posted.sent]
-    expect(to == ["a", "c"], "E3", f"a message for a and c is sent to {to}")
+    expect(to == ["a", "c"], "E3", f"a message for a and c was sent to {to}")
     other = EnvelopeValidator(Member("a", "a:1"), "another disk", "k1")
     taken = other.admit(posted.sent[0][1])
-    expect(taken is None, "I0", "a message for a's disk is taken by another disk of that name")
+    expect(taken is None, "I0", "a message for a was accepted by an incarnation with another disk")
     driver.replica.master.origins[5] = [Origin(A, 11), Origin(C, 12)]
     driver.apply_loop.on_group(5, 1, SESSION, 1, (b"outcome",))
     name, data = posted.sent[-1]
-    arrival = friends[name].admit(data)
+    arrival = peers[name].admit(data)
     reply = None if arrival is None else arrival.message
     right = name == "c" and isinstance(reply, SubmitReply) and reply.attempt == 12
-    expect(right, "X4", f"c's second group is answered to {name} by {reply}")
+    expect(right, "X4", f"the reply to c's group went to {name} as {reply}")
     driver.stop()
 
 
 def answers() -> None:
-    """A member sends to two others, and tells one of them what came of its group."""
+    """Check that a broadcast and a submit reply reach exactly their intended recipients."""
     asyncio.run(_answers())
 
 
 async def _replies() -> None:
     posted = RecordingTransport()
     here = EnvelopeValidator(Member("b", "b:1"), "d2", "k1")
-    friend = EnvelopeValidator(Member("a", "a:1"), "d1", "k1")
+    peer = EnvelopeValidator(Member("a", "a:1"), "d1", "k1")
     host = FakeHost()
     submits = SubmitQueue(host, SendWindow(host))
     host.follow(B)
@@ -242,21 +242,21 @@ async def _replies() -> None:
     submits.flush()
     submits.on_session(submits.nonce, SESSION)
     submits.flush()
-    here.admit(friend.header("b", "d2") + HEARTBEAT)
-    mail = Messenger("shop", cast(Transport, posted), here, Log(), max_reply_bytes=6)
-    mail.reply(A, host.groups[-1][1], outcomes)
-    expect(len(posted.sent) > 1, "X4", "a long reply is one message")
+    here.admit(peer.header("b", "d2") + HEARTBEAT)
+    messenger = Messenger("shop", cast(Transport, posted), here, Log(), max_reply_bytes=6)
+    messenger.reply(A, host.groups[-1][1], outcomes)
+    expect(len(posted.sent) > 1, "X4", "a long reply was not split")
     for _, data in posted.sent:
-        arrival = friend.admit(data)
+        arrival = peer.admit(data)
         reply = None if arrival is None else arrival.message
         if isinstance(reply, SubmitReply):
             submits.on_reply(reply.attempt, reply.refusal, reply.outcomes, reply.offset)
     found = [future.result() if future.done() else None for future in waiting]
-    expect(found == outcomes, "X4", f"the outcomes {outcomes} arrive as {found}")
+    expect(found == outcomes, "X4", f"the outcomes {outcomes} arrived as {found}")
 
 
 def replies() -> None:
-    """The outcomes of a group do not fit one message."""
+    """Check a reply whose outcomes are split across several messages."""
     asyncio.run(_replies())
 
 
@@ -264,7 +264,7 @@ def replies() -> None:
 
 
 def reading() -> None:
-    """Two members, no trouble: what one has written both can read."""
+    """Check that both members of a healthy cluster can read what one has written."""
     world = World(1)
     cluster = Cluster(world, MapState, Settings(), MsgpackCodec())
 
@@ -281,7 +281,7 @@ def reading() -> None:
         found = cluster.run(main(), until=60.0)
     except ConsensusError as error:
         found = [f"{type(error).__name__}: {error}"]
-    expect(found == [1, 1], "I-22", f"a healthy cluster of two reads {found}")
+    expect(found == [1, 1], "I-22", f"reads in a healthy cluster of two returned {found}")
 
 
 def _value(state: Any) -> Any:
@@ -292,17 +292,17 @@ def _value(state: Any) -> Any:
 
 
 def frames() -> None:
-    """Three frames arrive whole, in pieces, and with one bit flipped anywhere."""
+    """Parse three frames at once, in chunks, and with a bit flipped in each byte in turn."""
     sent = [(1, b"first"), (2, b"second"), (1, b"")]
     stream = b"".join((preamble(), *(encode_frame(number, (text,)) for number, text in sent)))
     for size in (1, 7, len(stream)):
         found = _parsed(stream, size)
-        expect(found == sent, "I4", f"in pieces of {size} bytes {sent} arrives as {found}")
+        expect(found == sent, "I4", f"in chunks of {size} bytes, {sent} was parsed as {found}")
     for place in range(len(preamble()), len(stream)):
         flipped = bytearray(stream)
         flipped[place] ^= 1 << place % 8
         found = _parsed(bytes(flipped), len(stream))
-        expect(found == sent[: len(found)], "I4", f"a flip at {place} is believed: {found}")
+        expect(found == sent[: len(found)], "I4", f"undetected bit flip at {place}: {found}")
     limited = FrameParser(8)
     long = preamble() + encode_frame(1, (b"too long for it",))
     limited.buffer()[: len(long)] = long
@@ -310,25 +310,25 @@ def frames() -> None:
         taken: object = limited.advance(len(long))
     except FrameError:
         return
-    expect(False, "K4", f"above the limit of 8 bytes is taken: {taken}")
+    expect(False, "K4", f"a frame above the limit of 8 bytes was accepted: {taken}")
 
 
 def _parsed(stream: bytes, size: int) -> list[tuple[int, bytes]]:
-    """What a parser makes of a stream that comes in pieces, up to the first fault."""
+    """Parse a stream in chunks of ``size`` bytes, and return the frames before the first error."""
     parser = FrameParser(1024)
     found: list[tuple[int, bytes]] = []
     for start in range(0, len(stream), size):
-        piece = stream[start : start + size]
-        parser.buffer()[: len(piece)] = piece
+        chunk = stream[start : start + size]
+        parser.buffer()[: len(chunk)] = chunk
         try:
-            found += parser.advance(len(piece))
+            found += parser.advance(len(chunk))
         except FrameError as error:
             return found + error.frames
     return found
 
 
 class RecordingReceiver:
-    """Receives for one cluster."""
+    """A receiver that records the messages and disconnections of one cluster."""
 
     def __init__(self) -> None:
         self.messages: list[bytes] = []
@@ -342,7 +342,7 @@ class RecordingReceiver:
 
 
 class Socket:
-    """An accepted socket that nobody reads."""
+    """A fake accepted socket that discards all writes."""
 
     def get_extra_info(self, name: str) -> Any:
         return None if name == "peername" else self
@@ -368,28 +368,28 @@ class Socket:
 async def _channels() -> None:
     loop = asyncio.get_running_loop()
     endpoint = Endpoint(loop, "b:1", Settings(), Counters())
-    heard = {"shop": RecordingReceiver(), "bank": RecordingReceiver()}
-    for cluster, receiver in heard.items():
+    receivers = {"shop": RecordingReceiver(), "bank": RecordingReceiver()}
+    for cluster, receiver in receivers.items():
         endpoint.attachments[cluster] = Attachment(endpoint, cluster, Member("b", "b:1"), receiver)
     connection = IncomingConnection(TcpServer(endpoint))
     connection.connection_made(cast(asyncio.BaseTransport, Socket()))
     stream = [preamble(), encode_control(Hello("a:1", 7))]
-    for number, cluster in enumerate(heard, 1):
+    for number, cluster in enumerate(receivers, 1):
         stream.append(encode_control(Open(number, cluster, "a", "a:1")))
     stream += [encode_frame(1, (b"for shop",)), encode_frame(2, (b"for bank",))]
-    for piece in stream:
-        memoryview(connection.get_buffer(-1))[: len(piece)] = piece
-        connection.buffer_updated(len(piece))
-    found = {cluster: receiver.messages for cluster, receiver in heard.items()}
+    for chunk in stream:
+        memoryview(connection.get_buffer(-1))[: len(chunk)] = chunk
+        connection.buffer_updated(len(chunk))
+    found = {cluster: receiver.messages for cluster, receiver in receivers.items()}
     right = {"shop": [b"for shop"], "bank": [b"for bank"]}
-    expect(found == right, "I4", f"two clusters on one connection get {found}")
+    expect(found == right, "I4", f"two clusters on one connection received {found}")
     connection.connection_lost(None)
-    lost = [len(receiver.lost) for receiver in heard.values()]
-    expect(lost == [1, 1], "E13", f"of a broken connection two clusters are told {lost} times")
+    lost = [len(receiver.lost) for receiver in receivers.values()]
+    expect(lost == [1, 1], "E13", f"two clusters were notified of a disconnection {lost} times")
 
 
 def channels() -> None:
-    """Two clusters share a connection, which then breaks."""
+    """Check two clusters that share a connection, which then breaks."""
     asyncio.run(_channels())
 
 

@@ -1,8 +1,8 @@
-"""Small, exact checks of single parts, for bugs that no random schedule of bare cores can meet.
+"""Targeted checks of single components, for bugs that random core schedules cannot reach.
 
-Bare cores have no journal, no applier and no envelope, and nobody there belongs to another cluster.
-Each drill puts one real part through the few steps in which its bug would show, and raises
-``DrillError`` with the rule that does not hold. ``runtime_checks`` has those of the runtime.
+The random schedules have no journal, no runtime and no members of other clusters. Each check here
+drives one real component through the few steps that expose a bug, and raises ``DrillError`` with
+the violated rule. The runtime's checks are in ``runtime_checks``.
 """
 
 from __future__ import annotations
@@ -35,18 +35,18 @@ from clusterconsensus.verification.journals.model import (
 
 
 class DrillError(AssertionError):
-    """A part has broken a rule, which stands at the beginning of the text."""
+    """A targeted check failed. The message starts with the violated rule."""
 
 
 def expect(holds: bool, rule: str, text: str) -> None:
-    """Raise unless it holds."""
+    """Raise ``DrillError`` for ``rule`` unless the condition holds."""
     if not holds:
         raise DrillError(f"{rule}: {text}")
 
 
 @contextmanager
 def quiet() -> Iterator[None]:
-    """What is provoked here on purpose is nobody's trouble."""
+    """Suppress logging, because the checks provoke errors on purpose."""
     loggers = [logging.getLogger(name) for name in ("clusterconsensus", "asyncio")]
     before = [logger.level for logger in loggers]
     for logger in loggers:
@@ -63,7 +63,7 @@ def open_journal(disk: Disk) -> Journal:
 
 
 def flips() -> None:
-    """A byte of a write that others followed rots: it is noticed, and nothing is cut off (W3)."""
+    """Check that corruption before the last write is detected and truncates nothing (W3)."""
     disk = Disk()
     open_directory(disk, DIRECTORY, "shop", "a", DISK_ID)
     journal = open_journal(disk)
@@ -74,22 +74,24 @@ def flips() -> None:
     image = disk.snapshot_image()
     path = next(path for path in sorted(image.files) if path.endswith(".log"))
     for offset in range(HEADER_BYTES, end, 3):
-        rotten = Disk(image)
-        rotten.flip(path, offset, offset % 8)
+        corrupt = Disk(image)
+        corrupt.flip(path, offset, offset % 8)
         try:
-            found = open_journal(rotten)
+            found = open_journal(corrupt)
         except StorageError:
             continue
         recovered = found.recovered
         expect(
-            recovered.last_seq == 5, "W3", f"a flip at {offset} leaves {recovered.last_seq} of 5"
+            recovered.last_seq == 5,
+            "W3",
+            f"a flip at {offset} left {recovered.last_seq} of 5 entries",
         )
         intact = read_all(found) == list(entries(1, 5)) and recovered.promised == ballot(1)
-        expect(intact, "W1", f"a flip at {offset} is believed")
+        expect(intact, "W1", f"a bit flip at {offset} was not detected")
 
 
 def failing_sync() -> None:
-    """A sync fails: it is not tried again, and nothing is written afterwards (W2)."""
+    """Check that the journal neither retries a failed sync nor writes after it (W2)."""
     disk = Disk()
     open_directory(disk, DIRECTORY, "shop", "a", DISK_ID)
     journal = open_journal(disk)
@@ -101,33 +103,31 @@ def failing_sync() -> None:
         except StoragePoisonedError:
             continue
         except BrokenInvariantError as error:
-            raise DrillError(
-                f"W2: the journal goes on after a sync that failed: {error}"
-            ) from error
-        raise DrillError(f"W2: batch {batch.ticket} is written after a sync that failed")
+            raise DrillError(f"W2: the journal continued after a failed sync: {error}") from error
+        raise DrillError(f"W2: batch {batch.ticket} was written after a failed sync")
 
 
 def session_table() -> None:
-    """Sessions are opened once, by the latest start, and stay while they are used (X1, X2)."""
+    """Check that opening is idempotent, the latest start wins, and used sessions stay (X1, X2)."""
     table = SessionTable()
     owner = Incarnation("a@d1")
     first = table.open(3, NewSession(owner, 7), 10.0)
     again = table.open(4, NewSession(owner, 7), 11.0)
-    expect(first == again == 3, "X1", f"opened twice, as {first} and {again}")
+    expect(first == again == 3, "X1", f"a session was opened twice, as {first} and {again}")
     later = table.open(5, NewSession(owner, 8), 12.0)
     late = table.open(6, NewSession(owner, 7), 13.0)
-    expect(late == 0 and table.get(later) is not None, "X1", "an earlier start took the session")
+    expect(late == 0 and table.get(later) is not None, "X1", "a stale request replaced the session")
     order = table.idle(100.0, 10)
     session = table.get(later)
     assert order is not None
     assert session is not None
     session.last_time = 20.0
     table.close(order)
-    expect(table.get(later) is not None, "X2", "a session was closed though it was used")
+    expect(table.get(later) is not None, "X2", "a session in use was closed")
 
 
 def strangers() -> None:
-    """Who belongs to another cluster, or is another member, is not added (I1, I2)."""
+    """Check that a peer with the wrong cluster id or member id is not added (I1, I2)."""
     story = Story()
     for line in ("cluster a b c", "elect a", "machine d e"):
         story.command(line)
@@ -136,15 +136,15 @@ def strangers() -> None:
     story.command("add d via a")
     story.command("run 1")
     seat = master.local.log.configuration.seat_of_id("d")
-    expect(seat is None, "I1", "a member of another cluster is added")
+    expect(seat is None, "I1", "a member of another cluster was added")
     cluster.turn(master, [events.ChangeMemberLocal(99, Action.ADD, Peer("f", "e"))])
     story.command("run 1")
     found = [held.id for held in master.local.log.configuration.seats]
-    expect(found == ["a", "b", "c"], "I2", f"e is added in the place of f: {found}")
+    expect(found == ["a", "b", "c"], "I2", f"e was added instead of f: {found}")
 
 
 def moved_to_a_neighbour() -> None:
-    """A member is found at the address of another one, which is found nowhere (I5)."""
+    """Move a member to the address of another member whose new address is unknown (I5)."""
     story = Story()
     for line in ("cluster a b c", "elect a"):
         story.command(line)
@@ -154,7 +154,9 @@ def moved_to_a_neighbour() -> None:
     story.cluster.turn(master, [events.Moved({moved.name: "b2"})])
     story.command("run 1")
     seat = master.local.log.configuration.seat_of_id("b")
-    expect(seat is not None and seat.address == "b2", "I5", f"b, found at b2, has {seat}")
+    expect(
+        seat is not None and seat.address == "b2", "I5", f"b moved to b2, but its entry is {seat}"
+    )
 
 
 DRILLS: dict[str, Callable[[], None]] = {

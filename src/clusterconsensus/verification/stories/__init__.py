@@ -1,1 +1,1 @@
-"""Stories: scripts of commands against bare cores, with what these say. See ``cores.story``."""
+"""Stories: scripts for the core harness, with their recorded output. See ``cores.story``."""
