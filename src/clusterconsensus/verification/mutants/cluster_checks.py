@@ -6,13 +6,19 @@ They need few assertions, because the simulator's invariant checks run throughou
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from random import Random
 from typing import Any
 
 from clusterconsensus import calls
-from clusterconsensus.errors import OutcomeUnknownError, SessionExpiredError, SnapshotError
+from clusterconsensus.consensus.types import Member
+from clusterconsensus.errors import (
+    ConsensusError,
+    OutcomeUnknownError,
+    SessionExpiredError,
+    SnapshotError,
+)
 from clusterconsensus.participant import Participant
 from clusterconsensus.settings import KIB, Settings
 from clusterconsensus.simulation.bootstrap_scenario import bootstrap
@@ -28,8 +34,7 @@ from clusterconsensus.verification.mutants.unit_checks import DrillError, expect
 
 LIMIT_SECONDS = 60.0
 FORMING_SEEDS = (0, 1, 2, 3, 14, 15)
-"""With every trouble that there is: in 14 a member comes back elsewhere after another one moved, in
-15 one that lost its disk would be the one to found another cluster."""
+"""Seeds of the bootstrap scenario that together catch the mutants of bootstrapping."""
 
 
 def _cluster(**settings: Any) -> Cluster:
@@ -46,6 +51,17 @@ async def _take_snapshot(participant: Participant[Any]) -> None:
 
 async def _remove_c(participant: Participant[Any]) -> None:
     await participant.remove_participant("c")
+
+
+async def _expect_unknown(call: Awaitable[Any]) -> OutcomeUnknownError:
+    """Check that a call whose entry is not committed yet reports an unknown outcome (X4)."""
+    try:
+        await call
+    except ConsensusError as error:
+        if isinstance(error, OutcomeUnknownError) and error.refusal is None:
+            return error
+        raise DrillError(f"X4: the call was reported as not applied: {error!r}") from error
+    raise DrillError("X4: the call succeeded before its entry was committed")
 
 
 def snapshot_before_a_configuration() -> None:
@@ -197,12 +213,40 @@ def carrier_stops() -> None:
         response = b.ask(ask)
         await asyncio.sleep(0.3)
         b.close()
-        try:
-            await response
-        except OutcomeUnknownError as error:
-            expect(error.refusal is None, "X4", f"b reported the call as not applied: {error}")
-        else:
-            raise DrillError("X4: the call succeeded before its entry was committed")
+        await _expect_unknown(response)
+
+    cluster.run(main(), until=LIMIT_SECONDS)
+
+
+def relayed_change_times_out() -> None:
+    """Time out a client's change that the master has appended: its outcome is unknown (X4)."""
+    cluster = _cluster()
+
+    async def submit(participant: Participant[Any]) -> None:
+        session = await participant.open_session("shop")
+        cluster.network.filter = lambda source, target, content: kind_of(content) == "Accepted"
+        await participant.submit_in_session(session, 1, [["add", 1]], timeout=0.3)
+
+    async def main() -> None:
+        await cluster.found("abc")
+        await _expect_unknown(cluster.machines["b"].ask(submit))
+
+    cluster.run(main(), until=LIMIT_SECONDS)
+
+
+def retry_is_refused() -> None:
+    """Time out a client's change, then stop the cluster: a retry stays inconclusive (X4)."""
+    cluster = _cluster()
+
+    async def main() -> None:
+        await cluster.found("abc")
+        async with ExternalClient(cluster, "shop", Random(1)) as client:
+            await client.submit(["add", 1])
+            cluster.network.filter = lambda source, target, content: kind_of(content) == "Accepted"
+            error = await _expect_unknown(client.submit(["add", 1], timeout=0.5))
+            for machine in cluster.machines.values():
+                machine.kill()
+            await _expect_unknown(client.retry(error, timeout=0.5))
 
     cluster.run(main(), until=LIMIT_SECONDS)
 
@@ -318,6 +362,40 @@ def forming_from_a_list() -> None:
         bootstrap(seed)
 
 
+def master_moved_during_an_absence() -> None:
+    """Restart a member at a new address after the master has moved too (I5).
+
+    Neither knows the other's address, so the member must learn the master's from a follower.
+    """
+    cluster = _cluster()
+    listed = cluster.members = {name: name for name in "abc"}
+
+    def start_elsewhere(machine: Machine) -> None:
+        machine.member = Member(machine.id, f"{machine.id}2")
+        cluster.members = listed | {machine.id: machine.member.address}
+        machine.start()
+
+    async def main() -> None:
+        a, b, c = (cluster.add_machine(name) for name in "abc")
+        for machine in (a, b, c):
+            machine.start()
+        await asyncio.sleep(5)
+        await c.ask(_add)
+        c.kill()
+        b.kill()
+        start_elsewhere(b)
+        await asyncio.sleep(10)
+        await a.ask(lambda participant: participant.transfer_master("b"))
+        start_elsewhere(c)
+        await asyncio.sleep(10)
+        try:
+            await c.ask(_add)
+        except ConsensusError as error:
+            raise DrillError(f"I5: c did not find the master: {error}") from error
+
+    cluster.run(main(), until=LIMIT_SECONDS)
+
+
 SCENES: dict[str, Callable[[], None]] = {
     "batch before a change": batch_before_a_change,
     "carrier stops": carrier_stops,
@@ -325,7 +403,10 @@ SCENES: dict[str, Callable[[], None]] = {
     "crash before the log gives way": crash_before_the_log_gives_way,
     "forming from a list": forming_from_a_list,
     "founder with a damaged beginning": founder_with_a_damaged_beginning,
+    "master moved during an absence": master_moved_during_an_absence,
     "outcome within a snapshot": outcome_within_a_snapshot,
+    "relayed change times out": relayed_change_times_out,
+    "retry is refused": retry_is_refused,
     "snapshot before a configuration": snapshot_before_a_configuration,
     "snapshot within an entry": snapshot_within_an_entry,
     "unknown outcome and a later session": unknown_outcome_and_a_later_session,

@@ -30,7 +30,7 @@ from clusterconsensus.consensus.types import (
     Member,
     Position,
 )
-from clusterconsensus.errors import BrokenInvariantError, OutcomeUnknownError
+from clusterconsensus.errors import BrokenInvariantError, NotAppliedError, OutcomeUnknownError
 from clusterconsensus.runtime.applier import Applier, NullListener
 from clusterconsensus.runtime.envelope import EnvelopeValidator, encode_message
 from clusterconsensus.runtime.environment import Environment
@@ -195,6 +195,27 @@ def submits() -> None:
     asyncio.run(_submits())
 
 
+async def _pending_submits() -> None:
+    host = FakeHost()
+    submits = SubmitQueue(host, SendWindow(host))
+    host.follow(B)
+    submits.on_leader()
+    sent = submits.submit(b"one", 3, None)
+    submits.flush()
+    submits.on_session(submits.nonce, SESSION)
+    submits.flush()
+    group = host.groups[-1][2]
+    submits.close(NotAppliedError("closed"), "closed")
+    error = sent.exception()
+    expect(group.acked_below <= group.first, "X1", "a pending request was acknowledged")
+    expect(isinstance(error, OutcomeUnknownError), "X4", f"a sent change failed with {error!r}")
+
+
+def pending_submits() -> None:
+    """Check that a change in flight is not acknowledged, and has an unknown outcome on close."""
+    asyncio.run(_pending_submits())
+
+
 async def _questions() -> None:
     applier = SimpleNamespace(applied=3)
     replica = SimpleNamespace(read_question=lambda number, lease: ReadAsk(number, lease))
@@ -269,6 +290,7 @@ async def _writing() -> None:
     worker.go_on()
     found = [entry.seq for entry in read_all(journal)]
     expect(found == [1, 2, 3], "W2", f"after a full disk, the journal holds {found}")
+    expect(durable[-1] == 3, "I-22", f"three batches were written, but {durable} were reported")
     for number in range(4, 9):  # several segments, the last one with room
         write(number, SEGMENT_BYTES // 2 if number < 8 else 10)
         worker.go_on()
@@ -381,6 +403,7 @@ RUNTIME_DRILLS: dict[str, Callable[[], None]] = {
     "appliers": appliers,
     "gate": gate,
     "opening": opening,
+    "pending submits": pending_submits,
     "questions": questions,
     "submits": submits,
     "writing": writing,
