@@ -1,4 +1,4 @@
-# Each target sets up what it needs in .venv by itself and installs again only when pyproject.toml
+# Each target installs its dependencies into .venv, and reinstalls them only when pyproject.toml
 # has changed. `make PYTHON=/path/to/python3.12 test` chooses the interpreter (after `make clean`
 # if a .venv exists already). Paths are relative, so the checkout may live in any directory.
 
@@ -6,7 +6,7 @@ SHELL := /bin/sh
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
 
-# Without the bytecode of the last run each of the many processes that tests start compiles everything.
+# Keep bytecode caches, or every process that the tests start would compile all modules again.
 export PYTHONDONTWRITEBYTECODE :=
 
 PYTHON ?=
@@ -14,19 +14,19 @@ VENV := .venv
 BIN := $(VENV)/bin
 RUN := $(BIN)/python
 
-# What `pip install -e .[...]` is asked for, per target.
+# The extras that each target installs.
 EXTRAS_demo := cli,http
 EXTRAS_test := all,test
 EXTRAS_docs := docs
 EXTRAS_check := all,test,check,docs
 EXTRAS_bench := all,bench
 
-# What the installation compiles, if it can.
+# Inputs of the optional C library; a change triggers a reinstallation.
 COMPILED := hatch_build.py src/clusterconsensus/storage/disk_thread.c
 
 ETCD_SCHEMA := src/clusterconsensus/etcd/schema
 
-# Two for each processor: many tests wait for a while.
+# Two workers per CPU, because many tests spend time waiting.
 PARALLEL := --numprocesses $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN)))) --dist worksteal
 
 .PHONY: help demo simulate test search lowest kubernetes check format protocol docs bench clean
@@ -34,37 +34,37 @@ PARALLEL := --numprocesses $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "make %-10s %s\n", $$1, $$2}' Makefile
 
-demo: $(VENV)/installed-demo ## Three members on this machine, a failover before your eyes (DEMO=--dashboard)
+demo: $(VENV)/installed-demo ## Run three local members and show a failover (DEMO=--dashboard)
 	@$(BIN)/clusterconsensus demo $(DEMO)
 
-simulate: $(VENV)/installed-demo ## Simulated clusters in trouble (SIMULATE="--minutes 30" to choose)
+simulate: $(VENV)/installed-demo ## Simulate clusters under faults (options: SIMULATE="--minutes 30")
 	@$(BIN)/clusterconsensus simulate $(if $(SIMULATE),$(SIMULATE),--seeds 300)
 
-test: $(VENV)/compiled-test ## Run all tests, several at a time (TESTS="-k journal -x" to choose)
+test: $(VENV)/compiled-test ## Run all tests in parallel (options: TESTS="-k journal -x")
 	$(RUN) -m pytest $(if $(TESTS),$(TESTS),$(PARALLEL))
 
-search: $(VENV)/compiled-test ## The tests that search: all seeds, states and deliberate bugs (make test: a part)
+search: $(VENV)/compiled-test ## Run all seeds, states and deliberate bugs (make test runs a subset)
 	SEARCH=full $(RUN) -m pytest -m search $(if $(TESTS),$(TESTS),$(PARALLEL))
 
-lowest: $(RUN) ## Tests with the lowest versions of what pyproject.toml asks for
+lowest: $(RUN) ## Test with the lowest dependency versions that pyproject.toml allows
 	@$(RUN) tests/lowest.py $(VENV)/lowest
 
 kubernetes: $(VENV)/installed-test $(if $(shell command -v kube-apiserver),,$(VENV)/kubernetes/made) ## Test a real kube-apiserver on three members (Linux)
 	PATH="$$PATH:$$PWD/$(VENV)/kubernetes/bin" $(RUN) -m pytest tests/etcd/kubernetes.py
 
-check: $(VENV)/installed-check ## Linters, format, types, layers and documentation
+check: $(VENV)/installed-check ## Check lint rules, formatting, types, import layers and the documentation
 	$(RUN) -m ruff check .
 	$(RUN) -m ruff format --check .
 	$(RUN) -m mypy --strict src
 	$(BIN)/lint-imports
 	$(RUN) -m mkdocs build --strict --quiet
 
-format: $(VENV)/installed-check ## Put the source into the house format
+format: $(VENV)/installed-check ## Format the source and apply lint fixes
 	$(RUN) -m ruff check --fix .
 	$(RUN) -m ruff format .
 
-# Generated code serves the protobuf of its own major version and the next. So an old one makes it,
-# in an environment of its own: it would hold back what the tests run with.
+# Generated code works with its own major version of protobuf and the next, so an old generator is
+# used. It has a separate environment, because it would downgrade the packages that the tests use.
 protocol: $(VENV)/protocol/made ## Generate the code for gRPC and the etcd port from the .proto files
 	$(VENV)/protocol/bin/python -W ignore -m grpc_tools.protoc -I src --python_out=src --pyi_out=src --grpc_python_out=src \
 		src/clusterconsensus/transport/grpc/*.proto
@@ -77,10 +77,10 @@ protocol: $(VENV)/protocol/made ## Generate the code for gRPC and the etcd port 
 docs: $(VENV)/installed-docs ## Build the documentation into site/
 	$(RUN) -m mkdocs build --strict
 
-bench: $(VENV)/installed-bench ## Measure, beside this machine's limits (BENCH=--quick for a short run)
+bench: $(VENV)/installed-bench ## Run the benchmarks and measure this machine's limits (BENCH=--quick for a short run)
 	@$(RUN) -m bench $(BENCH)
 
-clean: ## Remove everything that the targets above made
+clean: ## Remove the virtual environment, caches and build output
 	rm -rf $(VENV) build dist site .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 	rm -f .coverage .coverage.* src/clusterconsensus/storage/libdisk_thread.so
 	find src tests bench examples -name __pycache__ -type d -prune -exec rm -rf {} +
@@ -99,9 +99,8 @@ $(VENV)/protocol/made: Makefile | $(RUN)
 		grpcio-tools==1.74.0 setuptools
 	touch $@
 
-# The build backend is installed beside the package instead of being fetched into an isolated
-# environment each time: after the first set-up an installation needs no network. Setuptools is for
-# packages that come as source only, as PySyncObj does.
+# The build backend is installed into .venv instead of an isolated environment, so reinstalling needs
+# no network. Setuptools builds source-only packages such as PySyncObj.
 $(VENV)/installed-%: pyproject.toml $(COMPILED) | $(RUN)
 	@echo "Installing clusterconsensus[$(EXTRAS_$*)] into $(VENV) ..." >&2
 	@$(RUN) -m pip install --quiet --disable-pip-version-check 'hatchling>=1.27' 'editables>=0.5' \
@@ -110,12 +109,12 @@ $(VENV)/installed-%: pyproject.toml $(COMPILED) | $(RUN)
 		--editable '.[$(EXTRAS_$*)]'
 	@touch $@
 
-# Otherwise each of the processes that run tests compiles all of them. What fails here fails there, too.
+# Compile the tests once instead of in every worker. Errors are ignored: the test run reports them.
 $(VENV)/compiled-test: $(VENV)/installed-test
 	@$(RUN) -m pytest --collect-only --quiet >/dev/null 2>&1 || true
 	@touch $@
 
-# The first of $(PYTHON) or the usual names that is new enough and can make a virtual environment.
+# Create .venv with $(PYTHON), or with the first interpreter that is new enough and has venv.
 $(RUN):
 	@found=; old=; bare=; \
 	for candidate in $(if $(PYTHON),"$(PYTHON)",python3.13 python3.12 python3.11 python3.14 python3); do \
