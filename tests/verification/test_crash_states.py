@@ -1,7 +1,7 @@
-"""A power failure at every file operation: whatever it leaves, everything acknowledged is there.
+"""All acknowledged data survives a power failure at any file operation.
 
-The check itself is a part of the product (``verification.journals``); here it is run, and shown to
-notice what it is for.
+The check is part of the library (``verification.journals``). These tests run it, and verify that it
+detects injected bugs.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def some_cuts(content: Content) -> list[bytes]:
 
 
 @pytest.mark.search
-def test_every_crash_state_shows_everything_acknowledged(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_crash_state_keeps_acknowledged_data(monkeypatch: pytest.MonkeyPatch) -> None:
     if not IS_FULL:
         monkeypatch.setattr(journals, "every_cut", some_cuts)
     states = how_many(500, 10_000)
@@ -72,14 +72,14 @@ def live_quickly(number: int) -> JournalScenario:
 
 
 @pytest.mark.search
-def test_drawn_lives_show_everything_acknowledged() -> None:
+def test_random_crash_scenarios_keep_acknowledged_data() -> None:
     lives = [live_quickly(number) for number in range(2, how_many(6, 14))]
     assert sum(life.deaths for life in lives) >= len(lives)
     assert sum(life.torn for life in lives) >= 8 * len(lives)
     assert min(life.states for life in lives) >= 100
 
 
-def test_the_report_tells_what_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_report_describes_failing_crash_state(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journals, "every_cut", whole_writes)
     monkeypatch.setattr(Scan, "_find_later_write", lambda *_: "taken for damage whatever it is")
     report = check_crash_states(300)
@@ -163,7 +163,7 @@ def begin_where_the_log_was_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
         take_torn_writes_for_damage,
     ],
 )
-def test_the_checks_would_notice(
+def test_crash_check_detects_injected_journal_bugs(
     mutant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mutant(monkeypatch)
@@ -172,7 +172,7 @@ def test_the_checks_would_notice(
         [live_quickly(number) for number in (2, 13, *range(24))]
 
 
-def test_what_a_dead_process_left_unsynced_is_made_durable_before_it_is_believed() -> None:
+def test_open_syncs_data_left_unsynced_by_crashed_process() -> None:
     # The sync fails, the kernel forgets the pages but goes on showing them (W2).
     files = Disk()
     directory = open_directory(files, PATH, "shop", "a", DISK)
@@ -188,7 +188,7 @@ def test_what_a_dead_process_left_unsynced_is_made_durable_before_it_is_believed
     assert read_all(open_journal(after_power_failure(files))) == list(entries(1, 4))
 
 
-def test_zeros_that_only_the_cache_holds_hide_nothing() -> None:
+def test_unsynced_erasure_of_torn_write_is_safe_after_power_failure() -> None:
     """The first write to the second segment was torn; the sync that should have erased it failed,
     and what is left of it is seen again only after a power failure."""
     files = Disk()

@@ -1,8 +1,8 @@
-"""The explorer: exhausts small spaces, and finds bugs that are planted in the core.
+"""The explorer exhausts small state spaces and finds bugs injected into the core.
 
-Each planted bug is found within bounds of its own, chosen so that this takes a second; the way to
-it is told to the story runner, whose ghost must see the same rule broken at the last command. The
-same story must pass with the core as it is.
+Each bug has its own bounds, chosen so that the search takes about a second. The counterexample is
+replayed by the story runner, whose invariant checker must report the same rule at the last command.
+The same story must pass on the unmodified core.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def bounds(**changes: Any) -> Bounds:
 # -- spaces
 
 
-def test_exhausts_a_space_without_a_violation_and_tells_its_progress(
+def test_explorer_exhausts_small_space_and_reports_progress(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(search, "PROGRESS_STATES", 100)
@@ -67,7 +67,7 @@ def test_exhausts_a_space_without_a_violation_and_tells_its_progress(
     assert [progress.states for progress in told] == sorted(progress.states for progress in told)
 
 
-def test_faults_are_reached() -> None:
+def test_default_bounds_reach_fault_states() -> None:
     found = explore(Bounds(states=25_000))
     assert found.violation is None
     assert not found.exhausted
@@ -99,7 +99,7 @@ def test_faults_are_reached() -> None:
     ],
     ids=["one", "two", "probes", "reorder", "snapshots", "damages", "three"],
 )
-def test_other_spaces_are_exhausted(small: Bounds) -> None:
+def test_small_state_spaces_are_exhausted_without_violation(small: Bounds) -> None:
     found = explore(small)
     assert found.violation is None
     assert found.exhausted
@@ -107,7 +107,7 @@ def test_other_spaces_are_exhausted(small: Bounds) -> None:
 
 
 @pytest.mark.search
-def test_snapshots_and_damage_go_together() -> None:
+def test_explorer_covers_snapshots_combined_with_corruption() -> None:
     """Logs are forgotten and lost, snapshots sent and installed, votes come back."""
     members = how_many(2, 3)
     found = explore(
@@ -118,14 +118,14 @@ def test_snapshots_and_damage_go_together() -> None:
         assert found.sometimes[mark] > 0, mark
 
 
-def test_more_is_reached_out_of_order() -> None:
+def test_message_reordering_reaches_more_states() -> None:
     in_order = explore(bounds(ballots=1, changes=1))
     out_of_order = explore(bounds(ballots=1, changes=1, reorder=True, states=in_order.states + 1))
     assert in_order.exhausted
     assert out_of_order.states == in_order.states + 1
 
 
-def test_the_price_decides_only_in_which_order_states_are_found() -> None:
+def test_move_cost_changes_only_search_order() -> None:
     by_moves = explore(msgspec.structs.replace(TINY, price=0))
     by_price = explore(TINY)
     assert by_moves.exhausted
@@ -134,7 +134,7 @@ def test_the_price_decides_only_in_which_order_states_are_found() -> None:
     assert by_moves.depth <= by_price.depth
 
 
-def test_depth_ends_the_search() -> None:
+def test_depth_bound_limits_search() -> None:
     shallow = explore(msgspec.structs.replace(TINY, depth=4))
     assert shallow.depth == 4
     assert not shallow.exhausted
@@ -145,7 +145,7 @@ def test_depth_ends_the_search() -> None:
     "wrong",
     [{"members": 0}, {"members": 8}, {"ballots": -1}, {"losses": 16}, {"states": 0}, {"depth": -1}],
 )
-def test_bounds_are_checked(wrong: dict[str, int]) -> None:
+def test_invalid_bounds_are_rejected(wrong: dict[str, int]) -> None:
     (name,) = wrong
     with pytest.raises(ValueError, match=name):
         Bounds(**wrong)  # type: ignore[arg-type]  # only whole numbers are tried
@@ -173,7 +173,9 @@ def walk(space: Space, chance: random.Random, length: int) -> tuple[list[Move], 
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("changes", [{}, {"reorder": True}, {"probes": True}, {"members": 5}])
-def test_known_steps_lead_where_plain_steps_lead(changes: dict[str, Any], seed: int) -> None:
+def test_cached_transitions_match_scenario_runner_on_random_walk(
+    changes: dict[str, Any], seed: int
+) -> None:
     """A random walk, told to the story runner, leaves every member with the same core and disk."""
     space = Space(msgspec.structs.replace(MANY, **changes))
     moves, state = walk(space, random.Random(seed), 80)
@@ -198,7 +200,7 @@ def test_known_steps_lead_where_plain_steps_lead(changes: dict[str, Any], seed: 
         assert freeze(member.running) == moment.frozen
 
 
-def test_a_walk_can_fail() -> None:
+def test_frozen_replicas_differ_if_one_field_differs() -> None:
     """What tells moments apart is everything: a core that differs in one number is another one."""
     space = Space(MANY)
     replica = thaw(space.members.moments[0].frozen)
@@ -246,7 +248,7 @@ def _can_change(value: object) -> bool:
     return isinstance(value, msgspec.Struct) and not type(value).__struct_config__.frozen
 
 
-def test_a_clone_is_equal_and_shares_nothing_that_can_change() -> None:
+def test_replica_clone_is_equal_and_shares_no_mutable_state() -> None:
     made = cores()
     assert any(core.local.leads for core in made)
     assert any(core.election.candidacy is not None for core in made)
@@ -261,7 +263,7 @@ def test_a_clone_is_equal_and_shares_nothing_that_can_change() -> None:
         assert not shared
 
 
-def test_a_clone_behaves_alike_and_leaves_the_first_alone() -> None:
+def test_replica_clone_behaves_identically_without_changing_original() -> None:
     used = cores()[-1]
     for core in cores():
         before = freeze(core)
@@ -278,7 +280,7 @@ def test_a_clone_behaves_alike_and_leaves_the_first_alone() -> None:
 
 
 @pytest.mark.parametrize("place", [*PLACES, ""])
-def test_what_is_not_known_is_not_cloned(place: str) -> None:
+def test_freeze_rejects_unknown_attribute(place: str) -> None:
     replica = thaw(Space(TINY).members.moments[0].frozen)
     part: Any = replica
     for name in filter(None, place.split(".")):
@@ -291,14 +293,14 @@ def test_what_is_not_known_is_not_cloned(place: str) -> None:
 @pytest.mark.parametrize(
     "value", [lambda: None, bytearray(b"x"), object(), OrderedDict(a=object()), (1, [object()])]
 )
-def test_what_is_of_no_known_kind_is_not_cloned(value: object) -> None:
+def test_freeze_rejects_unsupported_value_type(value: object) -> None:
     replica = thaw(Space(TINY).members.moments[0].frozen)
     replica.master.ballot = value  # type: ignore[assignment]  # the wrong kind is the point
     with pytest.raises(TypeError, match="cannot freeze"):
         freeze(replica)
 
 
-def test_a_part_of_another_core_is_not_cloned() -> None:
+def test_freeze_rejects_component_of_another_replica() -> None:
     first, second = (thaw(Space(TINY).members.moments[0].frozen) for _ in range(2))
     first.acceptor._local = second.local
     with pytest.raises(TypeError, match="another replica"):
@@ -475,7 +477,7 @@ PLANTED: list[tuple[Plant, Bounds, str]] = [
 @pytest.mark.parametrize(
     ("plant", "within", "rule"), PLANTED, ids=[plant.__name__ for plant, _, _ in PLANTED]
 )
-def test_a_planted_bug_is_found_and_told(
+def test_injected_bug_yields_replayable_counterexample(
     plant: Plant, within: Bounds, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
@@ -490,7 +492,7 @@ def test_a_planted_bug_is_found_and_told(
     tell(story)
 
 
-def test_planted_bugs_are_found_among_all_faults(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_injected_bug_is_found_with_default_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     nothing_is_adopted(monkeypatch)
     violation = explore(Bounds()).violation
     assert violation is not None
@@ -498,7 +500,7 @@ def test_planted_bugs_are_found_among_all_faults(monkeypatch: pytest.MonkeyPatch
     assert len(violation.moves) < 15
 
 
-def test_a_story_names_messages_that_are_not_the_first() -> None:
+def test_counterexample_identifies_reordered_messages() -> None:
     """Out of order, a message is named by its kind or its place on its link."""
     space = Space(bounds(reorder=True))
     values = list(space.start)

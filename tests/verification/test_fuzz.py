@@ -1,8 +1,8 @@
-"""Random schedules against bare cores, a fixed set of seeds.
+"""Random schedules against the consensus core alone, with a fixed set of seeds.
 
-A failing seed is in the message; ``python -m clusterconsensus.verification.cores.fuzz SEED`` tells
-its schedule in full. ``FUZZ_SEEDS=10000`` runs more of them; ``0 100000`` as the module's arguments
-does so without pytest.
+A failure names its seed; ``python -m clusterconsensus.verification.cores.fuzz SEED`` prints the
+full schedule. ``FUZZ_SEEDS=10000`` runs more seeds, and the module's arguments ``0 100000`` do so
+without pytest.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ def run(seed: int) -> Schedule:
 
 @pytest.mark.search
 @pytest.mark.parametrize("first", range(0, SEEDS, PER_TEST))
-def test_random_schedules(first: int) -> None:
+def test_random_schedules_violate_no_invariant(first: int) -> None:
     for seed in range(first, min(first + PER_TEST, SEEDS)):
         run(seed)
 
 
-def test_seeds_that_found_something() -> None:
+def test_regression_seeds_pass() -> None:
     for seed in REGRESSIONS:
         run(seed)
 
 
-def test_a_seed_gives_one_schedule() -> None:
+def test_same_seed_gives_same_schedule() -> None:
     told: list[list[str]] = []
     for _ in range(2):
         schedule = Schedule(3, tells=True)
@@ -67,7 +67,7 @@ RARE = {
 """What some schedule must tell, under a name for it."""
 
 
-def test_rare_things_do_happen() -> None:
+def test_random_schedules_reach_rare_events() -> None:
     """The schedules reach what they are there for: fail-over, cut logs, new voters, reads,
     snapshots, damage, handing over."""
     seen = dict.fromkeys(("masters", *RARE), 0)

@@ -1,7 +1,7 @@
-"""Every deliberate bug is caught, by the rule that it breaks, and leaves no trace.
+"""Every mutant (deliberate bug) is caught by the rule that it violates, and is fully reverted.
 
-``python -m pytest tests/verification/test_mutants.py -k NAME`` runs one of them. After a change of
-the core's timing or messages, ``reseed`` finds the seeds anew.
+``python -m pytest tests/verification/test_mutants.py -k NAME`` runs one of them. After a change to
+the core's timing or messages, ``reseed`` finds new seeds.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def test_mutant_is_caught_by_its_rule(name: str) -> None:
             passes(replace(mutant, **only))
 
 
-def test_unpatched_code_passes_the_drills_that_kill() -> None:
+def test_unmutated_code_passes_targeted_checks() -> None:
     for name in sorted({mutant.drill for mutant in MUTANTS.values()} - {""}):
         passes(replace(CLEAN, drill=name))
 
@@ -105,12 +105,12 @@ def passes(mutant: Mutant) -> None:
 @pytest.mark.parametrize(
     "name", [name for name in CHOSEN if named(name).core_seeds is not None and named(name).story]
 )
-def test_random_schedules_catch_it_too(name: str) -> None:
+def test_random_schedules_catch_mutant(name: str) -> None:
     found = kill_by_seeds(named(name))
     assert found.is_dead, found.how
 
 
-def test_a_rule_is_named_that_exists() -> None:
+def test_every_mutant_cites_existing_protocol_rule() -> None:
     for mutant in MUTANTS.values():
         assert mutant.violates, mutant.name
         assert mutant.reported in (*mutant.violates, EXPECT), mutant.name
@@ -118,7 +118,7 @@ def test_a_rule_is_named_that_exists() -> None:
             assert re.search(rf"(\*\*|\| |\*){rule}\b", PROTOCOL), f"{mutant.name}: {rule}"
 
 
-def test_names_are_unique_and_in_kebab_case() -> None:
+def test_mutant_names_are_unique_and_in_kebab_case() -> None:
     assert list(MUTANTS) == sorted(MUTANTS)
     for name, mutant in MUTANTS.items():
         assert mutant.name == name
@@ -127,12 +127,12 @@ def test_names_are_unique_and_in_kebab_case() -> None:
         assert len(mutant.what) < 100, name
 
 
-def test_each_invariant_kills_somebody() -> None:
+def test_every_invariant_has_a_mutant() -> None:
     broken = {rule for mutant in MUTANTS.values() for rule in mutant.violates}
     assert {f"I-{number}" for number in range(1, 23)} <= broken
 
 
-def test_every_patch_restores_exactly() -> None:
+def test_every_mutant_patch_is_fully_reverted() -> None:
     story = (STORIES / "failover_with_adoption.txt").read_text()
     before = tell(story)
     gc.unfreeze()  # or what was there before the tests is left out
@@ -151,7 +151,7 @@ def test_every_patch_restores_exactly() -> None:
     assert tell(story) == before
 
 
-def test_a_patch_is_restored_after_an_error() -> None:
+def test_mutant_patch_is_reverted_after_exception() -> None:
     original = Acceptor.refuse_accept.__code__
     with suppress(ZeroDivisionError), apply("accept-below-promise"):
         assert Acceptor.refuse_accept.__code__ is not original
@@ -159,7 +159,7 @@ def test_a_patch_is_restored_after_an_error() -> None:
     assert Acceptor.refuse_accept.__code__ is original
 
 
-def test_who_has_imported_a_function_has_its_bug() -> None:
+def test_mutant_affects_already_imported_references() -> None:
     with apply("checksum-not-checked"):
         assert segments.parse.__code__ is records.parse.__code__
         assert "mutant" in segments.parse.__code__.co_filename
@@ -181,12 +181,12 @@ def hunk(function: str, *lines: str) -> Hunk:
         (Hunk("consensus/gone.py", "gone", ("-pass",)), "consensus/gone.py does not exist"),
     ],
 )
-def test_a_mutant_of_changed_source_is_refused(stale: Hunk, words: str) -> None:
+def test_stale_mutant_is_rejected(stale: Hunk, words: str) -> None:
     with pytest.raises(StaleMutantError, match=re.escape(words)), applied((stale,)):
         pass
 
 
-def test_a_property_can_be_changed() -> None:
+def test_property_can_be_mutated() -> None:
     old, new = "return self._first_cached", "return self._first_cached + 1"
     assert Log().first_cached == 1
     with applied((hunk("Log.first_cached", f"-{old}", f"+{new}"),)):
@@ -207,7 +207,7 @@ caught as I-10 by story majorities, core seeds 3-9
 """
 
 
-def test_a_mutant_is_read_from_its_text() -> None:
+def test_mutant_definition_is_parsed() -> None:
     (mutant,) = read(f"# The log: cut\n# too early\n\n{ONE}").values()
     assert mutant == Mutant(
         name="one-copy",
@@ -231,7 +231,7 @@ def test_a_mutant_is_read_from_its_text() -> None:
         (ONE.replace("-old\n stays\n", ""), "a line of the original source"),
     ],
 )
-def test_a_text_that_is_wrong_is_refused_with_its_line(text: str, words: str) -> None:
+def test_invalid_mutant_definition_is_rejected_with_line_number(text: str, words: str) -> None:
     with pytest.raises(ValueError, match=re.escape(words)):
         read(text)
 
@@ -246,14 +246,14 @@ def text(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     return copy
 
 
-def test_a_new_seed_is_written_into_the_text(text: Path) -> None:
+def test_reseed_writes_seed_to_mutant_file(text: Path) -> None:
     name = next(name for name, each in MUTANTS.items() if each.core_seeds is not None)
     reseed.write(name, "core_seeds", 4711)
     changed = replace(named(name), core_seeds=range(4711, 4712))
     assert read(text.read_text()) == {**MUTANTS, name: changed}
 
 
-def test_lines_that_have_moved_are_followed(
+def test_stale_follow_updates_location_of_moved_lines(
     text: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     name = "cut-keeps-durable"
@@ -265,7 +265,7 @@ def test_lines_that_have_moved_are_followed(
     assert read(text.read_text())[name] == named(name)
 
 
-def test_lines_that_are_gone_are_told_with_the_closest(
+def test_stale_reports_closest_match_for_deleted_lines(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     gone = hunk("Log.truncate", "-self.durable_seq = min(self.durable, self.last)", "+pass")
@@ -291,5 +291,5 @@ def test_lines_that_are_gone_are_told_with_the_closest(
         ("a leads 2:b", "AssertionError"),
     ],
 )
-def test_the_rule_is_read_from_the_text(text: str, rule: str) -> None:
+def test_violated_rule_is_parsed_from_error_message(text: str, rule: str) -> None:
     assert rule_of(AssertionError(text + "\nI-22: more")) == rule
