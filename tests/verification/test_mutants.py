@@ -69,7 +69,7 @@ def some() -> list[str]:
 CHOSEN = list(MUTANTS) if IS_FULL else some()
 
 PASSED = {"lives": 14, "core_seeds": 400, "cluster_seeds": 300}
-"""So many, the first ones, pass in ``test_crash_states``, ``test_fuzz`` and ``test_proof``."""
+"""So many, the first ones, pass in ``test_crash_states``, ``test_fuzz`` and ``test_search``."""
 
 
 @pytest.mark.search
