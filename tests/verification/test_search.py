@@ -68,6 +68,7 @@ def test_seeds_pass_and_reach_every_rare_path() -> None:
     ]
     assert not failed, "\n".join(failed)
     assert summary.seeds == len(numbers)
+    assert "call from outside ok" not in summary.missing
     assert not summary.missing or SEEDS < ENOUGH
 
 

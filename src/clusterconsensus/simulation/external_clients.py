@@ -158,7 +158,7 @@ class _Response:
 
 
 class ExternalClient(Client):
-    """A ``Client`` of a simulated cluster.
+    """An open ``Client`` of a simulated cluster.
 
     Arguments:
         simulated: The cluster.
@@ -173,6 +173,7 @@ class ExternalClient(Client):
         order = simulated.world.chance("addresses") if chance.random() < 0.7 else chance
         ids = list(simulated.machines)
         super().__init__(order.sample(ids, len(ids)), "simulated", name=name)
+        self._channel.open()
         self.failover, self.session = self._channel.failover, self._channel.session
         self.unknown: tuple[Operation, OutcomeUnknownError] | None = None
         """The last change with an unknown outcome."""

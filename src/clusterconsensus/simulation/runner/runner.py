@@ -23,6 +23,7 @@ from clusterconsensus.simulation.runner.worker_pool import WorkerPool
 REQUIRED: tuple[str, ...] = (
     "adoption",
     "adoption of a configuration",
+    "call from outside ok",
     "damage refused",
     "entries read back from the journal",
     "handed over",
