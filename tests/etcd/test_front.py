@@ -5,12 +5,14 @@ import time
 
 import aiohttp
 
+from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.store import Store
 from tests.etcd.differences import text
 from tests.etcd.helpers import Gateway, ours
 from tests.participant.helpers import FAST, Ports, until
 from tests.patience import BUSY
+from tests.remote.rig import simulate
 
 
 def test_renewal_of_a_revoked_lease_has_no_ttl(tmp_path):
@@ -24,6 +26,20 @@ def test_renewal_of_a_revoked_lease_has_no_ttl(tmp_path):
             assert (status, {*renewed["result"]}) == (200, {"header", "ID"})
 
     asyncio.run(main())
+
+
+def test_response_header_shows_a_new_term_at_once():
+    async def main(rig):
+        a, _, _ = await rig.cluster("abc")
+        await a.participant.transfer_master("a")
+        backend = Backend(a)
+        before = backend.header()
+        await a.participant.transfer_master("b")
+        after = backend.header()
+        assert after.raft_term > before.raft_term
+        assert (after.cluster_id, after.member_id) == (before.cluster_id, before.member_id)
+
+    simulate(main)
 
 
 def test_follower_serves_reads_that_include_the_writes_it_acknowledged(tmp_path):

@@ -26,7 +26,7 @@ LEADERLESS_ELECTIONS = 1.5
 """How many election timeouts a request waits for a leader. Clients have other members to try."""
 
 STATUS_SECONDS = 0.2
-"""The maximum age of the cluster information in a response header."""
+"""The maximum age of the cached status."""
 
 
 def number_of(name: str) -> int:
@@ -72,7 +72,9 @@ class Backend:
 
     def header(self, revision: int | None = None) -> messages.ResponseHeader:
         """Return a response header. The default revision is the current one; 0 omits it."""
-        self.status()
+        # A full status is costly, and a header's other fields change only together with the term.
+        if self._status_at == -math.inf or self.store.participant.client_access.term() > self._term:
+            self.status(fresh=True)
         return messages.ResponseHeader(
             cluster_id=self._cluster_id,
             member_id=self._member_id,

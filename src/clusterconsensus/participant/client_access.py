@@ -80,6 +80,13 @@ class ClientAccess:
         era = driver.parts.applier.tokens.sequence_offset
         return ClusterInfo(driver.parts.envelopes.cluster_id, level, seconds, era)
 
+    def term(self) -> int:
+        """Return the highest ballot number that this member has promised or followed."""
+        if (driver := self._driver()) is None:
+            return 0
+        local = driver.replica.local
+        return max(local.promised.instance, local.master_ballot.instance)
+
     async def open_session(self, client: str, caller: str, timeout: float | None) -> int:
         """Open a session and return its number."""
         if not NAME.fullmatch(client):
