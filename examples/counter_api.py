@@ -40,7 +40,7 @@ from clusterconsensus.transport.http import HttpTransport
 
 
 class Counters:
-    """The replicated state. A change is ``[name, by]``, and its result the new value."""
+    """The replicated state. A change is ``[name, amount]``, and returns the new value."""
 
     def __init__(self) -> None:
         self.values: dict[str, int] = {}
@@ -58,7 +58,7 @@ class Counters:
 
 
 def create_app(member: str, members: dict[str, str], directory: Path) -> FastAPI:
-    """The application, which is also a member of the cluster from its start to its end."""
+    """Create the application, which runs a cluster member during its lifespan."""
     transport = HttpTransport(members[member], listen=False)
     counters = Participant(
         cluster="counters",
@@ -67,16 +67,16 @@ def create_app(member: str, members: dict[str, str], directory: Path) -> FastAPI
         state=Counters(),
         directory=directory,
         transport=transport,
-        # The server has stopped listening by then, so nobody could answer.
+        # The server stops listening before the member closes, so a handover could not complete.
         settings=Settings(hand_over_on_close=False),
     )
 
     @contextlib.asynccontextmanager
-    async def live(app: FastAPI) -> AsyncIterator[None]:
+    async def lifespan(app: FastAPI) -> AsyncIterator[None]:
         async with counters:
-            yield  # the server listens from here on, and so the members find each other
+            yield  # the server starts listening now, so the members can connect
 
-    app = FastAPI(title="Counters", lifespan=live)
+    app = FastAPI(title="Counters", lifespan=lifespan)
     app.mount("/_clusterc", transport.app)
 
     @app.post("/counters/{name}")
@@ -84,7 +84,7 @@ def create_app(member: str, members: dict[str, str], directory: Path) -> FastAPI
         try:
             value: int = await counters.submit([name, by], timeout=5)
         except OutcomeUnknownError as error:
-            value = await counters.retry(error, timeout=30)  # counted once all the same
+            value = await counters.retry(error, timeout=30)  # the addition still counts once
         return value
 
     @app.get("/counters/{name}")
@@ -92,7 +92,7 @@ def create_app(member: str, members: dict[str, str], directory: Path) -> FastAPI
         return await counters.read(lambda state: state.values.get(name, 0))
 
     @app.exception_handler(ConsensusError)
-    async def complain(request: Request, error: ConsensusError) -> JSONResponse:
+    async def handle_error(request: Request, error: ConsensusError) -> JSONResponse:
         content = {"error": str(error), "code": error.code, "outcome": error.outcome}
         return JSONResponse(content, status_code=503 if error.retryable else 500)
 
@@ -100,7 +100,7 @@ def create_app(member: str, members: dict[str, str], directory: Path) -> FastAPI
 
 
 def addresses(text: str) -> dict[str, str]:
-    """The members of ``a=HOST:PORT,b=HOST:PORT``."""
+    """Parse a member list such as ``a=HOST:PORT,b=HOST:PORT``."""
     return {name: address for name, _, address in (each.partition("=") for each in text.split(","))}
 
 
@@ -113,9 +113,9 @@ def main() -> None:
         required=True,
         type=addresses,
         metavar="ID=HOST:PORT,...",
-        help="all members, the same for each of them",
+        help="all members; give every member the same list",
     )
-    parser.add_argument("--directory", required=True, type=Path, help="where its journal lives")
+    parser.add_argument("--directory", required=True, type=Path, help="data directory")
     options = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")
     options.directory.parent.mkdir(parents=True, exist_ok=True)

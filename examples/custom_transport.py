@@ -1,8 +1,8 @@
-"""A transport of one's own: members on one machine that speak over Unix sockets instead of ports.
+"""A custom transport that connects the members on one host over Unix sockets.
 
-``docs/extending.md`` has the contract, and the tests hold this transport to it. An address is the
-name of a socket in a directory that all members share. Each side dials for what it sends and is
-never answered there, so the end of that connection is the end of the peer's process.
+``docs/extending.md`` lists the requirements, and ``TransportSuite`` checks them. An address is the
+name of a socket in a shared directory. Each member opens its own connection for sending and
+receives nothing on it, so end-of-file means that the peer has stopped.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from pathlib import Path
 
 from clusterconsensus import Member, Receiver, Settings, TransportError
 
-HEAD = struct.Struct(">IBI")  # sizes of the message and of its cluster's name, and a checksum
+HEAD = struct.Struct(">IBI")  # message size, cluster name size, checksum
 WAITING_BYTES = 16 * 1024 * 1024
 LINGER_SECONDS = 0.5
-AGAIN_SECONDS = 0.1
+RECONNECT_SECONDS = 0.1
 
 
-class Line:
-    """What is sent to one address."""
+class Peer:
+    """The outgoing connection to one address, and its queued messages."""
 
     def __init__(self) -> None:
         self.members: set[tuple[str, Member]] = set()
-        self.waiting: list[bytes] = []  # until there is a connection
+        self.waiting: list[bytes] = []  # frames queued while connecting
         self.writer: asyncio.StreamWriter | None = None
 
     def waiting_bytes(self) -> int:
@@ -47,7 +47,7 @@ class UnixTransport:
         self._path = directory / address
         self._server: asyncio.Server | None = None
         self._receivers: dict[str, Receiver] = {}
-        self._lines: dict[str, Line] = {}
+        self._peers: dict[str, Peer] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._counters: Counter[str] = Counter()
 
@@ -56,12 +56,12 @@ class UnixTransport:
 
     async def attach(self, cluster: str, member: Member, receiver: Receiver) -> None:
         if cluster in self._receivers:
-            raise TransportError(f"cluster {cluster!r} is attached already")
+            raise TransportError(f"cluster {cluster!r} is already attached")
         if self._server is None:
             try:
                 with contextlib.ExitStack() as held:
                     lock = held.enter_context(open(f"{self._path}.lock", "w"))  # noqa: ASYNC230
-                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # dies with the process
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # released at exit
                     self._server = await asyncio.start_unix_server(self._accept, self._path)
                     self._held = held.pop_all()
             except OSError as error:
@@ -77,12 +77,12 @@ class UnixTransport:
         self._held.close()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LINGER_SECONDS):
-                while any(line.waiting_bytes() for line in self._lines.values()):  # noqa: ASYNC110
+                while any(peer.waiting_bytes() for peer in self._peers.values()):  # noqa: ASYNC110
                     await asyncio.sleep(0.01)
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        self._lines.clear()
+        self._peers.clear()
 
     def _run(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(coroutine)
@@ -95,8 +95,7 @@ class UnixTransport:
         task.add_done_callback(lambda _: writer.transport.abort())
 
     async def _listen(self, reader: asyncio.StreamReader) -> None:
-        """Receive from one peer until its end, or until something is damaged: then nobody knows
-        where the next message begins."""
+        """Receive frames until the peer disconnects or a corrupt frame breaks the framing."""
         with contextlib.suppress(asyncio.IncompleteReadError, OSError):
             while True:
                 head = await reader.readexactly(HEAD.size)
@@ -112,38 +111,38 @@ class UnixTransport:
             self._counters["damaged"] += 1
 
     def send(self, cluster: str, to: Member, parts: Sequence[bytes]) -> None:
-        line = self._lines.get(to.address)
+        peer = self._peers.get(to.address)
         size = sum(map(len, parts))
         if cluster not in self._receivers or size > self.max_message_bytes:
             self._counters["refused"] += 1
             return
-        if line is None:
-            line = self._lines[to.address] = Line()
-            self._run(self._speak(to.address, line))
-        line.members.add((cluster, to))
-        if line.waiting_bytes() > WAITING_BYTES:
+        if peer is None:
+            peer = self._peers[to.address] = Peer()
+            self._run(self._connect(to.address, peer))
+        peer.members.add((cluster, to))
+        if peer.waiting_bytes() > WAITING_BYTES:
             self._counters["dropped"] += 1
             return
         name = cluster.encode()
         body = b"".join((name, *parts))
         head = HEAD.pack(size, len(name), 0)[:5]
         frame = head + zlib.crc32(body, zlib.crc32(head)).to_bytes(4, "big") + body
-        (line.writer.write if line.writer else line.waiting.append)(frame)
+        (peer.writer.write if peer.writer else peer.waiting.append)(frame)
         self._counters["sent"] += 1
 
-    async def _speak(self, address: str, line: Line) -> None:
-        """Keep a connection to a peer, and tell when it ends or there is none to be had."""
+    async def _connect(self, address: str, peer: Peer) -> None:
+        """Connect to a peer, and notify the receivers when the connection fails or closes."""
         try:
-            reader, line.writer = await asyncio.open_unix_connection(self._directory / address)
-            line.writer.writelines(line.waiting)
+            reader, peer.writer = await asyncio.open_unix_connection(self._directory / address)
+            peer.writer.writelines(peer.waiting)
             await reader.read()
         except (OSError, ValueError):
-            line.waiting.clear()
+            peer.waiting.clear()
         finally:
-            if line.writer is not None:
-                line.writer.transport.abort()
-        for cluster, member in line.members:
+            if peer.writer is not None:
+                peer.writer.transport.abort()
+        for cluster, member in peer.members:
             if cluster in self._receivers:
                 self._receivers[cluster].disconnected(member)
-        await asyncio.sleep(AGAIN_SECONDS)
-        del self._lines[address]
+        await asyncio.sleep(RECONNECT_SECONDS)
+        del self._peers[address]

@@ -1,4 +1,4 @@
-"""A feature-flag service in Flask, replicated between its own processes: no database beside it.
+"""A Flask feature-flag service that replicates its flags instead of using a database.
 
 ::
 
@@ -15,9 +15,9 @@
     curl         127.0.0.1:8001/flags/new-checkout/for/ada       {"enabled": true}
     curl         127.0.0.1:8001/flags                            every flag, as it is now
 
-Any member takes any request. Asking whether a flag is on for somebody never leaves the process, and
-works with the network down; it may be a moment old. Listing is exact, and changing is safe between
-two people: with ``"version"`` a change is refused if somebody else was quicker.
+Every member serves every request. Checking a flag for a user is a local read: it works during a
+network outage, but may be stale. Listing the flags is linearizable. A change that includes
+``"version"`` is refused if the flag has changed since that version.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from clusterconsensus.sync import Participant
 
 
 class Flag(TypedDict):
-    """For how many of a hundred users something is on, and how often that has changed."""
+    """The percentage of users for whom a feature is enabled, and the flag's version."""
 
     percent: int
     version: int
@@ -76,21 +76,20 @@ class Flags:
         self.flags = json.loads(snapshot.read())
 
     def is_on(self, name: str, user: str) -> bool:
-        """Whether a flag is on for a user: the same answer on every member, and for each flag other
-        users."""
+        """Return whether a flag is on for a user. Each flag selects its own stable set of users."""
         flag = self.flags.get(name)
         return flag is not None and zlib.crc32(f"{name}/{user}".encode()) % 100 < flag["percent"]
 
 
 def create_app(flags: Participant[Flags]) -> Flask:
-    """The web application. Its threads share one participant."""
+    """Create the web application, whose threads share one participant."""
     app = Flask(__name__)
 
     def change(name: str, percent: int | None, expected: int | None) -> Flag | None:
         try:
             result: Flag | None = flags.submit([name, percent, expected], timeout=5)
         except OutcomeUnknownError as error:
-            result = flags.retry(error, timeout=30)  # asks what became of it; never does it twice
+            result = flags.retry(error, timeout=30)  # never applies the change twice
         return result
 
     @app.get("/flags")
@@ -98,7 +97,7 @@ def create_app(flags: Participant[Flags]) -> Flask:
         return jsonify(flags.read(lambda state: dict(state.flags)))
 
     @app.get("/flags/<name>/for/<user>")
-    def ask(name: str, user: str) -> Response:
+    def check_flag(name: str, user: str) -> Response:
         enabled = flags.read(lambda state: state.is_on(name, user), consistency="local")
         return jsonify(enabled=enabled)
 
@@ -116,8 +115,8 @@ def create_app(flags: Participant[Flags]) -> Flask:
         return "", 204
 
     @app.errorhandler(ConsensusError)
-    def complain(error: ConsensusError) -> tuple[Response, int]:
-        status = 503  # nobody leads, or this member cannot serve now: another one may
+    def handle_error(error: ConsensusError) -> tuple[Response, int]:
+        status = 503  # no master, or this member is unavailable; another one may respond
         if isinstance(error, ApplyError):
             status = 409
         elif isinstance(error, InvalidChangeError):
@@ -128,12 +127,12 @@ def create_app(flags: Participant[Flags]) -> Flask:
 
 
 def addresses(text: str) -> dict[str, str]:
-    """The members of ``a=HOST:PORT,b=HOST:PORT``."""
+    """Parse a member list such as ``a=HOST:PORT,b=HOST:PORT``."""
     return {name: address for name, _, address in (each.partition("=") for each in text.split(","))}
 
 
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
-    """Read the command line."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(description="A replicated feature-flag service.")
     parser.add_argument("--id", required=True, help="this member's id")
     parser.add_argument(
@@ -141,20 +140,22 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
         required=True,
         type=addresses,
         metavar="ID=HOST:PORT,...",
-        help="all members, the same for each of them",
+        help="all members; give every member the same list",
     )
-    parser.add_argument("--http", required=True, metavar="HOST:PORT", help="for users")
-    parser.add_argument("--directory", required=True, type=Path, help="where its journal lives")
+    parser.add_argument(
+        "--http", required=True, metavar="HOST:PORT", help="address of the web service"
+    )
+    parser.add_argument("--directory", required=True, type=Path, help="data directory")
     return parser.parse_args(arguments)
 
 
 def stop(*_: object) -> NoReturn:
-    """End the program from wherever the main thread is, through every ``with``."""
+    """Handle SIGTERM by raising ``SystemExit``, so that ``with`` blocks clean up."""
     sys.exit(0)
 
 
 def main() -> int:
-    """Run the program; returns its exit status."""
+    """Run the program and return its exit status."""
     options = parse()
     signal.signal(signal.SIGTERM, stop)
     options.directory.parent.mkdir(parents=True, exist_ok=True)

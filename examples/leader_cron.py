@@ -1,5 +1,4 @@
-"""Jobs that run at fixed times on one member of a cluster, whichever lives: cron without a host
-that must not fail.
+"""A fault-tolerant cron on a custom state machine. For a ready-made one, see ``Store.schedule``.
 
 ::
 
@@ -7,20 +6,16 @@ that must not fail.
     python examples/leader_cron.py --id a --members $MEMBERS --directory var/a \\
         --job hello 5 'echo turn $TURN, token $TOKEN'
 
-And the same with ``b`` and ``c``.
+Start ``b`` and ``c`` in the same way, with the same jobs.
 
-A job has a turn every so many seconds, counted from 1970, and the master runs it. But who leads is
-only what each member believes: a master that was cut off, or stopped for a while, may still think
-so while another one leads. So before a turn is run it is *taken*, by a change in the replicated
-log, and the log gives each turn away once. The old master's attempt comes too late, whenever it
-comes.
+Each period of a job is a *turn*, numbered from the Unix epoch, and the master runs it. A master
+that was partitioned or frozen may not know that it has been replaced. So a member first claims the
+turn with a replicated change, and only the first claim succeeds.
 
-``TOKEN`` is the place of that change in the log. It only grows. Whatever the job writes to should
-keep the highest token it has seen and refuse a lower one: that also stops a job that was frozen in
-the middle and goes on after another turn has run.
+``TOKEN`` is a fencing token that grows with each claim. The job's target should reject a token
+lower than the highest it has seen. That stops a frozen job that resumes after a later turn has run.
 
-A turn whose runner dies in the middle is not run again: nobody can know how far it came. Give each
-member the same jobs.
+If a member dies during a turn, the turn is not repeated, because its progress is unknown.
 """
 
 from __future__ import annotations
@@ -48,7 +43,7 @@ from clusterconsensus import (
 
 
 class Job(NamedTuple):
-    """What to run, and how often."""
+    """A shell command and its period."""
 
     name: str
     seconds: float
@@ -56,9 +51,9 @@ class Job(NamedTuple):
 
 
 class Turns:
-    """The replicated state: of each job the newest turn that was taken.
+    """The replicated state: the latest claimed turn of each job.
 
-    A change is ``[job, turn]``; its result is a token, or None if the turn was taken before.
+    A change is ``[job, turn]``. It returns a token, or None if the turn is already claimed.
     """
 
     def __init__(self) -> None:
@@ -79,7 +74,7 @@ class Turns:
 
 
 class Leading(EventHandler):
-    """Lets the jobs wait for the mastership."""
+    """Keeps an ``asyncio.Event`` set while this member is the master."""
 
     def __init__(self) -> None:
         self.now = asyncio.Event()
@@ -91,21 +86,21 @@ class Leading(EventHandler):
         self.now.clear()
 
 
-async def take(turns: Participant[Turns], job: str, turn: int) -> int | None:
-    """Take a turn; returns its token, or None if it is not ours.
+async def claim(turns: Participant[Turns], job: str, turn: int) -> int | None:
+    """Claim a turn. Return its fencing token, or None if it is already claimed.
 
     Raises:
-        ConsensusError: it could not be taken, or nobody can tell whether it was.
+        ConsensusError: the claim failed, or its outcome is unknown.
     """
     try:
         token: int | None = await turns.submit([job, turn])
     except OutcomeUnknownError as error:
-        token = await turns.retry(error)  # the answer to the first attempt, if that came through
+        token = await turns.retry(error)  # the original result, if the claim was applied
     return token
 
 
 async def run(job: Job, turn: int, token: int, member_id: str) -> None:
-    """Run one turn of a job to its end."""
+    """Run a job's command for one turn, and wait until it exits."""
     more = {"TURN": str(turn), "TOKEN": str(token), "MEMBER": member_id}
     process = await asyncio.create_subprocess_shell(job.command, env={**os.environ, **more})
     try:
@@ -117,19 +112,19 @@ async def run(job: Job, turn: int, token: int, member_id: str) -> None:
     logging.info("%s: turn %d, token %d: exit status %d", job.name, turn, token, status)
 
 
-async def keep(job: Job, turns: Participant[Turns], leading: Leading) -> None:
-    """Run each turn of a job that falls into this member's mastership, for ever.
+async def run_periodically(job: Job, turns: Participant[Turns], leading: Leading) -> None:
+    """Run each turn of a job that is due while this member is the master.
 
-    After a fail-over the new master begins with the turn that is due, in case the old one did not
-    live to take it. Turns in which nobody led at all are left out.
+    After a failover, the new master tries the current turn, in case the old master did not claim
+    it. Turns that pass entirely without a master are skipped.
     """
     while True:
         await leading.now.wait()
         turn = int(time.time() // job.seconds)
         try:
-            token = await take(turns, job.name, turn)
+            token = await claim(turns, job.name, turn)
         except ConsensusError as error:
-            logging.warning("%s: turn %d was not taken here: %s", job.name, turn, error)
+            logging.warning("%s: failed to claim turn %d: %s", job.name, turn, error)
         else:
             if token is not None:
                 await run(job, turn, token, turns.member.id)
@@ -137,29 +132,29 @@ async def keep(job: Job, turns: Participant[Turns], leading: Leading) -> None:
 
 
 def addresses(text: str) -> dict[str, str]:
-    """The members of ``a=HOST:PORT,b=HOST:PORT``."""
+    """Parse a member list such as ``a=HOST:PORT,b=HOST:PORT``."""
     return {name: address for name, _, address in (each.partition("=") for each in text.split(","))}
 
 
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
-    """Read the command line."""
-    parser = argparse.ArgumentParser(description="Jobs that one living member runs.")
+    """Parse the command line."""
+    parser = argparse.ArgumentParser(description="Run periodic jobs on one member of a cluster.")
     parser.add_argument("--id", required=True, help="this member's id")
     parser.add_argument(
         "--members",
         required=True,
         type=addresses,
         metavar="ID=HOST:PORT,...",
-        help="all members, the same for each of them",
+        help="all members; give every member the same list",
     )
-    parser.add_argument("--directory", required=True, type=Path, help="where its journal lives")
+    parser.add_argument("--directory", required=True, type=Path, help="data directory")
     parser.add_argument(
         "--job",
         action="append",
         nargs=3,
         required=True,
         metavar=("NAME", "SECONDS", "COMMAND"),
-        help="may be repeated",
+        help="run COMMAND every SECONDS; may be repeated",
     )
     options = parser.parse_args(arguments)
     try:
@@ -172,7 +167,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
 
 
 async def serve(options: argparse.Namespace) -> None:
-    """Be a member of the cluster, and run jobs while leading it."""
+    """Run a member, and run the jobs while it is the master."""
     options.directory.parent.mkdir(parents=True, exist_ok=True)
     leading = Leading()
     async with Participant(
@@ -186,7 +181,7 @@ async def serve(options: argparse.Namespace) -> None:
         ended = asyncio.create_task(turns.wait_closed())
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, ended.cancel)
-        jobs = [asyncio.create_task(keep(job, turns, leading)) for job in options.job]
+        jobs = [asyncio.create_task(run_periodically(job, turns, leading)) for job in options.job]
         try:
             with contextlib.suppress(asyncio.CancelledError):
                 await ended
@@ -197,7 +192,7 @@ async def serve(options: argparse.Namespace) -> None:
 
 
 def main() -> int:
-    """Run the program; returns its exit status."""
+    """Run the program and return its exit status."""
     logging.basicConfig(level=logging.INFO, format="%(message)s", stream=sys.stderr)
     logging.getLogger("clusterconsensus").setLevel(logging.WARNING)
     try:

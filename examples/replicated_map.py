@@ -1,5 +1,4 @@
-"""A replicated map of strings: the example that the project's ancestor in Go came with, under the
-same options.
+"""A replicated map of strings, with the same options as the example of the original Go project.
 
 ::
 
@@ -8,10 +7,10 @@ same options.
     python examples/replicated_map.py -listen 127.0.0.1:9000 -initMaster \\
         -participants 127.0.0.1:9001,127.0.0.1:9002
 
-One node founds the cluster and adds the others. Then each submits a change at every interval, tells
-whether the master is up, and prints the map now and then. Kill any one: the others go on. Start it
-again with the same command: it comes back with what it missed, because unlike its ancestor it keeps
-a journal (``-directory``).
+One node bootstraps the cluster and adds the others. At every interval, each node submits a change
+and reports whether the master is up; every fifth time it prints the map. Kill any node, and the
+others continue. Restart it with the same command, and it loads its journal (``-directory``) and
+catches up.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ from clusterconsensus import (
 )
 
 KEPT = 10
-"""Each node removes what it set so many changes ago."""
+"""How many of its latest keys each node keeps in the map."""
 
 
 class Map:
@@ -62,15 +61,15 @@ class Map:
 
 
 def member_at(address: str) -> Member:
-    """The nodes know each other by their addresses only: so their ids are made from these."""
+    """Return the member at an address, with an id derived from that address."""
     return Member(re.sub(r"[^A-Za-z0-9.]+", "-", address).strip("-"), address)
 
 
 async def add(strings: Participant[Map], address: str) -> None:
-    """Add another node, whenever it comes up.
+    """Add another node, retrying until it has started.
 
     Raises:
-        ConsensusError: it is refused.
+        ConsensusError: the cluster refused to add the node.
     """
     while True:
         try:
@@ -78,21 +77,21 @@ async def add(strings: Participant[Map], address: str) -> None:
         except ConsensusError as error:
             if not error.retryable:
                 raise
-            logging.info("%s is awaited: %s", address, error)
+            logging.info("waiting for %s: %s", address, error)
         else:
-            logging.info("%s takes part", address)
+            logging.info("%s has joined", address)
             return
 
 
-async def found(strings: Participant[Map], others: list[str]) -> None:
-    """Found the cluster, unless an earlier start has done so, and add the other nodes."""
+async def bootstrap(strings: Participant[Map], others: list[str]) -> None:
+    """Bootstrap the cluster unless it already exists, and add the other nodes."""
     with contextlib.suppress(DirectoryNotEmptyError):
         await strings.init_master()
     await asyncio.gather(*(add(strings, address) for address in others))
 
 
 async def change(strings: Participant[Map], interval: float) -> None:
-    """Submit a change at each interval, for ever, and tell how things are."""
+    """Submit a change and log the cluster's status at every interval."""
     name = strings.member.id
     for number in itertools.count():
         await asyncio.sleep(interval)
@@ -111,7 +110,7 @@ async def change(strings: Participant[Map], interval: float) -> None:
 
 
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
-    """Read the command line."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(description="A node of a replicated map of strings.")
     parser.add_argument("-listen", default="localhost:9000", metavar="HOST:PORT")
     parser.add_argument("-cluster", default="cluster1", metavar="NAME")
@@ -122,12 +121,12 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
         help="with -initMaster: where the other nodes listen",
     )
     parser.add_argument(
-        "-initMaster", action="store_true", help="found the cluster, then add the others"
+        "-initMaster", action="store_true", help="bootstrap the cluster, then add the other nodes"
     )
     parser.add_argument("-interval", type=float, default=2.0, metavar="SECONDS")
     parser.add_argument("-transport", choices=list(transports()), default="tcp")
     parser.add_argument(
-        "-directory", type=Path, help="of the journal; var/CLUSTER-ADDRESS if it is not given"
+        "-directory", type=Path, help="data directory (default var/CLUSTER-ADDRESS)"
     )
     options = parser.parse_args(arguments)
     options.participants = [address for address in options.participants.split(",") if address]
@@ -137,7 +136,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
 
 
 async def serve(options: argparse.Namespace) -> None:
-    """Take part until trouble or Ctrl-C ends it."""
+    """Run a member until an error or Ctrl-C stops it."""
     member = member_at(options.listen)
     directory = options.directory or Path("var") / f"{options.cluster}-{member.id}"
     directory.parent.mkdir(parents=True, exist_ok=True)
@@ -151,12 +150,12 @@ async def serve(options: argparse.Namespace) -> None:
         logging.info("%s listens", member)
         todo = [strings.wait_closed(), change(strings, options.interval)]
         if options.initMaster:
-            todo.append(found(strings, options.participants))
+            todo.append(bootstrap(strings, options.participants))
         await asyncio.gather(*todo)
 
 
 def main() -> int:
-    """Run the program; returns its exit status."""
+    """Run the program and return its exit status."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s", stream=sys.stdout)
     logging.getLogger("clusterconsensus").setLevel(logging.WARNING)
     try:

@@ -1,4 +1,4 @@
-"""A member of a replicated key-value store, which obeys commands from its standard input.
+"""An interactive key-value store on a custom state machine. For ``Store``, see ``apple_shop.py``.
 
 ::
 
@@ -7,13 +7,13 @@
     python examples/store.py --id b --members $MEMBERS --directory var/b
     python examples/store.py --id c --members $MEMBERS --directory var/c
 
-Each command is a line and gets one line as its answer; ``store_commands`` has them all, and
-``docs/operations.md`` tells when to use which. ``--members``, or ``--found`` and ``--join``, say
-how a *fresh* directory comes into a cluster; one that has belonged to a cluster rejoins it by
-itself, so the same command line starts a member for ever. The end of the input, ``quit``, SIGTERM
-and SIGINT end it in good order.
+The member reads one command per line from standard input, and prints one line in response.
+``store_commands.py`` lists the commands, and ``docs/operations.md`` explains when to use them.
+``--members``, ``--found`` and ``--join`` determine how an *empty* directory gets its cluster. Later
+starts rejoin that cluster, so the command line can stay the same. End of input, ``quit``, SIGTERM
+and SIGINT stop the member cleanly.
 
-Exit status: 0 ended in good order; 1 trouble ended it, or it could not start; 2 wrong options.
+Exit status: 0 after a clean stop, 1 after an error, 2 for invalid options.
 """
 
 from __future__ import annotations
@@ -45,53 +45,63 @@ from clusterconsensus import (
 )
 
 LINES = 64
-"""Commands that wait; a writer that is quicker than that waits too."""
+"""The maximum number of queued commands. Reading pauses while the queue is full."""
 
 
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
-    """Read the command line."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(description="A member of a replicated key-value store.")
     parser.add_argument("--id", required=True, help="this member's id: a short name of your choice")
     parser.add_argument(
         "--listen",
         metavar="HOST:PORT",
-        help="where the others reach this member; with --members only where it listens",
+        help="address to listen on; without --members, also the address that the others use",
     )
-    parser.add_argument("--directory", required=True, help="where its journal and snapshots live")
+    parser.add_argument(
+        "--directory", required=True, help="directory for the journal and snapshots"
+    )
     parser.add_argument(
         "--admin",
         metavar="HOST:PORT",
-        help="where people and programs look after it; needs the extra 'http'",
+        help="address of the admin listener; needs the extra 'http'",
     )
-    parser.add_argument("--cluster", default="shop", metavar="NAME", help="default: shop")
+    parser.add_argument(
+        "--cluster", default="shop", metavar="NAME", help="cluster name (default shop)"
+    )
     how = parser.add_mutually_exclusive_group()
     how.add_argument(
         "--members",
         type=addresses,
         metavar="ID=HOST:PORT,...",
-        help="all members, the same for each of them: they form the cluster by themselves",
+        help="all members; members with the same list form a cluster automatically",
     )
-    how.add_argument("--found", action="store_true", help="a fresh directory founds a new cluster")
     how.add_argument(
-        "--join", metavar="HOST:PORT", help="a fresh directory joins the cluster of that member"
+        "--found", action="store_true", help="bootstrap a new cluster if the directory is empty"
+    )
+    how.add_argument(
+        "--join",
+        metavar="HOST:PORT",
+        help="join the cluster at this address if the directory is empty",
     )
     parser.add_argument(
-        "--learner", action="store_true", help="with --join: follow, without a vote"
+        "--learner", action="store_true", help="with --join: join as a non-voting member"
     )
     parser.add_argument(
         "--set",
         action="append",
         default=[],
         metavar="SETTING=VALUE",
-        help="for example lease_reads=true; may be repeated",
+        help="change a setting, such as lease_reads=true; may be repeated",
     )
     parser.add_argument(
         "--certs",
         metavar="DIRECTORY",
-        help="where authority.pem, member-ID.pem and member-ID.key are (clusterconsensus certs); "
-        "without it only addresses of this host are taken",
+        help="directory with authority.pem, member-ID.pem and member-ID.key (see "
+        "clusterconsensus certs); without it, only loopback addresses are allowed",
     )
-    parser.add_argument("--log", default="WARNING", metavar="LEVEL", help="default: WARNING")
+    parser.add_argument(
+        "--log", default="WARNING", metavar="LEVEL", help="log level (default WARNING)"
+    )
     options = parser.parse_args(arguments)
     if options.members and options.id not in options.members:
         parser.error(f"argument --members: {options.id} is not among them")
@@ -103,15 +113,15 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
 
 
 def addresses(text: str) -> dict[str, str]:
-    """The members of ``a=HOST:PORT,b=HOST:PORT``."""
+    """Parse a member list such as ``a=HOST:PORT,b=HOST:PORT``."""
     return {name: address for name, _, address in (each.partition("=") for each in text.split(","))}
 
 
 def settings_of(texts: list[str]) -> Settings:
-    """Settings from ``name=value`` texts.
+    """Parse settings from ``name=value`` strings.
 
     Raises:
-        SettingsError: there is no such setting, or its value is of another type.
+        SettingsError: a name is unknown, or a value has the wrong type.
     """
     fields: dict[str, str] = {}
     for text in texts:
@@ -125,30 +135,31 @@ def settings_of(texts: list[str]) -> Settings:
         raise SettingsError(str(error)) from error
 
 
-def say(line: str) -> None:
-    """Print one line at once. Whoever read us may be gone: then we end when our input does."""
+def report(line: str) -> None:
+    """Print and flush one line. A closed output is ignored; the program runs until its input
+    ends.
+    """
     with contextlib.suppress(BrokenPipeError):
         print(line.replace("\n", " "), flush=True)
 
 
 def tls_of(options: argparse.Namespace) -> Tls | None:
-    """The certificates, if there are any."""
+    """Return the TLS configuration, or None without ``--certs``."""
     if options.certs is None:
         return None
-    held = Path(options.certs)
+    directory = Path(options.certs)
     return Tls(
-        certificate=held / f"member-{options.id}.pem",
-        key=held / f"member-{options.id}.key",
-        authority=held / "authority.pem",
+        certificate=directory / f"member-{options.id}.pem",
+        key=directory / f"member-{options.id}.key",
+        authority=directory / "authority.pem",
     )
 
 
 def read_lines(queue: asyncio.Queue[str | None]) -> None:
-    """Put each line of the standard input into a queue, and None behind the last.
+    """Put each line of standard input into a queue, followed by None.
 
-    A thread of its own reads them, since not everything that can be a standard input can be waited
-    for by an event loop (a file cannot); by ``os.read``, since a thread that waits inside of
-    ``sys.stdin`` disturbs the end of the interpreter.
+    A thread does the reading, because an event loop cannot wait for a regular file. It uses
+    ``os.read``, because a thread that is blocked in ``sys.stdin`` disrupts interpreter shutdown.
     """
     loop = asyncio.get_running_loop()
 
@@ -176,7 +187,7 @@ def read_lines(queue: asyncio.Queue[str | None]) -> None:
 def admin_of(
     store: Participant[Store], address: str | None
 ) -> contextlib.AbstractAsyncContextManager[object]:
-    """An admin listener, if one is wanted."""
+    """Return an admin listener, or a no-op context manager if no address is given."""
     if address is None:
         return contextlib.nullcontext()
     from clusterconsensus.admin import Admin
@@ -184,16 +195,16 @@ def admin_of(
     return Admin(store, address=address)
 
 
-async def come_in(store: Participant[Store], options: argparse.Namespace) -> None:
-    """Bring a fresh directory into a cluster, asking again where that may help; then wait for ever.
+async def enter_cluster(store: Participant[Store], options: argparse.Namespace) -> None:
+    """Bootstrap or join a cluster if the directory is empty, and then wait until cancelled.
 
     Raises:
-        ConsensusError: it cannot, and will not.
+        ConsensusError: an attempt failed with an error that is not retryable.
     """
     if options.found:
-        with contextlib.suppress(DirectoryNotEmptyError):  # an earlier start has founded it
+        with contextlib.suppress(DirectoryNotEmptyError):  # the cluster already exists
             await store.init_master()
-            say("founded")
+            report("founded")
     elif options.join and not store.status().cluster_id:
         while True:
             try:
@@ -201,29 +212,29 @@ async def come_in(store: Participant[Store], options: argparse.Namespace) -> Non
             except ConsensusError as error:
                 if not error.retryable:
                     raise
-                say(f"error {error.code}: {error}")
+                report(f"error {error.code}: {error}")
             else:
-                say("joined")
+                report("joined")
                 break
     await asyncio.Event().wait()
 
 
-async def obey(store: Participant[Store], queue: asyncio.Queue[str | None]) -> None:
-    """Obey commands, one after another, until there are no more."""
-    commands = Commands(store, say)
+async def execute(store: Participant[Store], queue: asyncio.Queue[str | None]) -> None:
+    """Execute commands in order until ``quit`` or the end of the input."""
+    commands = Commands(store, report)
     try:
         while (line := await queue.get()) is not None:
-            if not await commands.obey(line):
+            if not await commands.execute(line):
                 return
     finally:
         commands.close()
 
 
 async def serve(options: argparse.Namespace) -> None:
-    """Run the member until it is told to end, or trouble ends it.
+    """Run the member until it is stopped or fails.
 
     Raises:
-        ConsensusError: it cannot start, or trouble ended it.
+        ConsensusError: the member failed to start, or an error stopped it.
     """
     settings = settings_of(options.set)
     Path(options.directory).parent.mkdir(parents=True, exist_ok=True)
@@ -241,12 +252,12 @@ async def serve(options: argparse.Namespace) -> None:
         ended = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, ended.set)
-        say(f"{options.id} listens on {options.listen}")
+        report(f"{options.id} listens on {options.listen}")
 
         read_lines(queue)
         tasks = [
-            asyncio.create_task(come_in(store, options)),
-            asyncio.create_task(obey(store, queue)),
+            asyncio.create_task(enter_cluster(store, options)),
+            asyncio.create_task(execute(store, queue)),
             asyncio.create_task(store.wait_closed()),
             asyncio.create_task(ended.wait()),
         ]
@@ -258,11 +269,11 @@ async def serve(options: argparse.Namespace) -> None:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-    say(f"{options.id} ended")
+    report(f"{options.id} ended")
 
 
 def main() -> int:
-    """Run the program; returns its exit status."""
+    """Run the program and return its exit status."""
     options = parse()
     logging.basicConfig(level=options.log.upper(), format="%(asctime)s %(levelname)s %(message)s")
     try:

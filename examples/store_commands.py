@@ -1,7 +1,7 @@
 """The commands of ``store.py``: one line in, one line out.
 
-An error that is expected is an answer: ``error``, its code, and its message. ``unknown`` means that
-a change may have happened; ``retry`` asks again and never makes it happen twice.
+An expected error is printed as ``error CODE: MESSAGE``. The code ``unknown`` means that the change
+may have been applied; ``retry`` gets its outcome without applying it twice.
 """
 
 from __future__ import annotations
@@ -61,29 +61,29 @@ STATUS = (
     "diverged",
     "damage",
 )
-"""What ``status`` shows without being told what; the others by name, or ``status all``."""
+"""The fields that ``status`` shows by default. Name others, or use ``status all``."""
 
 
 class UsageError(Exception):
-    """A command is not understood; says how it is written."""
+    """A command is invalid. The message shows the correct usage."""
 
 
 class Commands:
-    """Obeys the commands that a member is given.
+    """Executes the commands that the user types.
 
     Arguments:
         participant: The member.
         say: Prints one line.
     """
 
-    def __init__(self, participant: Participant[Store], say: Callable[[str], None]) -> None:
+    def __init__(self, participant: Participant[Store], report: Callable[[str], None]) -> None:
         self._participant = participant
-        self._say = say
+        self._report = report
         self._unknown: OutcomeUnknownError | None = None
-        self._telling: asyncio.Task[None] | None = None
+        self._event_task: asyncio.Task[None] | None = None
 
-    async def obey(self, line: str) -> bool:
-        """Obey one line and say the answer; returns whether to go on."""
+    async def execute(self, line: str) -> bool:
+        """Execute one line and print the response. Return False after ``quit``."""
         name, *arguments = line.split() or [""]
         if name == "quit":
             return False
@@ -97,20 +97,20 @@ class Commands:
                 signature(method).bind(*arguments)
             except TypeError:
                 raise UsageError(USAGE[name]) from None
-            self._say(await method(*arguments))
+            self._report(await method(*arguments))
         except UsageError as error:
-            self._say(f"error usage: {error}")
+            self._report(f"error usage: {error}")
         except ConsensusError as error:
             if isinstance(error, OutcomeUnknownError):
                 self._unknown = error
-            self._say(f"error {error.code}: {error}")
+            self._report(f"error {error.code}: {error}")
         return True
 
     def close(self) -> None:
-        """Tell of no more events."""
-        if self._telling is not None:
-            self._telling.cancel()
-            self._telling = None
+        """Stop printing events."""
+        if self._event_task is not None:
+            self._event_task.cancel()
+            self._event_task = None
 
     # -- the state
 
@@ -126,9 +126,9 @@ class Commands:
         unknown = self._unknown
         if unknown is None:
             raise UsageError("retry, after a change whose outcome is unknown")
-        answer = _at(await self._participant.retry(unknown))
+        response = _at(await self._participant.retry(unknown))
         self._unknown = None
-        return answer
+        return response
 
     async def _get(
         self, key: str, consistency: Literal["linearizable", "lease", "local"] = "linearizable"
@@ -207,12 +207,12 @@ class Commands:
             raise UsageError(USAGE["events"])
         self.close()
         if choice == "on":
-            self._telling = asyncio.create_task(self._tell(self._participant.events()))
-        return "telling events" if choice == "on" else "telling no events"
+            self._event_task = asyncio.create_task(self._print_events(self._participant.events()))
+        return "events on" if choice == "on" else "events off"
 
-    async def _tell(self, events: AsyncIterator[ParticipantEvent]) -> None:
+    async def _print_events(self, events: AsyncIterator[ParticipantEvent]) -> None:
         async for event in events:
-            self._say(f"event {_event(event)}")
+            self._report(f"event {_event(event)}")
 
 
 def _at(sequence: int) -> str:
@@ -237,7 +237,7 @@ def _seat(seat: Seat, status: Status) -> str:
 
 
 def _value(value: Any) -> str:
-    """One word for each field, so that a line can be taken apart again."""
+    """Format a status field as one word, so that scripts can split the line."""
     if isinstance(value, Member):
         return value.id
     if value is None or value == ():

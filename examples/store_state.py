@@ -1,12 +1,12 @@
 """The replicated state of ``store.py``: a map from keys to values, both text.
 
-An example to copy, above all its snapshots, which are never in memory in one piece:
+It shows how to stream a snapshot, so that the encoded state is never in memory all at once:
 
-* ``snapshot`` runs in the event loop, so it only copies the map (the values themselves are shared);
-  the generator that it returns is run in another thread, while ``apply`` changes the map itself.
-* ``install`` reads what that generator made, piece by piece, and takes it over when all is there.
+* ``snapshot`` runs in the event loop, so it only makes a shallow copy of the map. The generator
+  that it returns runs in another thread, while ``apply`` changes the original.
+* ``install`` reads the chunks, and replaces the state once it has all of them.
 
-A piece is four bytes of length and so many bytes of MessagePack: a list of keys and values.
+A chunk is a four-byte length followed by a MessagePack list of keys and values.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import msgspec
 
 from clusterconsensus import Context, Readable
 
-PIECE_ITEMS = 256
-"""Some ten kilobytes: while one piece is made, the interpreter does nothing else."""
+CHUNK_ITEMS = 256
+"""Items per chunk. Chunks are small, because encoding one holds the GIL."""
 
 _Items = list[tuple[str, str]]
 _encode = msgspec.msgpack.Encoder().encode
@@ -27,16 +27,16 @@ _decode = msgspec.msgpack.Decoder(_Items).decode
 
 
 class Store:
-    """What every member holds. Changes are ``["set", key, value]`` and ``["delete", key]``."""
+    """The replicated state. Changes are ``["set", key, value]`` and ``["delete", key]``."""
 
     def __init__(self) -> None:
         self.values: dict[str, str] = {}
 
     def apply(self, change: list[str], context: Context) -> int:
-        """Apply a change, and return the sequence at which it happened.
+        """Apply a change, and return the sequence of its log entry.
 
         Raises:
-            KeyError, ValueError: the same on every member, before anything is altered.
+            KeyError, ValueError: the key is missing, or the change is invalid. Nothing is modified.
         """
         match change:
             case ["set", key, value]:
@@ -50,8 +50,8 @@ class Store:
         return context.sequence
 
     def snapshot(self) -> Iterator[bytes]:
-        """The whole state in pieces; quick, because the work is the caller's in another thread."""
-        return _pieces(self.values.copy())
+        """Copy the state, and return a generator that encodes the copy in chunks."""
+        return _chunks(self.values.copy())
 
     def install(self, snapshot: Readable) -> None:
         """Replace the whole state."""
@@ -61,10 +61,10 @@ class Store:
         self.values = values
 
 
-def _pieces(values: dict[str, str]) -> Iterator[bytes]:
-    # Not a part of ``snapshot``: a generator's body does not run before the first piece is wanted,
-    # and the copy must be made at once.
+def _chunks(values: dict[str, str]) -> Iterator[bytes]:
+    # Separate from ``snapshot``, because a generator's body runs only when its first chunk is
+    # requested, and the copy must be made immediately.
     items = iter(values.items())
-    while piece := list(islice(items, PIECE_ITEMS)):
-        data = _encode(piece)
+    while chunk := list(islice(items, CHUNK_ITEMS)):
+        data = _encode(chunk)
         yield len(data).to_bytes(4, "big") + data

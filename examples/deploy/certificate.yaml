@@ -1,5 +1,5 @@
-# One certificate for all members, where cert-manager's CSI driver is missing: each of them could speak
-# as the others then. In kubernetes.yaml make the volume "certificate" a secret:
+# One certificate for all members, for clusters without cert-manager's CSI driver. Each member can
+# then impersonate the others. In kubernetes.yaml, make the volume "certificate" a secret:
 #
 #     - name: certificate
 #       secret: {secretName: store-members, defaultMode: 0440}

@@ -74,8 +74,8 @@ spec:
             - {name: data, mountPath: /data}
             - {name: certificate, mountPath: /certificate, readOnly: true}
       volumes:
-        # cert-manager's CSI driver makes a certificate for each pod and renews it; the key never
-        # leaves the host. The issuer "store" is the cluster's own authority.
+        # cert-manager's CSI driver issues a certificate for each pod and renews it; the key never
+        # leaves the host. The issuer "store" is the cluster's own CA.
         - name: certificate
           csi:
             driver: csi.cert-manager.io

@@ -27,7 +27,7 @@ def test_replicated_map_survives_loss_of_one_of_three_nodes(transport: str, tmp_
             )
 
         first, second, third = (start(number) for number in range(3))
-        first.until(f"{addresses[1]} takes part")
+        first.until(f"{addresses[1]} has joined")
         for node in (second, third):
             assert addresses[0] in node.until("is up")
         assert "value" in third.until("strings: {")

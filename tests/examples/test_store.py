@@ -148,13 +148,13 @@ def test_example_store_executes_every_command(tmp_path: Path) -> None:
             assert await b(f"move d {shop.address('d')}") == "moved d"
             assert await b(f"replace d {shop.address('d')}") == "replaced d"
 
-            assert await c("events on") == "telling events"
+            assert await c("events on") == "events on"
             assert await c("transfer b") == "b leads"
             assert await c("remove a") == "removed a"
             await until(lambda: a.status("role"), "removed")
             assert (await a("get apple")).startswith("error removed: ")
             assert any("MembershipChanged" in event for event in c.events)
-            assert await c("events off") == "telling no events"
+            assert await c("events off") == "events off"
             assert (await b("remove x")).startswith("error membership: no member 'x'")
 
             assert (await c("snapshot")).startswith("snapshot up to ")

@@ -1,0 +1,55 @@
+"""Runs the Python blocks of a page in one namespace, as a cluster of one member on loopback."""
+
+import ast
+import inspect
+import re
+
+from tests.test_docs import FENCE, ROOT, read
+
+ADDRESS = re.compile(r"\b\d+\.\d+\.\d+\.(\d+):(\d+)")
+OTHER_MEMBERS = re.compile(r', "[bc]": "[\d.:]+"')
+
+
+class Page:
+    """The blocks of one page. ``remaining`` holds those that no test step has taken yet."""
+
+    def __init__(self, path, ports):
+        self.text = read(ROOT / path)
+        self.remaining = [source for _, source in FENCE.findall(self.text)]
+        self.names = {"__name__": __name__}
+        self._ports = ports
+        self._addresses = {}
+
+    def __getitem__(self, name):
+        return self.names[name]
+
+    def localize(self, text):
+        """Drop the members b and c, and replace each address with a reserved loopback port."""
+
+        def local(match):
+            key = max(int(match[1]), 1), match[2]  # 0.0.0.0, 10.0.0.1 and 127.0.0.1 are one host
+            if key not in self._addresses:
+                self._addresses[key] = self._ports.take()
+            return self._addresses[key]
+
+        return ADDRESS.sub(local, OTHER_MEMBERS.sub("", text))
+
+    def take(self, marker):
+        """Return the first remaining block that contains ``marker``, localized."""
+        source = next(each for each in self.remaining if marker in each)
+        self.remaining.remove(source)
+        return self.localize(source)
+
+    def execute(self, source, /, **names):
+        """Execute source code. Return a coroutine if it awaits at the top level."""
+        self.names.update(names)
+        return eval(compile(source, "<manual>", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), self.names)
+
+    def run(self, marker, /, **names):
+        """Execute a block that does not await."""
+        assert not inspect.iscoroutine(self.execute(self.take(marker), **names))
+
+    async def arun(self, marker, /, body="...", **names):
+        """Execute a block in the running loop, with ``body`` in place of its ``...`` line."""
+        source = self.take(marker).replace("    ...\n", f"    {body}\n")
+        await self.execute(source.replace("asyncio.run(main())", "await main()"), **names)

@@ -1,0 +1,409 @@
+"""The examples of the README and the manual run, and have the results that the text describes."""
+
+import ast
+import asyncio
+import contextlib
+import functools
+import os
+import re
+import shlex
+import subprocess
+import sys
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock, patch
+from urllib.request import ProxyHandler, build_opener
+
+import grpc
+import prometheus_client
+import pytest
+from fastapi import FastAPI
+
+import clusterconsensus
+from clusterconsensus import Member, OutcomeUnknownError, Participant, Tls, sync
+from clusterconsensus.admin import Admin
+from clusterconsensus.cli import main
+from clusterconsensus.client import Client
+from clusterconsensus.store import Store
+from clusterconsensus.testing import TemporaryStore
+from clusterconsensus.transport.grpc import GrpcTransport, clients_pb2, clients_pb2_grpc
+from tests.http.test_docs import running
+from tests.manual.pages import ADDRESS, Page
+from tests.participant.helpers import Ports
+from tests.patience import PATIENCE
+from tests.store.test_documented import RECIPES
+from tests.sync.helpers import until
+from tests.test_docs import FENCE, PAGES, ROOT, TEXTS, read
+
+RUN_ELSEWHERE = {
+    "locks.md": "store/test_documented.py",
+    "queues.md": "store/test_documented.py",
+    "maps.md": "workers/test_documented.py",
+    "schedules.md": "workers/test_documented.py",
+    "web.md": "workers/test_documented.py",
+    "simulation.md": "test_simulation_docs.py",
+    "unit-tests.md": "testing/test_temporary_store.py",
+}
+RUN_HERE = set()
+
+
+def examples_of(path):
+    """Give a test the fixture ``page`` for a file, and run the test in a loop if it is async."""
+
+    def decorate(test):
+        @functools.wraps(test)
+        def run(**fixtures):
+            if (coroutine := test(**fixtures)) is not None:
+                asyncio.run(asyncio.wait_for(coroutine, PATIENCE))
+            assert not fixtures["page"].remaining, "the test does not run these examples"
+
+        return pytest.mark.parametrize("page", [path], indirect=True)(run)
+
+    RUN_HERE.add(Path(path).name)
+    return decorate
+
+
+@pytest.fixture
+def page(request, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with contextlib.closing(Ports()) as ports:
+        yield Page(request.param, ports)
+
+
+@pytest.fixture
+def tls(page, capsys):
+    """Run the commands of the security page, and copy their files as it describes."""
+    text = read(ROOT / "docs/security.md")
+    for command in re.findall(r"^clusterconsensus (certs .*)$", text, re.MULTILINE):
+        assert main(command.split()) == 0
+    for name in ("member-a.pem", "member-a.key", "authority.pem"):
+        os.link(f"certs/{name}", name)
+    capsys.readouterr()
+    return Tls(certificate="member-a.pem", key="member-a.key", authority="authority.pem")
+
+
+def stock():
+    guide = Page("docs/embedding.md", None)
+    guide.run("class Stock")
+    return guide["Stock"]()
+
+
+def one_member(page, directory="data"):
+    return {"member": "a", "members": {"a": page.localize("10.0.0.1:7001")}, "directory": directory}
+
+
+def get(page, url):
+    with build_opener(ProxyHandler({})).open(page.localize(url), timeout=PATIENCE) as response:
+        return response.read()
+
+
+@contextlib.asynccontextmanager
+async def background(coroutine):
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(coroutine)
+        yield
+        task.cancel()
+
+
+def test_every_page_with_python_examples_has_a_test():
+    with_examples = {path.name for path in PAGES if FENCE.search(read(path))}
+    assert with_examples <= RUN_HERE | RUN_ELSEWHERE.keys()
+    for name, test in RUN_ELSEWHERE.items():
+        assert name in read(ROOT / "tests" / test)
+
+
+def test_listeners_on_network_addresses_have_tls_or_allow_plain_text():
+    """The other tests move addresses to loopback, where this mistake would raise nothing."""
+    listeners = [
+        text
+        for path in TEXTS
+        for _, source in FENCE.findall(read(path))
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Call)
+        and re.match(r"(\w+Transport|Admin|EtcdFront)\(", text := ast.unparse(node))
+        and (address := ADDRESS.search(text))
+        and not address[0].startswith("127.")
+    ]
+    assert listeners
+    assert [each for each in listeners if not re.search("tls=|plain_text=True", each)] == []
+
+
+@examples_of("README.md")
+def test_readme_limits_orders_and_shares_locks_and_a_class(page, tls):
+    page.take("sold apple")  # tests/test_docs.py runs it in three processes
+    page.run("Flask", HOST="a", MEMBERS=one_member(page)["members"], TLS=tls, send_report=print)
+    with page["store"] as store:
+        store.map("settings", int).set("limit", 2)
+        browser = page["app"].test_client()
+        assert [browser.post("/orders/ada").status_code for _ in range(3)] == [201, 201, 429]
+        until(lambda: store.get(".schedules/report"))
+    until(lambda: not any(each.name.endswith("(run)") for each in threading.enumerate()))
+
+    async def rest():
+        async with TemporaryStore() as store:
+            await page.arun("lock(", store=store, name="a", rows=[], upload=work, run_jobs=work)
+        await page.arun("class Till")
+
+    work = AsyncMock()
+    asyncio.run(rest())
+    assert (work.await_count, page["sold"]) == (2, 2)
+
+
+@examples_of("docs/index.md")
+def test_introduction_prints_the_next_number_in_each_run(page, capsys):
+    source = page.take("main")
+    page.execute(source)
+    page.execute(source)
+    assert capsys.readouterr().out == "sold apple number 1\nsold apple number 2\n"
+
+
+@examples_of("examples/bank_accounts.py")
+def test_bank_refuses_the_transfer_in_its_second_run(page, capsys):
+    for _ in range(2):
+        page.execute(page.localize(page.text), __name__="__main__")
+    balances = "{'ann': 40, 'bob': 60}\n"
+    assert capsys.readouterr().out == f"{balances}refused: ann cannot pay 60\n{balances}"
+
+
+@examples_of("examples/apple_shop.py")
+async def test_apple_shop_sells_consecutive_numbers(page):
+    lines = asyncio.Queue()
+    source = page.localize(page.text).replace("sleep(1)", "sleep(0)")
+    page.execute(source, print=lambda line, **_: lines.put_nowait(line))
+    async with background(page["main"]("a")):
+        for number in (1, 2):
+            assert await lines.get() == f"a sold apple number {number}"
+
+
+@examples_of("docs/store.md")
+async def test_store_opens_and_gets_the_sum_from_a_retry(page):
+    async def work():
+        async def lose_response(*arguments, **options):
+            retry.return_value = await change(*arguments, **options)
+            raise OutcomeUnknownError("timed out")
+
+        store, retry = page["store"], AsyncMock()
+        change = store.change
+        await store.counter("orders").add(1)
+        with patch.multiple(store, change=lose_response, retry=retry):
+            await page.arun("retry")
+        assert (page["total"], retry.await_count) == (2, 1)
+
+    await page.arun("MEMBERS", name="a", work=work)
+    for source in RECIPES.values():  # these run in three processes
+        page.take(source)
+
+
+@examples_of("docs/store-client.md")
+async def test_store_client_writes_a_key(page):
+    store = Store(**one_member(page))
+    async with store, Admin(store, address=page.localize("10.0.0.1:7200")):
+        await page.arun("StoreClient")
+        assert await store.get("color") == b"red"
+
+
+@examples_of("docs/machine.md")
+def test_replicated_class_accepts_the_generated_calls(page, capsys):
+    page.run("class Till", __name__="__main__")
+    assert capsys.readouterr().out == "2\n"
+    page.run("any_call")
+    options = one_member(page, "var/a")
+    with sync.Participant(cluster="shop", state=page["Till"](), **options) as shop:
+        assert shop.submit(page["any_call"](Mock(randrange=min))) == 3
+
+
+@examples_of("docs/embedding.md")
+async def test_custom_state_starts_submits_reads_and_closes(page, tls):
+    page.names |= {name: getattr(clusterconsensus, name) for name in clusterconsensus.__all__}
+    for marker in ("class Stock", "class LargeStock", "context.token", "Deposit", "def sell"):
+        page.run(marker)
+    claims, context = SimpleNamespace(taken={}), SimpleNamespace(token=7)
+    assert [page["apply"](claims, ["job", 1], context) for _ in range(2)] == [7, None]
+    await page.arun("wait_for_master")
+
+    def participant():
+        member = Member("a", page.localize("10.0.0.1:7001"))
+        return Participant(cluster="shop", member=member, state=page["LargeStock"](), directory="b")
+
+    lines = asyncio.Queue()
+    async with participant() as first:
+        page.names |= {"participant": first, "print": lambda *words: lines.put_nowait(words)}
+        async with background(page.arun("events()")):
+            await page.arun("init_master", name="a")
+            while await lines.get() != ("this member is now the master",):
+                pass
+        await page.arun("submit_all")
+        assert (page["left"], page["results"], await page["sell"]("apple")) == (5, [4, 2], 3)
+    second = participant()
+    closing = asyncio.create_task(page.arun("wait_closed", participant=second))
+    await asyncio.to_thread(until, lambda: second.is_master)
+    await page.arun("participant.read")
+    await second.aclose()
+    await closing
+    assert page["apples"] == 3
+
+
+@examples_of("docs/threads.md")
+def test_blocking_store_participant_and_admin_listener_work(page, capsys):
+    page.run("with Store")
+    assert "importing with fencing token" in capsys.readouterr().out
+    Path("var").rename("store")
+    page.run("with Participant", Stock=stock)
+    assert page["apples"] == 5
+    page.execute(
+        page.take("beside").replace("...", "status = get('http://127.0.0.1:7200/status')"),
+        participant=sync.Participant(cluster="shop", state=stock(), **one_member(page)),
+        get=functools.partial(get, page),
+    )
+    assert b"shop" in page["status"]
+
+    async def run_cell_twice():
+        first, second = (
+            Participant(cluster="shop", state=stock(), **one_member(page)) for _ in "12"
+        )
+        await first.start()
+        await page.arun("globals()", participant=first)
+        async with second:
+            return await second.submit(["pear", 1])
+
+    assert asyncio.run(run_cell_twice()) == 1
+
+
+@examples_of("docs/workers.md")
+def test_worker_setups_start_and_stop_their_member(page, monkeypatch):
+    monkeypatch.setenv("MEMBER", "a")
+    page.run("shared=True")
+    with page["store"] as store:
+        store.put("color", "red")
+
+    async def lifespan():
+        page.run("lifespan", contextlib=contextlib, store=Store(**options, shared=True))
+        async with page["lifespan"](None):
+            return await page["store"].get("color")
+
+    options = one_member(page, "var/a")
+    assert asyncio.run(lifespan()) == b"red"
+
+    admin = functools.partial(Admin, address=page.localize("127.0.0.1:7201"))
+    with sync.Store(**options) as member, sync.beside(member, admin):
+        page.run("StoreClient")
+        with page["store"] as client:
+            assert client.get("color") == b"red"
+
+    create = page.take("# shop.py").replace("...", "cluster='shop', state=stock(), **options")
+    page.execute(create, Participant=sync.Participant, stock=stock, options=one_member(page))
+    monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(participant=page["participant"]))
+    page.run("# gunicorn.conf.py")
+    page["post_fork"](None, None)
+    assert page["participant"].submit(["apple", 1]) == 1
+    page["worker_exit"](None, None)
+
+    page.execute(create)
+    with contextlib.ExitStack() as at_exit:
+        page.run("# wsgi.py", get_wsgi_application=Mock(), atexit=Mock(register=at_exit.callback))
+        assert page["participant"].submit(["apple", 1]) == 2
+
+
+@examples_of("docs/http.md")
+async def test_http_client_uses_the_member(page, tls):
+    """tests/http/test_docs.py runs the curl commands."""
+    address = page.localize("127.0.0.1:8001")
+    async with background(page.arun("class Stock")), Client([address], "shop") as client:
+        await client.submit(["apple", 5], timeout=PATIENCE)
+        await page.arun("import Client")
+    assert page["left"] == page["seen"] == 4
+    page.run("app.mount", app=FastAPI())
+    assert page["app"].routes[-1].path == "/_clusterc"
+    page.run("tls=Tls", Tls=Tls, address=address)
+
+
+@examples_of("docs/grpc.md")
+async def test_grpc_client_pays_into_the_bank_and_reads_with_tls(page, tls, monkeypatch, capsys):
+    def balance(channel):
+        request = clients_pb2.ReadRequest(cluster="bank", question='"ann"')
+        with contextlib.suppress(grpc.RpcError):  # the member is still starting
+            return clients_pb2_grpc.ClientsStub(channel).Read(request, timeout=PATIENCE).answer
+
+    address = page.localize("127.0.0.1:7001")
+    monkeypatch.setenv("no_grpc_proxy", "127.0.0.1")
+    monkeypatch.setitem(sys.modules, "clients_pb2", clients_pb2)
+    monkeypatch.setitem(sys.modules, "clients_pb2_grpc", clients_pb2_grpc)
+    monkeypatch.setattr(sys, "argv", ["till.py", address])
+    async with background(page.arun("class Bank")):
+        with grpc.insecure_channel(address) as channel:
+            await asyncio.to_thread(until, lambda: balance(channel))
+        await asyncio.to_thread(page.run, "till.py")
+    assert "20: ann has 25\n-100: refused: ann has too little\n" in capsys.readouterr().out
+
+    files = {"authority": "authority.pem", "key": "client-web.key", "certificate": "client-web.pem"}
+    options = one_member(page, "bank-a") | {"transport": GrpcTransport(address, tls=tls)}
+    async with Participant(cluster="bank", state=page["Bank"](), **options):
+        page.run("credentials", **{k: read(Path("certs", v)).encode() for k, v in files.items()})
+        with page["channel"] as channel:
+            assert await asyncio.to_thread(balance, channel) == "25"
+
+
+@examples_of("docs/etcd.md")
+async def test_embedded_etcd_port_responds(page):
+    fetch = functools.partial(asyncio.to_thread, get, page, "http://127.0.0.1:2379/version")
+    await page.arun(
+        "EtcdFront", "got = await fetch()", store=Store(**one_member(page)), fetch=fetch
+    )
+    assert b"etcdserver" in page["got"]
+
+
+@examples_of("docs/security.md")
+async def test_generated_certificates_start_a_member(page, tls):
+    page.run("TcpTransport")
+    async with Store(**one_member(page), transport=page["transport"]) as store:
+        assert await store.counter("starts").add() == 1
+
+
+@examples_of("docs/settings.md")
+def test_example_settings_are_valid(page):
+    page.run("Settings")
+    assert page["settings"].validate().election_timeout_seconds == 3
+
+
+@examples_of("docs/monitoring.md")
+async def test_admin_listener_and_collector_report_the_member(page, monkeypatch):
+    first, second = (Participant(cluster="shop", state=stock(), **one_member(page)) for _ in "12")
+    fetch = functools.partial(asyncio.to_thread, get, page, "http://127.0.0.1:7200/status")
+    await page.arun("import Admin", "got = await fetch()", participant=first, fetch=fetch)
+    assert b"shop" in page["got"]
+    registry = prometheus_client.CollectorRegistry()
+    monkeypatch.setattr(prometheus_client, "REGISTRY", registry)
+    monkeypatch.setattr(prometheus_client, "start_http_server", Mock())  # its port is fixed
+    async with second:
+        await page.arun("app.mount", participant=second, app=FastAPI())
+        page.run("REGISTRY")
+        metrics = await asyncio.to_thread(prometheus_client.generate_latest, registry)
+    assert b'clusterconsensus_server_running{cluster="shop",member="a"} 1' in metrics
+
+
+@examples_of("docs/extending.md")
+def test_files_suite_passes_for_real_files(page):
+    """tests/examples runs the two slower suites."""
+    Path("suites.py").write_text(page.take("FilesSuite"))
+    Path("shop.py").write_text(
+        "from clusterconsensus.storage.files import RealFiles as MyFiles\n"
+        "MyTransport = Stock = any_change = None\n"
+    )
+    check = "import suites, clusterconsensus.testing as t; print(t.examine(suites.TestMyFiles).ok)"
+    assert subprocess.check_output([sys.executable, "-c", check], timeout=PATIENCE) == b"True\n"
+
+
+@examples_of("docs/deployment.md")
+def test_shell_commands_reach_the_tls_server(page, tls):
+    text = page.localize(re.sub(r",[bc]=[\d.:]+|\\\n", "", page.text))
+    serve = re.search(r"^clusterconsensus serve .*", text, re.MULTILINE)[0].replace("/var/lib/", "")
+    Path("import.sh").write_text('#!/bin/sh\necho "$CLUSTERCONSENSUS_TOKEN" > token\n')
+    Path("import.sh").chmod(0o700)
+    commands = re.search(r"```sh\n(.*?)```", text, re.DOTALL)[1]
+    script = f'clusterconsensus() {{ {shlex.quote(sys.executable)} -m clusterconsensus "$@"; }}\n'
+    port = int(page.localize("10.0.0.1:7200").rpartition(":")[2])
+    with running(Path.cwd(), port, "-m", *serve.split()):
+        output = subprocess.check_output(["sh", "-ec", script + commands], timeout=PATIENCE)
+    assert b"red" in output.split()
+    assert int(read(Path("token"))) > 0
