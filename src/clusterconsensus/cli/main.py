@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shutil
 import sys
 from collections.abc import Sequence
 from importlib import import_module
@@ -63,6 +64,14 @@ def build_parser() -> argparse.ArgumentParser:
     return parser
 
 
+def _lacks_name(options: argparse.Namespace, arguments: Sequence[str]) -> bool:
+    """Return whether argparse took a program for the name: ``lock -- echo rm x`` would run rm."""
+    if options.command not in ("lock", "once") or "--" not in arguments:
+        return False
+    after = list(arguments[arguments.index("--") + 1 :])
+    return after[1:] == options.program and shutil.which(after[0]) is not None
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command.
 
@@ -75,7 +84,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     Raises:
         SystemExit: after ``--help`` and ``--version``, and with status 2 for invalid options.
     """
-    options = build_parser().parse_args(arguments)
+    parser = build_parser()
+    options = parser.parse_args(arguments)
+    if _lacks_name(options, sys.argv[1:] if arguments is None else arguments):
+        parser.error(f"{options.command} needs a name before '--'")
     try:
         status: int = import_module(f"clusterconsensus.cli.commands.{options.command}").run(options)
         sys.stdout.flush()

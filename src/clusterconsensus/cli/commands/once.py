@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import shutil
 import signal
 import sys
 
@@ -12,7 +13,7 @@ from clusterconsensus.cli.commands.lock import TIMED_OUT, check_grace, report
 from clusterconsensus.cli.connection import run_with_store
 from clusterconsensus.cli.exit_status import INVALID_OPTIONS
 from clusterconsensus.cli.supervised import run_supervised
-from clusterconsensus.cli.supervisor import LOST
+from clusterconsensus.cli.supervisor import LOST, NOT_EXECUTABLE, NOT_FOUND
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.errors import InvalidOperationError, LeaseLostError
 from clusterconsensus.store.recipes.lease_guard import LeaseGuard
@@ -29,6 +30,13 @@ def run(options: argparse.Namespace) -> int:
         return INVALID_OPTIONS
     if not check_grace(options):
         return INVALID_OPTIONS
+    command = options.program[0]
+    if not shutil.which(command):  # leave the period to a host that can run the command
+        if shutil.which(command, os.F_OK) or (os.sep in command and os.path.exists(command)):
+            report(f"command {command!r} is not executable")
+            return NOT_EXECUTABLE
+        report(f"command {command!r} was not found")
+        return NOT_FOUND
     return run_with_store(options, lambda store: _claim_and_run(store, options))
 
 
