@@ -7,6 +7,7 @@ the attributes that need any; older versions of the library ignore it.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections import deque
 from collections.abc import Collection, Generator, Mapping
 from copy import copy, deepcopy
@@ -73,6 +74,11 @@ class Attributes:
                 continue
             if not hasattr(owner, name):
                 raise TypeError(f"{self.owner}.{name} needs an initial value: '{name}: … = …'")
+            if isinstance(getattr(owner, name), dataclasses.Field):
+                raise TypeError(
+                    f"{self.owner}.{name} needs a plain initial value, such as [], instead of "
+                    "field(...); each instance gets its own copy"
+                )
             if isinstance(wanted, TypeVar) or (get_origin(wanted) and wanted.__parameters__):
                 raise TypeError(f"{self.owner}.{name} needs an annotation without type variables")
             try:

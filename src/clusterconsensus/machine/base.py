@@ -35,6 +35,8 @@ MAX_REPORT_CHARACTERS = 200
 
 BIND_ERRORS = (TypeError, ValueError, InvalidChangeError, msgspec.ValidationError)
 
+_SUSPENDS = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+
 _decode = msgspec.msgpack.Decoder().decode
 
 
@@ -265,7 +267,16 @@ def call(
     name = getattr(function, "__name__", "")
     method = method_of(type(state), name)
     if method.function is not function:
+        if getattr(function, "__self__", None) is state:
+            raise InvalidChangeError(
+                f"{function!r} is not a method of the class: pass {type(state).__name__}.{name}"
+            )
         raise InvalidChangeError(f"{function!r} is not a method of {type(state).__name__}")
+    if method.function.__code__.co_flags & _SUSPENDS:
+        raise InvalidChangeError(
+            f"{function.__qualname__} must not use 'async def' or 'yield': a change runs to its "
+            "end without waiting"
+        )
     change = [name, list(args), dict(named)]
     try:
         data = encode(change)
