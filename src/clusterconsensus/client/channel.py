@@ -57,12 +57,15 @@ class Channel:
     ) -> None:
         if isinstance(addresses, str) and not addresses.startswith(UNIX_PREFIX):
             addresses = [each.strip() for each in addresses.split(",")]
-        self._addresses = [addresses] if isinstance(addresses, str) else [*dict.fromkeys(addresses)]
+        listed = [addresses] if isinstance(addresses, str) else list(addresses)
+        if not all(isinstance(each, str) for each in listed):
+            raise SettingsError(f"addresses must be 'host:port' strings, got {addresses!r:.80}")
+        self._addresses = [*dict.fromkeys(listed)]
         if not self._addresses:
             raise SettingsError("a client needs the address of at least one member")
         if cluster_id and not (cluster_id.isascii() and cluster_id.isprintable()):
             raise SettingsError(f"cluster_id {cluster_id!r:.80} is not the id that 'status' shows")
-        self.timeout = timeout
+        self.timeout = _checked_timeout(timeout)
         self._cluster = cluster
         self._connect = connect
         self._random_bits = random_bits
@@ -134,7 +137,7 @@ class Channel:
     def deadline(self, timeout: float | None) -> float:
         """Begin a call, and return its deadline on the event loop's clock."""
         self.check()
-        seconds = self.timeout if timeout is None else timeout
+        seconds = self.timeout if timeout is None else _checked_timeout(timeout)
         if math.isnan(seconds):
             raise ValueError("the timeout is not a number")
         return asyncio.get_running_loop().time() + min(seconds, LONGEST_SECONDS)
@@ -154,6 +157,12 @@ class Channel:
             return await self.failover.ask(call, deadline)
         finally:
             slots.release()
+
+
+def _checked_timeout(timeout: float) -> float:
+    if not hasattr(timeout, "__float__"):
+        raise TypeError(f"the timeout must be a number of seconds, got {timeout!r:.80}")
+    return timeout
 
 
 def http_connector(addresses: Sequence[str], cluster: str, tls: Tls | None) -> Connector:

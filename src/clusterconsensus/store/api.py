@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import TypeVar
 from zoneinfo import ZoneInfo
 
+from clusterconsensus.store.arguments import Duration
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.connection import Consistency, WatchStream
 from clusterconsensus.store.keys import Text
@@ -31,7 +31,7 @@ class BaseStore(KeyStore):
     """
 
     def lock(
-        self, name: Text, *, ttl: float = 10.0, value: Text = b"", timeout: float | None = None
+        self, name: Text, *, ttl: Duration = 10.0, value: Text = b"", timeout: float | None = None
     ) -> Lock:
         """Return a lock that has one holder at a time in the whole cluster.
 
@@ -44,22 +44,24 @@ class BaseStore(KeyStore):
         return Lock(self, name, ttl, value, timeout=timeout)
 
     def semaphore(
-        self, name: Text, limit: int, *, ttl: float = 10.0, timeout: float | None = None
+        self, name: Text, limit: int, *, ttl: Duration = 10.0, timeout: float | None = None
     ) -> Semaphore:
         """Return a lock that has at most ``limit`` holders at a time."""
         return Semaphore(self, name, limit, ttl, timeout=timeout)
 
-    def read_lock(self, name: Text, *, ttl: float = 10.0, timeout: float | None = None) -> ReadLock:
+    def read_lock(
+        self, name: Text, *, ttl: Duration = 10.0, timeout: float | None = None
+    ) -> ReadLock:
         """Return a lock that is shared with other readers, but not with a ``write_lock``."""
         return ReadLock(self, name, ttl, timeout=timeout)
 
     def write_lock(
-        self, name: Text, *, ttl: float = 10.0, timeout: float | None = None
+        self, name: Text, *, ttl: Duration = 10.0, timeout: float | None = None
     ) -> WriteLock:
         """Return a lock that excludes other writers and every ``read_lock`` of the same name."""
         return WriteLock(self, name, ttl, timeout=timeout)
 
-    def election(self, name: Text, *, ttl: float = 10.0) -> Election:
+    def election(self, name: Text, *, ttl: Duration = 10.0) -> Election:
         """Return an election, which has one leader at a time that others can observe."""
         return Election(self, name, ttl)
 
@@ -67,10 +69,10 @@ class BaseStore(KeyStore):
         self,
         name: Text,
         *,
-        ttl: float = 30.0,
+        ttl: Duration = 30.0,
         max_tries: int = 5,
-        backoff: float = 0.0,
-        max_backoff: float = 3600.0,
+        backoff: Duration = 0.0,
+        max_backoff: Duration = 3600.0,
     ) -> Queue:
         """Return a work queue that loses no entry when a consumer dies; see ``Queue``."""
         return Queue(self, name, ttl, max_tries, backoff=backoff, max_backoff=max_backoff)
@@ -79,11 +81,11 @@ class BaseStore(KeyStore):
         self,
         name: Text,
         *,
-        every: float | timedelta | None = None,
+        every: Duration | None = None,
         cron: str | None = None,
         timezone: str | ZoneInfo | None = None,
-        ttl: float = 10.0,
-        max_lateness: float | None = None,
+        ttl: Duration = 10.0,
+        max_lateness: Duration | None = None,
     ) -> Schedule:
         """Return a periodic job whose ticks go to one process each; see ``Schedule``."""
         return Schedule(
@@ -96,7 +98,7 @@ class BaseStore(KeyStore):
             max_lateness=max_lateness,
         )
 
-    def counter(self, name: Text, *, ttl: float | None = None) -> Counter:
+    def counter(self, name: Text, *, ttl: Duration | None = None) -> Counter:
         """Return a shared integer. With a ``ttl`` it resets that long after its first addition."""
         return Counter(self, name, ttl=ttl)
 
@@ -104,7 +106,7 @@ class BaseStore(KeyStore):
         """Return a shared dictionary with values of one type."""
         return Map(self, name, value_type)
 
-    def group(self, name: Text, *, ttl: float = 10.0) -> Group:
+    def group(self, name: Text, *, ttl: Duration = 10.0) -> Group:
         """Return a group, which lists the live processes that have joined it."""
         return Group(self, name, ttl)
 
@@ -118,7 +120,7 @@ class BaseStore(KeyStore):
         count: int,
         name: str,
         *,
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
         timeout: float | None = None,
     ) -> DoubleBarrier:
         """Return a block that ``count`` processes enter together and leave together."""

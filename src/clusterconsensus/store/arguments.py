@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import math
+from datetime import timedelta
 
 from clusterconsensus.store.atomic.validation import MAX_COUNT
 from clusterconsensus.store.errors import InvalidOperationError
 from clusterconsensus.store.limits import MAX_TTL_SECONDS
+
+Duration = float | timedelta
+"""A number of seconds, or a ``timedelta``."""
 
 
 def seconds(what: str, value: float) -> float:
@@ -20,14 +24,19 @@ def seconds(what: str, value: float) -> float:
     return float(value)
 
 
-def lease_ttl(ttl: float) -> int:
+def duration(what: str, value: Duration) -> float:
+    """Like ``seconds``, but also accept a ``timedelta``."""
+    return seconds(what, value.total_seconds() if isinstance(value, timedelta) else value)
+
+
+def lease_ttl(ttl: Duration) -> int:
     """Return a TTL rounded up to whole seconds, and to at least one."""
-    return max(1, math.ceil(seconds("ttl", ttl)))
+    return max(1, math.ceil(duration("ttl", ttl)))
 
 
-def key_ttl(ttl: float) -> int:
+def key_ttl(ttl: Duration) -> int:
     """Return the TTL of a key. 0 is rejected, because it could mean "at once" or "never"."""
-    if ttl == 0:
+    if duration("ttl", ttl) == 0:
         raise ValueError("ttl must be positive; omit it for a key that does not expire")
     return lease_ttl(ttl)
 
@@ -42,6 +51,8 @@ def wait_timeout(timeout: float | None) -> float | None:
 
 def positive_count(what: str, value: int) -> int:
     """Return a count of at least 1. A count that can never be reached is capped."""
+    if not hasattr(value, "__float__"):
+        raise TypeError(f"{what} must be a number, got {value!r:.80}")
     if not value >= 1:
         raise ValueError(f"{what} must be at least 1, got {value}")
     return math.ceil(min(value, MAX_COUNT))

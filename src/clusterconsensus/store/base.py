@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Self
 
-from clusterconsensus.store.arguments import key_ttl
+from clusterconsensus.store.arguments import Duration, key_ttl
 from clusterconsensus.store.atomic.layout import expiry_lease
 from clusterconsensus.store.atomic.operations import Applied, PutExpiring
 from clusterconsensus.store.connection import Connection, Consistency, WatchStream
@@ -136,7 +136,7 @@ class KeyStore(Connection):
         value: Text,
         *,
         lease: Lease | int | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         timeout: float | None = None,
     ) -> int:
         """Set a key, and return the revision of the change.
@@ -191,7 +191,7 @@ class KeyStore(Connection):
 
     # -- leases and watches
 
-    def lease(self, ttl: float) -> Lease:
+    def lease(self, ttl: Duration) -> Lease:
         """Return a lease that is kept alive for the duration of its ``async with`` block."""
         return Lease(self, ttl)
 

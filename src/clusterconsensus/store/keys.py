@@ -6,7 +6,15 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from clusterconsensus.store.operations import Compare, Delete, Question, Range, Transaction
+from clusterconsensus.errors import InvalidChangeError
+from clusterconsensus.store.operations import (
+    Compare,
+    CompareTarget,
+    Delete,
+    Question,
+    Range,
+    Transaction,
+)
 
 Text = str | bytes
 """A key or a value. Strings are encoded as UTF-8."""
@@ -28,14 +36,35 @@ def in_bytes(part: PartT) -> PartT:
     """Return a comparison or an operation with its strings encoded as bytes."""
     fields = {name: getattr(part, name, b"") for name in _TEXTS}
     changed: dict[str, Any] = {
-        name: value.encode() for name, value in fields.items() if isinstance(value, str)
+        name: encoded(value) for name, value in fields.items() if not isinstance(value, bytes)
     }
     if isinstance(part, Transaction):
+        for comparison in part.compare:
+            _check_comparison(comparison)
         changed = {
             name: tuple(map(in_bytes, getattr(part, name)))
             for name in ("compare", "success", "failure")
         }
     return msgspec.structs.replace(part, **changed) if changed else part
+
+
+def _check_comparison(comparison: object) -> None:
+    """Reject a condition whose operand is in the field that its target ignores."""
+    if not isinstance(comparison, Compare):
+        raise InvalidChangeError(
+            f"the conditions of a transaction must be Compare objects, got {comparison!r:.80}; "
+            "pass operations as success=[...]"
+        )
+    if comparison.target == CompareTarget.VALUE:
+        if comparison.number != 0 and not comparison.value:
+            raise InvalidChangeError(
+                f"a comparison of the value needs value=..., got number={comparison.number!r:.80}"
+            )
+    elif comparison.value and not comparison.number:
+        raise InvalidChangeError(
+            "a comparison of a version, revision or lease needs number=..., "
+            f"got value={comparison.value!r:.80}"
+        )
 
 
 def end_of(request: Question | Delete | Compare) -> tuple[bytes, bytes | None]:

@@ -21,7 +21,7 @@ from clusterconsensus.errors import (
     ParticipantClosedError,
     WrongLoopError,
 )
-from clusterconsensus.store.arguments import lease_ttl
+from clusterconsensus.store.arguments import Duration, lease_ttl
 from clusterconsensus.store.atomic.operations import (
     Applied,
     Release,
@@ -58,7 +58,7 @@ class Lease(LeaseState):
         ttl: Seconds that the lease outlives its last renewal, rounded up to a whole number.
     """
 
-    def __init__(self, verbs: Connection, ttl: float) -> None:
+    def __init__(self, verbs: Connection, ttl: Duration) -> None:
         super().__init__(verbs._keeper, lease_ttl(ttl))
         self._store = verbs
         self._proposed = 0

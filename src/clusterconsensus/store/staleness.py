@@ -22,6 +22,10 @@ class BoundedStalenessWatch:
     """
 
     def __init__(self, watch: Watch, participant: Participant[Any], seconds: float) -> None:
+        if not isinstance(seconds, int | float):
+            raise TypeError(
+                f"max_staleness_seconds must be a number of seconds, got {seconds!r:.80}"
+            )
         if not 0 < seconds < math.inf:
             raise InvalidOperationError(
                 f"max_staleness_seconds must be finite and above 0, got {seconds}"

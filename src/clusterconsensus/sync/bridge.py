@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from clusterconsensus.errors import BlockingCallError, ParticipantClosedError, WrongLoopError
+from clusterconsensus.participant.participant import NOT_STARTED
 from clusterconsensus.sync.call_queue import Call, CallQueue, NotStartedError
 from clusterconsensus.sync.loop_thread import DEFAULT, LoopThread
 
@@ -113,7 +114,11 @@ class Bridge(Generic[ServiceT]):
     def _call_unopened(self, function: Callable[[], Awaitable[ResultT]]) -> ResultT:
         # Before its start and after its close, a participant responds at once and in any loop.
         with self.loop_thread as calls, contextlib.suppress(WrongLoopError):
-            return calls.call(function)
+            try:
+                return calls.call(function)
+            except ParticipantClosedError as error:
+                if str(error) != NOT_STARTED:  # that message advises ``await``
+                    raise
         raise self._not_open()
 
     def begin(self, call: Call[Any]) -> None:

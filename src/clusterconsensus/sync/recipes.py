@@ -12,10 +12,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Generic, TypeVar
 
+from clusterconsensus.store.arguments import Duration
 from clusterconsensus.store.background import is_background
 from clusterconsensus.store.keys import Text
 from clusterconsensus.store.recipes import barrier, counter, election, group, map, queue
-from clusterconsensus.store.recipes.jobs import call_job
+from clusterconsensus.store.recipes.jobs import call_job, check_parameters
 from clusterconsensus.store.recipes.queue import Entry
 from clusterconsensus.sync.block import Block
 from clusterconsensus.sync.bridge import described_by
@@ -107,7 +108,12 @@ class Queue(BlockingWrapper[queue.Queue]):
     """A work queue with at-least-once delivery."""
 
     def put(
-        self, value: Text, *, priority: int = 100, delay: float = 0.0, timeout: float | None = None
+        self,
+        value: Text,
+        *,
+        priority: int = 100,
+        delay: Duration = 0.0,
+        timeout: float | None = None,
     ) -> None:
         self._call(lambda: self._async.put(value, priority=priority, delay=delay, timeout=timeout))
 
@@ -118,6 +124,7 @@ class Queue(BlockingWrapper[queue.Queue]):
     def run(self, job: Callable[[Entry], object]) -> None:
         if inspect.iscoroutinefunction(job) or not callable(job):
             raise TypeError(f"job must be a function that is not async, got {job!r:.80}")
+        check_parameters(job, "entry")
 
         def take() -> queue.QueueClaim:
             is_background.set(True)  # for the task of this claim only

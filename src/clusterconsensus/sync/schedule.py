@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store.errors import LeaseLostError
 from clusterconsensus.store.recipes import schedule
-from clusterconsensus.store.recipes.jobs import call_job
+from clusterconsensus.store.recipes.jobs import call_job, check_parameters
 from clusterconsensus.store.recipes.tick_claimer import Tick
 from clusterconsensus.sync.block import Hold
 from clusterconsensus.sync.wrapper import BlockingWrapper
@@ -39,6 +39,7 @@ class Schedule(BlockingWrapper[schedule.Schedule]):
         """
         if inspect.iscoroutinefunction(job) or not callable(job):
             raise TypeError(f"job must be a function that is not async, got {job!r:.80}")
+        check_parameters(job, "tick")
         with contextlib.closing(self._holds()) as holds:
             for hold in holds:
                 try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
-from datetime import timedelta
 from functools import partial
 from os import PathLike
 from types import TracebackType
@@ -16,6 +15,7 @@ from clusterconsensus.participant import Participant
 from clusterconsensus.paths import settled
 from clusterconsensus.store import api, embedded
 from clusterconsensus.store.api import Consistency
+from clusterconsensus.store.arguments import Duration
 from clusterconsensus.store.housekeeping import HistoryRetention
 from clusterconsensus.store.keys import Text
 from clusterconsensus.store.lease import Lease
@@ -80,7 +80,7 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
         value: Text,
         *,
         lease: Lease | int | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         timeout: float | None = None,
     ) -> int:
         return self._call(
@@ -114,7 +114,7 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
     # -- recipes
 
     def lock(
-        self, name: Text, *, ttl: float = 10.0, value: Text = b"", timeout: float | None = None
+        self, name: Text, *, ttl: Duration = 10.0, value: Text = b"", timeout: float | None = None
     ) -> Lock:
         return Lock(
             self._bridge,
@@ -124,7 +124,7 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
         )
 
     def semaphore(
-        self, name: Text, limit: int, *, ttl: float = 10.0, timeout: float | None = None
+        self, name: Text, limit: int, *, ttl: Duration = 10.0, timeout: float | None = None
     ) -> Lock:
         return Lock(
             self._bridge,
@@ -133,7 +133,7 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
             name,
         )
 
-    def read_lock(self, name: Text, *, ttl: float = 10.0, timeout: float | None = None) -> Lock:
+    def read_lock(self, name: Text, *, ttl: Duration = 10.0, timeout: float | None = None) -> Lock:
         return Lock(
             self._bridge,
             lambda: self._async.read_lock(name, ttl=ttl, timeout=timeout),
@@ -141,7 +141,7 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
             name,
         )
 
-    def write_lock(self, name: Text, *, ttl: float = 10.0, timeout: float | None = None) -> Lock:
+    def write_lock(self, name: Text, *, ttl: Duration = 10.0, timeout: float | None = None) -> Lock:
         return Lock(
             self._bridge,
             lambda: self._async.write_lock(name, ttl=ttl, timeout=timeout),
@@ -149,17 +149,17 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
             name,
         )
 
-    def election(self, name: Text, *, ttl: float = 10.0) -> Election:
+    def election(self, name: Text, *, ttl: Duration = 10.0) -> Election:
         return Election(self._bridge, lambda: self._async.election(name, ttl=ttl), name)
 
     def queue(
         self,
         name: Text,
         *,
-        ttl: float = 30.0,
+        ttl: Duration = 30.0,
         max_tries: int = 5,
-        backoff: float = 0.0,
-        max_backoff: float = 3600.0,
+        backoff: Duration = 0.0,
+        max_backoff: Duration = 3600.0,
     ) -> Queue:
         return Queue(
             self._bridge,
@@ -172,11 +172,11 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
         self,
         name: Text,
         *,
-        every: float | timedelta | None = None,
+        every: Duration | None = None,
         cron: str | None = None,
         timezone: str | ZoneInfo | None = None,
-        ttl: float = 10.0,
-        max_lateness: float | None = None,
+        ttl: Duration = 10.0,
+        max_lateness: Duration | None = None,
     ) -> Schedule:
         return Schedule(
             self._bridge,
@@ -185,13 +185,13 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
             ),
         )
 
-    def counter(self, name: Text, *, ttl: float | None = None) -> Counter:
+    def counter(self, name: Text, *, ttl: Duration | None = None) -> Counter:
         return Counter(self._bridge, lambda: self._async.counter(name, ttl=ttl))
 
     def map(self, name: Text, value_type: type[ValueT]) -> Map[ValueT]:
         return Map(self._bridge, lambda: self._async.map(name, value_type))
 
-    def group(self, name: Text, *, ttl: float = 10.0) -> Group:
+    def group(self, name: Text, *, ttl: Duration = 10.0) -> Group:
         return Group(self._bridge, lambda: self._async.group(name, ttl=ttl))
 
     def barrier(self, name: Text) -> Barrier:
@@ -203,7 +203,7 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
         count: int,
         name: str,
         *,
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
         timeout: float | None = None,
     ) -> AbstractContextManager[Any]:
         return self._block(
@@ -212,7 +212,7 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
 
     # -- leases and watches
 
-    def lease(self, ttl: float) -> AbstractContextManager[Lease]:
+    def lease(self, ttl: Duration) -> AbstractContextManager[Lease]:
         return self._block(lambda: self._async.lease(ttl))
 
     def watch(

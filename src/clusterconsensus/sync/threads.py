@@ -125,7 +125,9 @@ class GreenletExecutor(Executor):
 
 
 def check_timeout(timeout: float | None) -> None:
-    """Raise ``ValueError`` if a timeout is negative or NaN."""
+    """Raise an error if a timeout is negative or not a number."""
+    if timeout is not None and not hasattr(timeout, "__float__"):
+        raise TypeError(f"the timeout must be a number of seconds, got {timeout!r:.80}")
     if timeout is not None and not timeout >= 0:
         raise ValueError(f"the timeout must be None or at least 0 seconds, got {timeout}")
 

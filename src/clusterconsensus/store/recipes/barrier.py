@@ -8,7 +8,13 @@ from types import TracebackType
 from typing import Any, Self
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.store.arguments import lease_ttl, positive_count, text_key, wait_timeout
+from clusterconsensus.store.arguments import (
+    Duration,
+    lease_ttl,
+    positive_count,
+    text_key,
+    wait_timeout,
+)
 from clusterconsensus.store.atomic.layout import end_of_directory, is_child
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import WaitTimeoutError
@@ -91,7 +97,7 @@ class DoubleBarrier:
         barrier: Text,
         count: int,
         name: str,
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
         *,
         timeout: float | None = None,
     ) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from clusterconsensus.store.arguments import key_ttl
+from clusterconsensus.store.arguments import Duration, key_ttl
 from clusterconsensus.store.atomic.layout import MAX_DIGITS, expiry_lease
 from clusterconsensus.store.atomic.operations import Add, AddResult
 from clusterconsensus.store.base import KeyStore
@@ -23,7 +23,7 @@ class Counter:
     Later additions do not extend that time, so it can serve as a rate limit.
     """
 
-    def __init__(self, verbs: KeyStore, name: Text, *, ttl: float | None = None) -> None:
+    def __init__(self, verbs: KeyStore, name: Text, *, ttl: Duration | None = None) -> None:
         self._store = verbs
         self._key = b"counter/" + encoded(name)
         self._ttl = 0 if ttl is None else key_ttl(ttl)

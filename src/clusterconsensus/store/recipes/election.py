@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 
-from clusterconsensus.store.arguments import lease_ttl
+from clusterconsensus.store.arguments import Duration, lease_ttl
 from clusterconsensus.store.atomic.layout import end_of_directory
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.keys import Text, encoded
 from clusterconsensus.store.recipes.lock import BaseLock
+from clusterconsensus.store.recipes.resumable import Resumable
 from clusterconsensus.store.recipes.wait_queue import read_queue
 from clusterconsensus.store.recipes.waiting import next_change
 
@@ -31,7 +32,7 @@ class Election:
             await run_jobs(fence=term.token)
     """
 
-    def __init__(self, verbs: KeyStore, name: Text, ttl: float = 10.0) -> None:
+    def __init__(self, verbs: KeyStore, name: Text, ttl: Duration = 10.0) -> None:
         self._store = verbs
         self._name = encoded(name)
         self._ttl = lease_ttl(ttl)
@@ -49,19 +50,24 @@ class Election:
         first, _ = await read_queue(self._store, self._prefix, 1)
         return first[0].value if first else None
 
-    async def observe(self) -> AsyncGenerator[bytes | None, None]:
+    def observe(self) -> AsyncGenerator[bytes | None, None]:
         """Yield the value of the current leader and of each later one; None while there is none.
 
-        A very short term may be skipped.
+        A very short term may be skipped. Reading can continue after a cancelled read or an outage.
         """
-        reported = None
-        while True:
-            first, revision = await read_queue(self._store, self._prefix, 1)
-            if first != reported:
-                reported = first
-                yield first[0].value if first else None
-            if first:
-                await next_change(self._store, first[0].key, b"", revision)
-            else:
-                end = end_of_directory(self._prefix)
-                await next_change(self._store, self._prefix, end, revision)
+        reported: object = None
+
+        async def resume() -> AsyncGenerator[bytes | None, None]:
+            nonlocal reported
+            while True:
+                first, revision = await read_queue(self._store, self._prefix, 1)
+                if first != reported:
+                    reported = first
+                    yield first[0].value if first else None
+                if first:
+                    await next_change(self._store, first[0].key, b"", revision)
+                else:
+                    end = end_of_directory(self._prefix)
+                    await next_change(self._store, self._prefix, end, revision)
+
+        return Resumable(resume)

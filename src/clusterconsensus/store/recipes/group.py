@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Self
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
-from clusterconsensus.store.arguments import lease_ttl, text_key
+from clusterconsensus.store.arguments import Duration, lease_ttl, text_key
 from clusterconsensus.store.atomic.operations import Applied, PutExpiring
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import CompactedError
@@ -19,6 +19,7 @@ from clusterconsensus.store.keys import Text, encoded, prefix_range
 from clusterconsensus.store.lease import Lease, patience_after
 from clusterconsensus.store.operations import Range
 from clusterconsensus.store.recipes.lease_guard import monitor_key, obtain
+from clusterconsensus.store.recipes.resumable import Resumable
 
 logger = logging.getLogger("clusterconsensus.store")
 
@@ -34,7 +35,7 @@ class Group:
         print(await store.group("workers").members())
     """
 
-    def __init__(self, verbs: KeyStore, name: Text, ttl: float = 10.0) -> None:
+    def __init__(self, verbs: KeyStore, name: Text, ttl: Duration = 10.0) -> None:
         self._store = verbs
         self._prefix = b"group/" + encoded(name) + b"/"
         self._ttl = lease_ttl(ttl)
@@ -57,25 +58,39 @@ class Group:
         found = await self._store.range(self._prefix)
         return {self._name(kv.key): kv.value for kv in found.kvs}
 
-    async def watch(self) -> AsyncGenerator[dict[str, bytes], None]:
-        """Yield the members now and after each change."""
-        while True:
-            found = await self._store.range(self._prefix)
-            present = {self._name(kv.key): kv.value for kv in found.kvs}
-            yield dict(present)
-            watch = self._store.watch(self._prefix, prefix=True, revision=found.revision + 1)
-            try:
-                async for _, events in watch:
-                    for event in events:
-                        if event.deleted:
-                            present.pop(self._name(event.kv.key), None)
-                        else:
-                            present[self._name(event.kv.key)] = event.kv.value
+    def watch(self) -> AsyncGenerator[dict[str, bytes], None]:
+        """Yield the members now and after each change.
+
+        After a cancelled read or an outage, the next read continues at the same position.
+        """
+        present: dict[str, bytes] = {}
+        start = 0  # the next revision to report; 0 if the members must be read
+
+        async def resume() -> AsyncGenerator[dict[str, bytes], None]:
+            nonlocal present, start
+            while True:
+                if not start:
+                    found = await self._store.range(self._prefix)
+                    present = {self._name(kv.key): kv.value for kv in found.kvs}
+                    start = found.revision + 1
                     yield dict(present)
-            except CompactedError:
-                pass  # events were missed: read the members again
-            finally:
-                await watch.aclose()
+                watch = self._store.watch(self._prefix, prefix=True, revision=start)
+                try:
+                    async for revision, events in watch:
+                        start = revision + 1
+                        for event in events:
+                            if event.deleted:
+                                present.pop(self._name(event.kv.key), None)
+                            else:
+                                present[self._name(event.kv.key)] = event.kv.value
+                        yield dict(present)
+                except CompactedError:
+                    pass  # events were missed: read the members again
+                finally:
+                    await watch.aclose()
+                start = 0
+
+        return Resumable(resume)
 
 
 class Presence:

@@ -10,6 +10,18 @@ from typing import TypeVar
 ArgumentT = TypeVar("ArgumentT")
 
 
+def check_parameters(job: Callable[..., object], argument: str) -> None:
+    """Reject a job that cannot take one argument, because it would use up every entry or tick."""
+    try:
+        signature = inspect.signature(job, follow_wrapped=False)
+    except (TypeError, ValueError):  # some built-in functions have none
+        return
+    try:
+        signature.bind(None)
+    except TypeError as error:
+        raise TypeError(f"job must accept the {argument} as its only argument: {error}") from None
+
+
 async def await_job(job: Callable[[ArgumentT], object], argument: ArgumentT) -> None:
     """Call a job and await its result. Only a cancellation of this task is raised as one."""
     task = asyncio.current_task()

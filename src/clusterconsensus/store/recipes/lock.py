@@ -15,7 +15,12 @@ import msgspec
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.printable import printable
-from clusterconsensus.store.arguments import lease_ttl, positive_count, wait_timeout
+from clusterconsensus.store.arguments import (
+    Duration,
+    lease_ttl,
+    positive_count,
+    wait_timeout,
+)
 from clusterconsensus.store.atomic.layout import READER, OwnerRecord, owner_key, waiter_name
 from clusterconsensus.store.atomic.operations import Enqueue, Position, Release
 from clusterconsensus.store.base import KeyStore
@@ -63,7 +68,7 @@ class BaseLock:
         self,
         verbs: KeyStore,
         name: Text,
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
         value: Text = b"",
         *,
         timeout: float | None = None,
@@ -353,7 +358,7 @@ class Semaphore(BaseLock):
         verbs: KeyStore,
         name: Text,
         limit: int,
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
         *,
         timeout: float | None = None,
     ) -> None:
@@ -368,7 +373,7 @@ class ReadLock(BaseLock):
     _is_shared = True
 
     def __init__(
-        self, verbs: KeyStore, name: Text, ttl: float = 10.0, *, timeout: float | None = None
+        self, verbs: KeyStore, name: Text, ttl: Duration = 10.0, *, timeout: float | None = None
     ) -> None:
         super().__init__(verbs, name, ttl, READER, timeout=timeout)
 
@@ -379,6 +384,6 @@ class WriteLock(BaseLock):
     _kind = "rwlock"
 
     def __init__(
-        self, verbs: KeyStore, name: Text, ttl: float = 10.0, *, timeout: float | None = None
+        self, verbs: KeyStore, name: Text, ttl: Duration = 10.0, *, timeout: float | None = None
     ) -> None:
         super().__init__(verbs, name, ttl, b"write", timeout=timeout)

@@ -12,8 +12,16 @@ from clusterconsensus.store.arguments import text_key
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import CompactedError
 from clusterconsensus.store.keys import Text, encoded
-from clusterconsensus.store.operations import Compare, CompareResult, CompareTarget, Put
+from clusterconsensus.store.operations import (
+    Compare,
+    CompareResult,
+    CompareTarget,
+    Event,
+    KeyValue,
+    Put,
+)
 from clusterconsensus.store.recipes.mirror import Mirror
+from clusterconsensus.store.recipes.resumable import Resumable
 
 ValueT = TypeVar("ValueT")
 
@@ -48,20 +56,36 @@ class Map(Generic[ValueT]):
     def _key(self, key: str) -> bytes:
         return self._prefix + text_key("a map's key", key)
 
+    def _name(self, key: bytes) -> str:
+        return key[len(self._prefix) :].decode()
+
+    def _value(self, entry: KeyValue) -> ValueT:
+        try:
+            return self._decode(entry.value)
+        except msgspec.DecodeError as error:
+            key = entry.key.decode(errors="replace")
+            raise type(error)(f"failed to decode the value of {key!r:.200}: {error}") from error
+
     def _encode(self, value: ValueT) -> bytes:
         data = msgspec.json.encode(value, enc_hook=json_enc_hook)
         try:
-            self._decode(data)
+            decoded = self._decode(data)
         except msgspec.DecodeError as error:
             raise ValueError(
                 f"readers of the map could not decode the value {value!r:.80}: {error}"
             ) from None
+        kinds: set[type] = {type(value), type(decoded)}
+        if kinds == {str, bytes}:  # JSON holds bytes as base64 text
+            raise ValueError(
+                f"readers of the map would get {decoded!r:.80} instead of {value!r:.80}: "
+                f"convert the value to {type(decoded).__name__}"
+            )
         return data
 
     async def get(self, key: str, default: ValueT | None = None) -> ValueT | None:
         """Return the value of a key, or ``default``."""
-        value = await self._store.get(self._key(key))
-        return default if value is None else self._decode(value)
+        entry = await self._store.entry(self._key(key))
+        return default if entry is None else self._value(entry)
 
     async def get_with_revision(self, key: str) -> tuple[ValueT | None, int]:
         """Return the value of a key and the revision in which it was set, for ``replace``.
@@ -69,7 +93,7 @@ class Map(Generic[ValueT]):
         The revision is 0 if there is no such key.
         """
         entry = await self._store.entry(self._key(key))
-        return (None, 0) if entry is None else (self._decode(entry.value), entry.mod_revision)
+        return (None, 0) if entry is None else (self._value(entry), entry.mod_revision)
 
     async def set(self, key: str, value: ValueT) -> int:
         """Set a key, and return the revision of the change.
@@ -96,8 +120,7 @@ class Map(Generic[ValueT]):
     async def items(self) -> dict[str, ValueT]:
         """Return all keys and values at one revision."""
         found = await self._store.range(self._prefix)
-        skip = len(self._prefix)
-        return {kv.key[skip:].decode(): self._decode(kv.value) for kv in found.kvs}
+        return {self._name(kv.key): self._value(kv) for kv in found.kvs}
 
     def mirror(self, *, max_staleness_seconds: float | None = None) -> Mirror[ValueT]:
         """Return a copy of the map in local memory that keeps itself current; see ``Mirror``.
@@ -107,30 +130,43 @@ class Map(Generic[ValueT]):
         """
         return Mirror(self._store, self._prefix, self._decode, max_staleness_seconds)
 
-    async def watch(self) -> AsyncGenerator[MapChange[ValueT], None]:
-        """Yield the current values, and then every change."""
-        skip, known = len(self._prefix), dict[bytes, int]()
-        while True:
-            found = await self._store.range(self._prefix)
-            present = {kv.key: kv.mod_revision for kv in found.kvs}
-            for gone in sorted(known.keys() - present.keys()):
-                yield MapChange(gone[skip:].decode(), None, found.revision, True)
-            for kv in found.kvs:
-                if known.get(kv.key) != kv.mod_revision:
-                    yield MapChange(kv.key[skip:].decode(), self._decode(kv.value), kv.mod_revision)
-            known = present
-            watch = self._store.watch(self._prefix, prefix=True, revision=found.revision + 1)
-            try:
-                async for revision, events in watch:
-                    for event in events:
-                        if event.deleted:
-                            known.pop(event.kv.key, None)
-                        else:
-                            known[event.kv.key] = revision
-                        value = None if event.deleted else self._decode(event.kv.value)
-                        key = event.kv.key[skip:].decode()
-                        yield MapChange(key, value, revision, event.deleted)
-            except CompactedError:
-                pass  # events were missed: read the map again
-            finally:
-                await watch.aclose()
+    def watch(self) -> AsyncGenerator[MapChange[ValueT], None]:
+        """Yield the current values, and then every change.
+
+        After a cancelled read or an outage, the next read continues at the same position.
+        """
+        known: dict[bytes, int] = {}
+        start = 0  # the next revision to report; 0 if the map must be read
+
+        async def resume() -> AsyncGenerator[MapChange[ValueT], None]:
+            nonlocal known, start
+            while True:
+                if not start:
+                    found = await self._store.range(self._prefix)
+                    present = {kv.key: kv.mod_revision for kv in found.kvs}
+                    for gone in sorted(known.keys() - present.keys()):
+                        yield MapChange(self._name(gone), None, found.revision, True)
+                    for kv in found.kvs:
+                        if known.get(kv.key) != kv.mod_revision:
+                            yield MapChange(self._name(kv.key), self._value(kv), kv.mod_revision)
+                    known, start = present, found.revision + 1
+                watch = self._store.watch(self._prefix, prefix=True, revision=start)
+                try:
+                    async for revision, events in watch:
+                        start = revision + 1
+                        for event in events:
+                            yield report(event, revision)
+                except CompactedError:
+                    pass  # events were missed: read the map again
+                finally:
+                    await watch.aclose()
+                start = 0
+
+        def report(event: Event, revision: int) -> MapChange[ValueT]:
+            if event.deleted:
+                known.pop(event.kv.key, None)
+                return MapChange(self._name(event.kv.key), None, revision, True)
+            known[event.kv.key] = revision
+            return MapChange(self._name(event.kv.key), self._value(event.kv), revision)
+
+        return Resumable(resume)

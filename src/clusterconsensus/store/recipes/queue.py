@@ -12,7 +12,13 @@ from collections.abc import Callable
 from types import TracebackType
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.store.arguments import lease_ttl, positive_count, seconds, wait_timeout
+from clusterconsensus.store.arguments import (
+    Duration,
+    duration,
+    lease_ttl,
+    positive_count,
+    wait_timeout,
+)
 from clusterconsensus.store.atomic.layout import QueueKeys, end_of_directory
 from clusterconsensus.store.atomic.operations import Applied, QueuePut, Settle, Verdict
 from clusterconsensus.store.background import background
@@ -29,7 +35,7 @@ from clusterconsensus.store.operations import (
     Range,
 )
 from clusterconsensus.store.recipes.consumer import Consumer
-from clusterconsensus.store.recipes.jobs import await_job
+from clusterconsensus.store.recipes.jobs import await_job, check_parameters
 from clusterconsensus.store.recipes.lease_guard import LeaseGuard, close_notice, monitor_key, obtain
 from clusterconsensus.store.recipes.waiting import OUTAGE_RETRY_SECONDS, Deadline, may_pass
 
@@ -68,11 +74,11 @@ class Queue:
         self,
         verbs: KeyStore,
         name: Text,
-        ttl: float = 30.0,
+        ttl: Duration = 30.0,
         max_tries: int = 5,
         *,
-        backoff: float = 0.0,
-        max_backoff: float = 3600.0,
+        backoff: Duration = 0.0,
+        max_backoff: Duration = 3600.0,
     ) -> None:
         self._store = verbs
         self._name = encoded(name)
@@ -84,14 +90,19 @@ class Queue:
             )
         self._ttl = lease_ttl(ttl)
         self._max_tries = positive_count("max_tries", max_tries)
-        self._backoff = seconds("backoff", backoff)
-        self._max_backoff = seconds("max_backoff", max_backoff)
+        self._backoff = duration("backoff", backoff)
+        self._max_backoff = duration("max_backoff", max_backoff)
         keys = QueueKeys(self._name)
         self.entries, self.claims = keys.entries, keys.claims
         self.tries, self.graves = keys.tries, keys.dead
 
     async def put(
-        self, value: Text, *, priority: int = 100, delay: float = 0.0, timeout: float | None = None
+        self,
+        value: Text,
+        *,
+        priority: int = 100,
+        delay: Duration = 0.0,
+        timeout: float | None = None,
     ) -> None:
         """Add an entry, which can be taken after ``delay`` seconds.
 
@@ -99,7 +110,7 @@ class Queue:
         """
         if type(priority) is not int or not 0 <= priority <= 999:
             raise ValueError(f"priority must be an integer from 0 to 999, got {priority!r:.80}")
-        put = QueuePut(self._name, encoded(value), priority, seconds("delay", delay))
+        put = QueuePut(self._name, encoded(value), priority, duration("delay", delay))
         await self._store._atomic(put, Applied, timeout)
 
     def take(self, *, timeout: float | None = None) -> QueueClaim:
@@ -118,6 +129,7 @@ class Queue:
         """
         if not callable(job):
             raise TypeError(f"job must be a function, got {job!r:.80}")
+        check_parameters(job, "entry")
         notice, pause = close_notice(self._store), 0.0
         try:
             while not notice.was_lost:

@@ -8,17 +8,16 @@ import logging
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
-from datetime import timedelta
 from types import TracebackType
 from zoneinfo import ZoneInfo
 
 from clusterconsensus.errors import ParticipantClosedError
-from clusterconsensus.store.arguments import lease_ttl, seconds, wait_timeout
+from clusterconsensus.store.arguments import Duration, duration, lease_ttl, wait_timeout
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import WaitTimeoutError
 from clusterconsensus.store.keeper import CLOSED
 from clusterconsensus.store.keys import Text, encoded
-from clusterconsensus.store.recipes.jobs import await_job
+from clusterconsensus.store.recipes.jobs import await_job, check_parameters
 from clusterconsensus.store.recipes.lease_guard import LeaseGuard, close_notice
 from clusterconsensus.store.recipes.tick_claimer import Tick, TickClaimer
 from clusterconsensus.store.recipes.timetable import timetable
@@ -57,13 +56,13 @@ class Schedule:
         store: KeyStore,
         name: Text,
         *,
-        every: float | timedelta | None = None,
+        every: Duration | None = None,
         cron: str | None = None,
         timezone: str | ZoneInfo | None = None,
-        ttl: float = 10.0,
-        max_lateness: float | None = None,
+        ttl: Duration = 10.0,
+        max_lateness: Duration | None = None,
     ) -> None:
-        lateness = math.inf if max_lateness is None else seconds("max_lateness", max_lateness)
+        lateness = math.inf if max_lateness is None else duration("max_lateness", max_lateness)
         if not lateness:
             raise ValueError("max_lateness must be positive, because every claim takes some time")
         self._store = store
@@ -101,6 +100,7 @@ class Schedule:
         """
         if not callable(job):
             raise TypeError(f"job must be an async function, got {job!r:.80}")
+        check_parameters(job, "tick")
         async with contextlib.aclosing(self.__aiter__()) as ticks:
             async for tick in ticks:
                 try:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import UTC, datetime, tzinfo
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from clusterconsensus.store.arguments import seconds
+from clusterconsensus.store.arguments import Duration, duration
 
 MIN_PERIOD_SECONDS = 0.01
 MAX_CRON_LENGTH = 1000
@@ -52,8 +52,8 @@ class Timetable(ABC):
 class Interval(Timetable):
     """The multiples of a period, counted from the Unix epoch."""
 
-    def __init__(self, every: float | timedelta) -> None:
-        period = seconds("every", every.total_seconds() if isinstance(every, timedelta) else every)
+    def __init__(self, every: Duration) -> None:
+        period = duration("every", every)
         if period < MIN_PERIOD_SECONDS:
             raise ValueError(f"every must be at least {MIN_PERIOD_SECONDS} seconds, got {period}")
         self._milliseconds = round(period * 1000)
@@ -117,7 +117,7 @@ def _zone(timezone: object) -> tzinfo:
 
 
 def timetable(
-    every: float | timedelta | None, cron: str | None, timezone: str | ZoneInfo | None
+    every: Duration | None, cron: str | None, timezone: str | ZoneInfo | None
 ) -> Timetable:
     """Return the timetable for the arguments of a schedule."""
     if cron is not None and every is None:
