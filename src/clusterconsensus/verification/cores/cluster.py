@@ -57,7 +57,7 @@ decode = msgspec.msgpack.Decoder(Message).decode
 CLUSTER_ID = "c1"
 WALL_START = 1_700_000_000.0
 
-MAX_TURNS_AT_HOME = 10_000
+MAX_LOCAL_ITERATIONS = 10_000
 """Iterations that a member may run without a message or time passing; more indicate a livelock."""
 
 
@@ -332,7 +332,7 @@ class Cluster:
             member.client.answer = refusal or "ok"
             self.say(f"client of {member}: {what}: {refusal or 'ok'}")
 
-    def _tell_client(self, member: Member, effect: effects.Effect) -> None:
+    def _notify_client(self, member: Member, effect: effects.Effect) -> None:
         if isinstance(effect, effects.SubmitRefused):
             self._on_submit_reply(member, messages.SubmitReply(effect.attempt, effect.refusal))
         elif isinstance(effect, effects.ReadReady):
@@ -395,7 +395,7 @@ class Cluster:
         self.ghost.on_start(member)
         self.ghost.on_machine(member.machine, 0)
         if member.machine.applied:
-            self._tell_applied(member)
+            self._report_applied(member)
 
     def crash(self, member: Member, kept: int = 0) -> None:
         """Crash a member. Only the first ``kept`` unsynced batches survive."""
@@ -441,7 +441,7 @@ class Cluster:
             raise AssertionError(f"R7: {member} reported no pending work, but produced {ending}")
         todo += ending
         self.ghost.on_turn(member, todo)
-        self.judge_lease(member)
+        self.report_lease(member)
         if self.notes is not None:
             self.notes.committed(member.id, member.local.commit)
         for effect in todo:
@@ -469,12 +469,12 @@ class Cluster:
             entries = member.store.read(effect.first, effect.last, effect.max_bytes)
             member.loads.append(events.Loaded(effect.purpose, effect.first, entries))
         elif isinstance(effect, effects.LoadChunk):
-            piece = member.store.piece(effect.snapshot, effect.offset, effect.max_bytes)
+            chunk = member.store.chunk(effect.snapshot, effect.offset, effect.max_bytes)
             member.loads.append(
-                events.ChunkLoaded(effect.to, effect.snapshot, effect.offset, piece)
+                events.ChunkLoaded(effect.to, effect.snapshot, effect.offset, chunk)
             )
         elif isinstance(effect, effects.StoreChunk):
-            wanted = member.store.add_piece(effect.snapshot, effect.offset, effect.chunk)
+            wanted = member.store.add_chunk(effect.snapshot, effect.offset, effect.chunk)
             if wanted < effect.snapshot.size_bytes:
                 member.loads.append(events.ChunkStored(effect.snapshot, wanted))
             elif not member.holds_disk:
@@ -497,7 +497,7 @@ class Cluster:
         elif isinstance(effect, effects.RoleChanged):
             self._on_role(member, effect)
         else:
-            self._tell_client(member, effect)
+            self._notify_client(member, effect)
 
     def _persist(self, member: Member, batch: effects.Persist) -> None:
         self.ghost.on_persist(member, batch)
@@ -567,7 +567,7 @@ class Cluster:
         )
         return True
 
-    def judge_lease(self, member: Member) -> None:
+    def report_lease(self, member: Member) -> None:
         """Report to the checker until when, in true time, a member relies on a read lease
         (I-18).
         """
@@ -594,7 +594,7 @@ class Cluster:
             done = len(machine.executed)
             told = machine.apply(entry)
             self.ghost.on_machine(machine, done)
-            self._tell_applied(member)
+            self._report_applied(member)
             for item in told:
                 if isinstance(item, Done):
                     self._on_done(member, item)
@@ -618,12 +618,12 @@ class Cluster:
         machine.restore(snapshot)
         member.asked_apply = max(member.asked_apply, machine.applied)
         self.ghost.on_machine(machine, 0)
-        self._tell_applied(member)
+        self._report_applied(member)
         if self.notes is not None:
             self.notes.mark(member.id, "apply", f"snapshot of {wanted.position}")
         self.say(f"{member} installs the snapshot of {wanted.position}")
 
-    def _tell_applied(self, member: Member) -> None:
+    def _report_applied(self, member: Member) -> None:
         machine = member.machine
         if machine.numbers.skew == 0:
             self.ghost.history.on_applied(member, machine.applied, machine.checksum)
@@ -686,7 +686,7 @@ class Cluster:
 
     def work(self, member: Member) -> bool:
         """Process a member's local events (syncs, loads, applies). Return whether it had any."""
-        for turns in range(MAX_TURNS_AT_HOME):
+        for turns in range(MAX_LOCAL_ITERATIONS):
             if member.replica is None or not (member.inbox or member.loads):
                 return turns > 0
             if member.loads:

@@ -95,7 +95,7 @@ class ModelDisk:
         self.snapshots: list[Snapshot] = []
         """Durable snapshots, oldest first."""
         self.arriving: SnapshotId | None = None
-        self._pieces = bytearray()
+        self._chunks = bytearray()
 
     # -- the log
 
@@ -122,7 +122,7 @@ class ModelDisk:
         """Discard the unsynced batches after the first ``kept``, and any partial snapshot."""
         self.sync(kept)
         self.pending.clear()
-        self.drop_pieces()
+        self.drop_chunks()
 
     def _take(self, batch: Persist) -> None:
         if batch.promised is not None:
@@ -165,33 +165,33 @@ class ModelDisk:
         self.snapshots = sorted([*others, snapshot], key=lambda held: held.seq)
         return max((held.seq for held in others if held.seq < snapshot.seq), default=0)
 
-    def piece(self, snapshot: SnapshotId, offset: int, max_bytes: int) -> bytes:
+    def chunk(self, snapshot: SnapshotId, offset: int, max_bytes: int) -> bytes:
         """Return a chunk of a snapshot, or no bytes if the snapshot was deleted."""
         for held in self.snapshots:
             if held.id == snapshot:
                 return held.data[offset : offset + max_bytes]
         return b""
 
-    def drop_pieces(self) -> None:
+    def drop_chunks(self) -> None:
         self.arriving = None
-        self._pieces.clear()
+        self._chunks.clear()
 
-    def add_piece(self, snapshot: SnapshotId, offset: int, piece: bytes) -> int:
+    def add_chunk(self, snapshot: SnapshotId, offset: int, chunk: bytes) -> int:
         """Store a chunk of an incoming snapshot, and return the offset expected next."""
         if snapshot != self.arriving:
-            self.drop_pieces()
+            self.drop_chunks()
             self.arriving = snapshot
-        if offset == len(self._pieces):
-            self._pieces += piece
-        return len(self._pieces)
+        if offset == len(self._chunks):
+            self._chunks += chunk
+        return len(self._chunks)
 
     def complete(self) -> Snapshot | None:
         """Store and return the incoming snapshot if it is complete and its checksum is valid."""
         arriving = self.arriving
-        if arriving is None or len(self._pieces) < arriving.size_bytes:
+        if arriving is None or len(self._chunks) < arriving.size_bytes:
             return None
-        data = bytes(self._pieces)
-        self.drop_pieces()
+        data = bytes(self._chunks)
+        self.drop_chunks()
         if crc32(data) != arriving.crc or len(data) != arriving.size_bytes:
             return None
         snapshot = Snapshot(arriving, data)
@@ -203,7 +203,7 @@ class ModelDisk:
     def open(self) -> int:
         """Reconcile the log with the newest snapshot at startup, and return the known commit."""
         self.pending.clear()
-        self.drop_pieces()
+        self.drop_chunks()
         newest = self.snapshot
         covered = newest.seq if newest is not None else 0
         if self.log.base.seq > covered or self.commit_hint > max(covered, self.log.last_seq):

@@ -67,7 +67,7 @@ class Schedule:
         self.cluster.tells = tells
         self.cluster.found("abcde"[: draw.choice((1, 2, 3, 3, 3, 3, 4, 5, 5))])
         self.spare = list("def" if len(self.cluster.by_id) < 4 else "fg")
-        self.attic: list[tuple[str, Packet]] = []
+        self.delayed: list[tuple[str, Packet]] = []
         self.reorder = draw.choice((0.0, 0.0, 0.1, 0.5))
         self.loss = draw.choice((0.0, 0.0, 0.02, 0.2))
         self.repeat = draw.choice((0.0, 0.0, 0.05, 0.3))
@@ -75,7 +75,7 @@ class Schedule:
         self.slow_disk = draw.random() < 0.6
         self.slow_apply = draw.random() < 0.3
         self.steps = draw.choice((300, 600, 1_200, 2_000))
-        self.trouble = draw.choice((0.01, 0.03, 0.06, 0.15))
+        self.fault_rate = draw.choice((0.01, 0.03, 0.06, 0.15))
         self.demand = draw.choice((0.05, 0.1, 0.2))
         self.hurry = draw.choice((0.0, 0.02, 0.1))
         rare = draw.choice((0.0, 1.0, 1.0, 4.0))
@@ -97,7 +97,7 @@ class Schedule:
             (self.disconnect, 0.3 * rare),
             (self.replay, (1.0 + rare) if self.delay else 0.0),
             (self.close_sessions, 0.05 * rare),
-            (self.everybody_restarts, 0.05 * rare),
+            (self.restart_all, 0.05 * rare),
             (self.snapshot, keeps),
             (self.snapshots_everywhere, 0.2 * keeps),
             (self.spoil, 0.2 * keeps),
@@ -114,25 +114,25 @@ class Schedule:
         actions = [action for action, _ in self.actions]
         weights = [weight for _, weight in self.actions]
         for number in range(self.steps):
-            if self.random.random() < self.trouble:
+            if self.random.random() < self.fault_rate:
                 (action,) = self.random.choices(actions, weights)
                 action()
             else:
                 self.progress()
             if number % 50 == 0:
                 self.check_deeply()
-        self.come_back()
+        self.heal_and_check()
 
     def check_deeply(self) -> None:
         for member in self.cluster.by_id.values():
             if member.is_up:
                 self.cluster.ghost.check_deeply(member)
 
-    def come_back(self) -> None:
+    def heal_and_check(self) -> None:
         cluster = self.cluster
         cluster.say("-- healing")
         cluster.cuts.clear()
-        self.attic.clear()
+        self.delayed.clear()
         for member in cluster.by_id.values():
             member.holds_disk = member.holds_apply = False
             member.crash_at_persist = 0
@@ -141,12 +141,12 @@ class Schedule:
                 cluster.restart(member)
             cluster.sync(member)
             cluster.apply(member)
-        first = self.somebody()
+        first = self.stable_member()
         (last_call,) = cluster.submit(first, "n+1")
         began = cluster.now
         while not last_call.outcome or last_call.outcome == "session expired":
-            if last_call.outcome or self.somebody() is not first:
-                first = self.somebody()
+            if last_call.outcome or self.stable_member() is not first:
+                first = self.stable_member()
                 (last_call,) = cluster.submit(first, "n+1")
             if cluster.now > began + WAIT_SECONDS:
                 raise AssertionError(f"I-22: no change was applied within {WAIT_SECONDS} s")
@@ -160,13 +160,13 @@ class Schedule:
                 cluster.send_calls(member)
             if self.replace_lost():
                 continue
-            if not self._unrest():
+            if not self._unconverged():
                 break
         else:
-            raise AssertionError(f"I-22: the cluster did not converge: {self._unrest()}")
+            raise AssertionError(f"I-22: the cluster did not converge: {self._unconverged()}")
         self._check_clients()
 
-    def somebody(self) -> Member:
+    def stable_member(self) -> Member:
         """Return a running member of the cluster, preferably one that is not being removed."""
         running = [
             self.cluster.members[name]
@@ -183,7 +183,7 @@ class Schedule:
             if other.is_up and other.local.log.configuration_seq > 1
         )
 
-    def _unrest(self) -> str:
+    def _unconverged(self) -> str:
         """Return why the cluster has not converged yet, or "" if it has."""
         cluster = self.cluster
         masters = [member for member in cluster.by_id.values() if member.serves]
@@ -268,7 +268,7 @@ class Schedule:
         if self.random.random() < self.reorder:
             place = self.random.randrange(len(waiting))
         if self.random.random() < self.delay:
-            self.attic.append((link[1], waiting[place]))
+            self.delayed.append((link[1], waiting[place]))
             if self.random.random() < 0.5:
                 waiting.pop(place)
                 return
@@ -341,9 +341,9 @@ class Schedule:
         for (_, target), waiting in self.cluster.links.items():
             if target == member.id:
                 waiting[:] = [packet for packet in waiting if packet.kind != "submit"]
-        self.attic = [
+        self.delayed = [
             (target, packet)
-            for target, packet in self.attic
+            for target, packet in self.delayed
             if target != member.id or packet.kind != "submit"
         ]
 
@@ -360,7 +360,7 @@ class Schedule:
             self._forget_submits_to(member)
             self.cluster.restart(member)
 
-    def everybody_restarts(self) -> None:
+    def restart_all(self) -> None:
         for member in self.cluster.by_id.values():
             if member.is_up:
                 self.cluster.crash(member, self.random.choice((0, 1)))
@@ -486,11 +486,11 @@ class Schedule:
 
     def replay(self) -> None:
         """Deliver a delayed or duplicated message."""
-        if self.attic:
-            place = self.random.randrange(len(self.attic))
-            target, packet = self.attic[place]
+        if self.delayed:
+            place = self.random.randrange(len(self.delayed))
+            target, packet = self.delayed[place]
             if self.random.random() < 0.5:
-                self.attic.pop(place)
+                self.delayed.pop(place)
             self.cluster.receive(self.cluster.by_id[target], packet)
 
     def close_sessions(self) -> None:
@@ -577,7 +577,7 @@ class Schedule:
         member = self.cluster.members[name]
         return member.store.recovering or self.cluster.by_id[member.id] is not member
 
-    def _has_heir(self, member: Member, configuration: Configuration) -> bool:
+    def _has_successor(self, member: Member, configuration: Configuration) -> bool:
         """Return whether another voter with an intact disk can become master."""
         return any(
             seat.is_voter and seat.priority and not self._lost(seat.incarnation)
@@ -597,7 +597,7 @@ class Schedule:
         member = self.member()
         if member is None or not self.spares(member) or self.random.random() < 0.5:
             return
-        if not all(self._has_heir(member, held) for held in self.configurations()):
+        if not all(self._has_successor(member, held) for held in self.configurations()):
             return
         self.cluster.wipe(member)
         self.replace_lost()

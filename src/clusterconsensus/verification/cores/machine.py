@@ -91,7 +91,7 @@ class Machine(Applier):
         """Each change that was executed: sequence, session, number, text."""
         self._known: set[tuple[int, int]] = set()
         """The session and number of each executed request."""
-        self._told: list[Done | Opened] = []
+        self._entry_outcomes: list[Done | Opened] = []
 
     @property
     def values(self) -> dict[str, int]:
@@ -103,9 +103,9 @@ class Machine(Applier):
             raise AssertionError(f"{entry} was applied after sequence {self.applied} (R8)")
         if entry.time < self.time:
             raise AssertionError(f"replicated time goes back at {entry} (R10)")
-        self._told = []
+        self._entry_outcomes = []
         self.run(lambda _: entry, entry.seq)
-        return self._told
+        return self._entry_outcomes
 
     def on_group(
         self, seq: int, place: int, session: int, first: int, found: Sequence[bytes | None]
@@ -120,11 +120,11 @@ class Machine(Applier):
             )
         self._known.update(new)
         self.executed += [(seq, *request, text) for request, text in zip(new, texts, strict=True)]
-        self._told.append(Done(seq, place, session, first, tuple(map(_shown, found))))
+        self._entry_outcomes.append(Done(seq, place, session, first, tuple(map(_shown, found))))
 
     def on_session(self, seq: int, owner: str, nonce: int, session: int) -> None:
         """See ``Listener``."""
-        self._told.append(Opened(seq, owner, nonce, session))
+        self._entry_outcomes.append(Opened(seq, owner, nonce, session))
 
     def on_entry(self, seq: int, changes: list[Any], results: list[bytes]) -> None:
         """See ``Listener``."""

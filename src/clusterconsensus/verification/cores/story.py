@@ -529,7 +529,7 @@ class Story:
         member = self.member(words[0])
         member.clock_offset += float(words[1])
         if member.is_up:
-            self.cluster.judge_lease(member)
+            self.cluster.report_lease(member)
 
     def freeze(self, words: list[str]) -> None:
         """Advance time while a member and its clock are suspended."""

@@ -59,12 +59,12 @@ class Counterexample(msgspec.Struct, frozen=True):
 
 def counterexample(space: Space, rule: str, text: str, moves: Sequence[Move]) -> Counterexample:
     """Build a counterexample from the moves that lead from the initial state to a violation."""
-    translator = _Teller(space)
-    commands = tuple(tuple(translator.tell(move)) for move in moves)
+    translator = _Translator(space)
+    commands = tuple(tuple(translator.translate(move)) for move in moves)
     return Counterexample(rule, text, tuple(space.ids), commands)
 
 
-class _Teller:
+class _Translator:
     """A translator from moves to story commands. It tracks each link's messages in send order."""
 
     def __init__(self, space: Space) -> None:
@@ -74,19 +74,19 @@ class _Teller:
         self.copies: dict[tuple[int, int], list[str]] = {}
         self.copied = 0
 
-    def tell(self, move: Move) -> list[str]:
+    def translate(self, move: Move) -> list[str]:
         acts: list[Act] = []
         with suppress(BrokenError):  # raised by the final move
             self.space.play(self.values, move, acts)
         lines: list[str] = []
         for act in acts:
-            lines += self._tell(act)
+            lines += self._commands(act)
             if act.record is not None:
                 for link, message in act.record.pushes:
                     self.links.setdefault(link, []).append(message)
         return lines
 
-    def _tell(self, act: Act) -> list[str]:
+    def _commands(self, act: Act) -> list[str]:
         member_id = self.space.ids[act.place % self.space.count]
         match act.verb:
             case "deliver":

@@ -66,7 +66,7 @@ PLACES = (
 )
 """The attribute paths of a replica's permanent components."""
 
-_STANDING = frozenset(
+_PERMANENT = frozenset(
     {
         ReplicaState,
         Log,
@@ -86,7 +86,7 @@ _STANDING = frozenset(
         Recovery,
     }
 )
-_PASSING = frozenset({Candidacy, Progress, CatchUpRound, Request, Departure, SnapshotTransfer})
+_TRANSIENT = frozenset({Candidacy, Progress, CatchUpRound, Request, Departure, SnapshotTransfer})
 """Transient components. They do not refer to other components."""
 
 _OWN = ("_attempts_seen", "_halted", "settled")
@@ -137,7 +137,7 @@ def _freeze_attributes(part: Any, standing: tuple[Any, ...] = ()) -> Frozen:
         kind = type(value)
         if kind in _shared:
             frozen.append(value)
-        elif kind not in _STANDING:
+        elif kind not in _PERMANENT:
             frozen.append(_freeze(value))
         elif not any(value is known for known in standing):
             raise TypeError(f"{name} of {part!r} belongs to another replica")
@@ -157,10 +157,10 @@ def _freeze(value: Any) -> Any:
     if kind in _shared:
         return value
     maker = _FREEZERS.get(kind)
-    return _meet(value) if maker is None else maker(value)
+    return _freeze_new_type(value) if maker is None else maker(value)
 
 
-def _meet(value: Any) -> Any:
+def _freeze_new_type(value: Any) -> Any:
     """Register a type on first use, and freeze its value."""
     kind = type(value)
     if isinstance(value, msgspec.Struct):
@@ -202,7 +202,7 @@ _FREEZERS: dict[type, Callable[[Any], Frozen]] = {
     set: _freeze_set,
     dict: _freeze_map,
     OrderedDict: _freeze_map,
-    **dict.fromkeys(_PASSING, _freeze_part),
+    **dict.fromkeys(_TRANSIENT, _freeze_part),
 }
 
 # -- thawing
@@ -234,7 +234,7 @@ def _refill(part: Any, values: Frozen) -> None:
     # The frozen values omit references to permanent components.
     index = 0
     for name in names:
-        if type(attributes[name]) in _STANDING:
+        if type(attributes[name]) in _PERMANENT:
             continue
         value = values[index]
         index += 1
@@ -272,5 +272,5 @@ _THAWERS: dict[type, Callable[[Frozen], Any]] = {
     set: _thaw_many,
     dict: _thaw_map,
     OrderedDict: _thaw_map,
-    **dict.fromkeys(_PASSING, _thaw_part),
+    **dict.fromkeys(_TRANSIENT, _thaw_part),
 }

@@ -163,12 +163,12 @@ class Members:
             number: The number of the member's state.
             happened: An event, or ``BEAT``.
         """
-        moment = self.moments[number]
-        replica = thaw(moment.frozen, self._replicas[moment.place])
-        turn = _Turn(moment.place, moment, replica)
+        member_state = self.moments[number]
+        replica = thaw(member_state.frozen, self._replicas[member_state.place])
+        turn = _Turn(member_state.place, member_state, replica)
         if happened is BEAT:
             turn.run((), LIMITS.heartbeat_seconds)
-        elif happened is TICK and moment.leads:
+        elif happened is TICK and member_state.leads:
             turn.run((TICK,), LIMITS.heartbeat_seconds)
         else:
             turn.run((happened,), 0.0)
@@ -176,18 +176,18 @@ class Members:
 
     def sync(self, number: int) -> Step:
         """Make all pending writes of a member durable."""
-        moment = self.moments[number]
-        replica = thaw(moment.frozen, self._replicas[moment.place])
-        turn = _Turn(moment.place, moment, replica)
-        turn.disk = moment.disk.sync(len(moment.disk.pending))
+        member_state = self.moments[number]
+        replica = thaw(member_state.frozen, self._replicas[member_state.place])
+        turn = _Turn(member_state.place, member_state, replica)
+        turn.disk = member_state.disk.sync(len(member_state.disk.pending))
         turn.run((events.Persisted(replica.local.tickets[-1].number),), 0.0)
         return self._end(turn)
 
     def keep(self, number: int) -> Step:
         """Take a snapshot of a member's applied state, and compact its log up to it."""
-        moment = self.moments[number]
-        replica = thaw(moment.frozen, self._replicas[moment.place])
-        turn = _Turn(moment.place, moment, replica)
+        member_state = self.moments[number]
+        replica = thaw(member_state.frozen, self._replicas[member_state.place])
+        turn = _Turn(member_state.place, member_state, replica)
         local = replica.local
         head = local.log.committed_configuration(local.applied)
         data = encode(head)
@@ -200,14 +200,16 @@ class Members:
 
     def damage(self, number: int) -> Step:
         """Crash a member, corrupt its log, and restart it in recovery (W4)."""
-        moment = self.moments[number]
-        return self._begin(moment.place, moment.disk.sync(0).damaged(), moment.said)
+        member_state = self.moments[number]
+        return self._begin(
+            member_state.place, member_state.disk.sync(0).damaged(), member_state.said
+        )
 
     def restart(self, number: int, kept: int) -> Step:
         """Crash and restart a member. Only the first ``kept`` unsynced batches survive."""
-        moment = self.moments[number]
-        lost = len(moment.disk.pending) - kept
-        step = self._begin(moment.place, moment.disk.sync(kept), moment.said)
+        member_state = self.moments[number]
+        lost = len(member_state.disk.pending) - kept
+        step = self._begin(member_state.place, member_state.disk.sync(kept), member_state.said)
         marks = ("restarts", "restarts that lost writes") if lost else ("restarts",)
         return msgspec.structs.replace(step, marks=marks)
 
@@ -269,13 +271,13 @@ class Members:
 class _Turn:
     """The driver iterations that one event causes at one member."""
 
-    def __init__(self, place: int, moment: MemberState, replica: Replica) -> None:
+    def __init__(self, place: int, member_state: MemberState, replica: Replica) -> None:
         self.place = place
         self.who = member_id_of(replica.local.name)
         self.replica = replica
-        self.disk = moment.disk
-        self.log = moment.log
-        self.said = moment.said
+        self.disk = member_state.disk
+        self.log = member_state.log
+        self.said = member_state.said
         self.commit_before = 0
         self.sends: list[tuple[tuple[Incarnation, ...], bytes]] = []
         self.observations: list[Observation] = []

@@ -125,7 +125,7 @@ class _Search:
                     move = (*move[:3], True)
                     self._take(state, number, move)
             except BrokenError as error:
-                path = self._way(number, move)
+                path = self._path(number, move)
                 self.depth = max(self.depth, len(path))
                 return counterexample(space, error.rule, error.text, path)
             if self._is_full():
@@ -174,7 +174,7 @@ class _Search:
                 for mark in act.record.marks:
                     sometimes[mark] += 1
 
-    def _way(self, number: int, last: Move) -> tuple[Move, ...]:
+    def _path(self, number: int, last: Move) -> tuple[Move, ...]:
         moves = [last]
         while number:
             number, move = self.reached_by[number]

@@ -269,28 +269,28 @@ class Space:
                 yield "late", link, message, False
         moments = self.members.moments
         for place in range(count):
-            moment = moments[state[place]]
-            unsynced = len(moment.disk.pending)
+            member_state = moments[state[place]]
+            unsynced = len(member_state.disk.pending)
             if unsynced:
                 yield "sync", place, 0, False
-            if moment.leads:
+            if member_state.leads:
                 if left["changes"]:
                     yield "submit", place, 0, False
                 if left["ticks"]:
                     yield "tick", place, 0, False
-                    if moment.can_beat:
+                    if member_state.can_beat:
                         yield "beat", place, 0, False
-            elif left["ballots"] and moment.can_stand:
+            elif left["ballots"] and member_state.can_stand:
                 yield "stand", place, 0, False
-            if left["snapshots"] and moment.can_keep:
+            if left["snapshots"] and member_state.can_keep:
                 yield "snapshot", place, 0, False
-            if left["damages"] and not self._somebody_recovers(state):
+            if left["damages"] and not self._any_recovering(state):
                 yield "damage", place, 0, False
             if left["crashes"]:
                 for kept in range(unsynced + 1):
                     yield "crash", place, kept, False
 
-    def _somebody_recovers(self, state: State) -> bool:
+    def _any_recovering(self, state: State) -> bool:
         """Return whether any member is recovering. A cluster of three tolerates one lost log."""
         moments = self.members.moments
         return any(moments[number].disk.lost is not None for number in state[: self.count])
@@ -390,7 +390,7 @@ class Space:
         for _ in range(2):
             record = self._record(values[place], TICK)
             acts.append(Act("timeout", place, record=record))
-            probes = self._set_apart(values, place, record)
+            probes = self._apply_unsent(values, place, record)
             if moments[values[place]].stands:
                 break
         else:
@@ -402,24 +402,24 @@ class Space:
             return True
         while probes and moments[values[place]].probes:
             link, message = probes.pop(0)
-            for reply_link, reply in self._ask(values, link, message, "deliver", acts):
-                again = self._ask(values, reply_link, reply, "deliver", acts)
+            for reply_link, reply in self._deliver_now(values, link, message, "deliver", acts):
+                again = self._deliver_now(values, reply_link, reply, "deliver", acts)
                 if again:  # the candidate learned of a higher ballot and probes again
                     acts += [Act("drop", *late) for late in probes]
                     probes = again
         acts += [Act("drop", *late) for late in probes]
         return not moments[values[place]].probes
 
-    def _ask(
+    def _deliver_now(
         self, values: list[int], link: int, message: int, verb: str, acts: list[Act]
     ) -> list[tuple[int, int]]:
         """Deliver a message immediately, and return the messages that its recipient sends."""
         source, target = divmod(link, self.count)
         record = self._record(values[target], source, message)
         acts.append(Act(verb, link, message, record))
-        return self._set_apart(values, target, record)
+        return self._apply_unsent(values, target, record)
 
-    def _set_apart(self, values: list[int], place: int, record: Record) -> list[tuple[int, int]]:
+    def _apply_unsent(self, values: list[int], place: int, record: Record) -> list[tuple[int, int]]:
         """Apply a member's step, and return its messages instead of queueing them."""
         self._apply(values, place, record, sends=False)
         return list(record.pushes)

@@ -87,18 +87,25 @@ def check_crash_states(
     number, failure = first_life, ""
 
     def on_state() -> None:
-        if on_progress is not None and life.states % PROGRESS_EVERY == 0:
-            on_progress(counts["states"] + life.states)
+        if on_progress is not None and scenario.states % PROGRESS_EVERY == 0:
+            on_progress(counts["states"] + scenario.states)
 
     with _quiet():
         while counts["states"] < states_at_least and not failure:
-            life = JournalScenario(every_cut, on_state)
+            scenario = JournalScenario(every_cut, on_state)
             try:
-                live(life, number)
+                live(scenario, number)
             except Exception as error:
                 # Any exception counts as a failure of the journal.
                 failure = f"scenario {number}: {type(error).__name__}: {error}"
-            found = (life.states, life.torn, life.nested, life.deaths, life.salvaged, 1)
+            found = (
+                scenario.states,
+                scenario.torn,
+                scenario.nested,
+                scenario.deaths,
+                scenario.salvaged,
+                1,
+            )
             for name, count in zip(names, found, strict=True):
                 counts[name] += count
             number += 1

@@ -73,7 +73,7 @@ class Salvaged(msgspec.Struct, frozen=True):
     base: Position
 
 
-Deed = Persist | Forgotten | Salvaged
+Operation = Persist | Forgotten | Salvaged
 """An operation on a journal."""
 
 
@@ -84,30 +84,30 @@ class Expected:
         deeds: The operations since the journal was created.
     """
 
-    def __init__(self, deeds: Sequence[Deed] = ()) -> None:
+    def __init__(self, operations: Sequence[Operation] = ()) -> None:
         self.promised = ZERO
         self.log = DurableLog()
         self.commit = 0
         self.recovering = False
-        for deed in deeds:
-            self.take(deed)
+        for operation in operations:
+            self.take(operation)
 
-    def take(self, deed: Deed) -> None:
+    def take(self, operation: Operation) -> None:
         """Apply one operation to the model."""
-        if isinstance(deed, Forgotten):
-            self.log = self.log.compacted(deed.base.seq)
-            self.commit = max(self.commit, deed.base.seq)
+        if isinstance(operation, Forgotten):
+            self.log = self.log.compacted(operation.base.seq)
+            self.commit = max(self.commit, operation.base.seq)
             return
-        if isinstance(deed, Salvaged):
-            self.log, self.recovering = DurableLog(deed.base), True
-            self.commit = deed.base.seq
+        if isinstance(operation, Salvaged):
+            self.log, self.recovering = DurableLog(operation.base), True
+            self.commit = operation.base.seq
             return
-        if deed.promised is not None:
-            self.promised = deed.promised
-        self.log = self.log.after(deed)
-        if deed.recovering is not None:
-            self.recovering = deed.recovering
-        self.commit = max(self.commit, self.log.base.seq, min(deed.commit, self.log.last_seq))
+        if operation.promised is not None:
+            self.promised = operation.promised
+        self.log = self.log.after(operation)
+        if operation.recovering is not None:
+            self.recovering = operation.recovering
+        self.commit = max(self.commit, self.log.base.seq, min(operation.commit, self.log.last_seq))
 
     def copy(self) -> Expected:
         """Return an independent copy."""

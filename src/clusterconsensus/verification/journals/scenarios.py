@@ -32,8 +32,8 @@ from clusterconsensus.verification.journals.model import (
     DIRECTORY,
     DISK_ID,
     SEGMENT_BYTES,
-    Deed,
     Expected,
+    Operation,
     Salvaged,
     ballot,
     configuration,
@@ -54,7 +54,7 @@ class DisprovedError(Exception):
     """The journal violated a guarantee. The message describes where and how."""
 
 
-Possible = tuple[Expected, list[Deed]]
+Possible = tuple[Expected, list[Operation]]
 
 
 class JournalScenario:
@@ -73,8 +73,8 @@ class JournalScenario:
         self.disk.before = self.before
         self.outcomes = outcomes
         self.on_state = on_state
-        self.acknowledged: list[Deed] = []
-        self.under_way: list[Persist] = []
+        self.acknowledged: list[Operation] = []
+        self.in_flight: list[Persist] = []
         self.compacting_to = 0
         self.salvaging_at: Position | None = None
         self.closed_at = 0
@@ -101,7 +101,7 @@ class JournalScenario:
         if shown is None:
             raise DisprovedError(f"unexpected contents after opening: {self._journal.recovered}")
         self.acknowledged += shown[1]
-        self.under_way = []
+        self.in_flight = []
         self.compacting_to = 0
         self.salvaging_at = None
 
@@ -117,7 +117,7 @@ class JournalScenario:
 
         Small batches are written in stages, and part of the next segment is prepared in between.
         """
-        self.under_way = list(units)
+        self.in_flight = list(units)
         write = self.journal.stage(units)
         if write is None:
             self.journal.append(units)
@@ -131,7 +131,7 @@ class JournalScenario:
                 self.journal.prepare_next()
             self.journal.settle(write, failure)
         self.acknowledged += units
-        self.under_way = []
+        self.in_flight = []
 
     def compact(self, seq: int) -> None:
         """Compact the log up to ``seq``."""
@@ -195,10 +195,10 @@ class JournalScenario:
             expected.take(operation)
             return [(expected, [operation])]
         found: list[Possible] = [(expected, [])]
-        for count, unit in enumerate(self.under_way, 1):
+        for count, unit in enumerate(self.in_flight, 1):
             expected = expected.copy()
             expected.take(unit)
-            found.append((expected, [*self.under_way[:count]]))
+            found.append((expected, [*self.in_flight[:count]]))
         for forgotten in expected.compacted(self.compacting_to):
             shorter = expected.copy()
             shorter.take(forgotten)
@@ -208,10 +208,10 @@ class JournalScenario:
     def _shown(self, journal: Journal, possible: list[Possible]) -> Possible | None:
         """Return the valid result that the journal and its commit hint match (W7), or None."""
         hint = journal.recovered.commit_hint
-        for expected, deeds in possible:
+        for expected, operations in possible:
             is_known = expected.commit <= hint <= max(expected.commit, self.closed_at)
             if is_known and expected.matches(journal):
-                return expected, deeds
+                return expected, operations
         return None
 
     def _open(self, disk: Disk, disk_id: str) -> Journal:
@@ -287,96 +287,96 @@ class JournalScenario:
             self._open(disk, directory.identity.disk_id)
 
 
-def told(life: JournalScenario) -> None:
+def writes_script(scenario: JournalScenario) -> None:
     """Cover creation, group commits, truncation, rollover, preallocation and a large batch."""
-    life.open()
-    life.join()
-    life.append(Persist(1, ballot(1)))
-    life.append(Persist(2, None, None, (configuration(1), *entries(2, 2))))
-    life.append(
+    scenario.open()
+    scenario.join()
+    scenario.append(Persist(1, ballot(1)))
+    scenario.append(Persist(2, None, None, (configuration(1), *entries(2, 2))))
+    scenario.append(
         Persist(3, None, None, entries(4, 2), 1),
         Persist(4, None, None, entries(6, 1), 5),
         Persist(5, ballot(2, "b")),
     )
-    life.append(
+    scenario.append(
         Persist(6, ballot(3), 6, (*entries(6, 1, 3), configuration(7, 3)), 5),
         Persist(7, None, 7, entries(7, 2, 3), 6),
     )
-    life.append(Persist(8, None, None, entries(9, 3, 3, 400), 8))
-    while life.journal.prepare_next():
+    scenario.append(Persist(8, None, None, entries(9, 3, 3, 400), 8))
+    while scenario.journal.prepare_next():
         pass
-    life.append(Persist(9, None, None, entries(12, 3, 3, 400), 11))
+    scenario.append(Persist(9, None, None, entries(12, 3, 3, 400), 11))
     # The second of these batches needs the next segment.
-    life.append(
+    scenario.append(
         Persist(10, None, None, entries(15, 1, 3, 300), 11),
         Persist(11, None, None, entries(16, 2, 3, 700), 14),
         Persist(12, ballot(4), 17, entries(17, 1, 4, 20), 14),
     )
     # This batch is larger than a segment.
-    life.append(Persist(13, None, None, entries(18, 2, 4, 5000), 17))
-    life.append(Persist(14, None, 19, (), 18))
-    life.close(18)
-    life.before("the end", DIRECTORY)
+    scenario.append(Persist(13, None, None, entries(18, 2, 4, 5000), 17))
+    scenario.append(Persist(14, None, 19, (), 18))
+    scenario.close(18)
+    scenario.before("the end", DIRECTORY)
 
 
-def told_again(life: JournalScenario) -> None:
+def restart_script(scenario: JournalScenario) -> None:
     """Cover a clean restart, followed by truncations and promises, several per write."""
-    life.open()
-    life.join()
-    life.append(
+    scenario.open()
+    scenario.join()
+    scenario.append(
         Persist(1, ballot(4), None, (configuration(1, 4), *entries(2, 2, 4)), 2),
         Persist(2, None, 3, (), 2),
     )
-    life.close(2)
-    life.open()
-    if not life.journal.recovered.clean:
+    scenario.close(2)
+    scenario.open()
+    if not scenario.journal.recovered.clean:
         raise DisprovedError("the journal did not record its clean shutdown")
-    life.append(Persist(3, ballot(5), 3, entries(3, 2, 5), 2))
-    life.append(
+    scenario.append(Persist(3, ballot(5), 3, entries(3, 2, 5), 2))
+    scenario.append(
         Persist(4, ballot(6), 4, entries(4, 2, 6, 30), 3),
         Persist(5, ballot(7), 4, entries(4, 1, 7, 60), 3),
         Persist(6, None, None, (configuration(5, 7), *entries(6, 1, 7)), 4),
     )
-    life.append(Persist(7, None, 6), Persist(8, None, None, entries(6, 4, 7, 80), 9))
-    life.append(Persist(9, None, None, entries(10, 4, 7, 50), 24))
-    life.close(13)
-    life.before("the end", DIRECTORY)
+    scenario.append(Persist(7, None, 6), Persist(8, None, None, entries(6, 4, 7, 80), 9))
+    scenario.append(Persist(9, None, None, entries(10, 4, 7, 50), 24))
+    scenario.close(13)
+    scenario.before("the end", DIRECTORY)
 
 
-def told_at_last(life: JournalScenario) -> None:
+def compaction_script(scenario: JournalScenario) -> None:
     """Cover compaction, discarding the log for a snapshot, corruption and recovery from it."""
-    life.open()
-    life.join()
-    life.append(Persist(1, ballot(1), None, (configuration(1), *entries(2, 7, 1, 400)), 6))
-    life.append(Persist(2, ballot(2), None, entries(9, 8, 2, 400), 7))
+    scenario.open()
+    scenario.join()
+    scenario.append(Persist(1, ballot(1), None, (configuration(1), *entries(2, 7, 1, 400)), 6))
+    scenario.append(Persist(2, ballot(2), None, entries(9, 8, 2, 400), 7))
     # This truncates the entry before the second segment, so the log cannot start at that segment.
-    life.append(Persist(3, ballot(3), 8, entries(8, 9, 3, 400), 7))
-    life.append(Persist(4, None, None, entries(17, 8, 3, 400), 16))
-    life.compact(15)
-    life.compact(23)
-    life.close(23)
-    life.open()
+    scenario.append(Persist(3, ballot(3), 8, entries(8, 9, 3, 400), 7))
+    scenario.append(Persist(4, None, None, entries(17, 8, 3, 400), 16))
+    scenario.compact(15)
+    scenario.compact(23)
+    scenario.close(23)
+    scenario.open()
     # Discard a log that extends beyond the snapshot that replaces it.
-    life.append(Persist(5, ballot(4), None, (), 23, Position(ballot(3), 24)))
-    life.append(Persist(6, None, None, entries(25, 12, 4, 300), 24))
-    life.append(Persist(7, ballot(5), None, entries(28, 2, 5, 30), 24, Position(ballot(4), 27)))
-    life.compact(27)
-    life.append(Persist(8, None, None, entries(30, 20, 5, 300), 29))
-    life.close(40)
-    first = min(int(path[-12:-4]) for path in life.disk.paths() if "journal-" in path)
-    life.rot(first, HEADER_BYTES + 200)
-    life.salvage(Position(ballot(5), 41))
-    life.append(Persist(9, ballot(6), None, entries(42, 3, 5, 30), 41))
-    life.append(Persist(10, None, 43, entries(43, 12, 6, 400), 42))
-    life.compact(52)
-    life.close(52)
-    life.open()
-    life.append(Persist(11, None, None, (), 54, None, False))
-    life.journal.forget_damaged()
-    life.append(Persist(12, None, None, entries(55, 1, 6)))
-    life.close(55)
-    life.before("the end", DIRECTORY)
-    if not life.salvaged:
+    scenario.append(Persist(5, ballot(4), None, (), 23, Position(ballot(3), 24)))
+    scenario.append(Persist(6, None, None, entries(25, 12, 4, 300), 24))
+    scenario.append(Persist(7, ballot(5), None, entries(28, 2, 5, 30), 24, Position(ballot(4), 27)))
+    scenario.compact(27)
+    scenario.append(Persist(8, None, None, entries(30, 20, 5, 300), 29))
+    scenario.close(40)
+    first = min(int(path[-12:-4]) for path in scenario.disk.paths() if "journal-" in path)
+    scenario.rot(first, HEADER_BYTES + 200)
+    scenario.salvage(Position(ballot(5), 41))
+    scenario.append(Persist(9, ballot(6), None, entries(42, 3, 5, 30), 41))
+    scenario.append(Persist(10, None, 43, entries(43, 12, 6, 400), 42))
+    scenario.compact(52)
+    scenario.close(52)
+    scenario.open()
+    scenario.append(Persist(11, None, None, (), 54, None, False))
+    scenario.journal.forget_damaged()
+    scenario.append(Persist(12, None, None, entries(55, 1, 6)))
+    scenario.close(55)
+    scenario.before("the end", DIRECTORY)
+    if not scenario.salvaged:
         raise DisprovedError("the corruption of the journal was not detected")
 
 
@@ -388,79 +388,79 @@ class RandomScenario:
         steps: The number of operations and faults.
     """
 
-    def __init__(self, life: JournalScenario, chance: Random, steps: int = 12) -> None:
-        self.life = life
+    def __init__(self, scenario: JournalScenario, chance: Random, steps: int = 12) -> None:
+        self.scenario = scenario
         self.chance = chance
         self.steps = steps
         self.instance = 1
 
     def run(self) -> None:
         """Run all steps."""
-        life, chance = self.life, self.chance
-        life.open()
-        life.join()
+        scenario, chance = self.scenario, self.chance
+        scenario.open()
+        scenario.join()
         for _ in range(self.steps):
             what = chance.random()
             if what < 0.55:
-                life.append(*self._units())
-                life.journal.prepare_next()
+                scenario.append(*self._units())
+                scenario.journal.prepare_next()
             elif what < 0.63:
-                life.close(Expected(life.acknowledged).commit)
-                life.open()
+                scenario.close(Expected(scenario.acknowledged).commit)
+                scenario.open()
             elif what < 0.73:
-                life.compact(Expected(life.acknowledged).commit)
+                scenario.compact(Expected(scenario.acknowledged).commit)
             elif what < 0.78:
-                self._rot()
+                self._corrupt()
             else:
-                self._die()
-        life.before("the end", DIRECTORY)
+                self._crash()
+        scenario.before("the end", DIRECTORY)
 
-    def _rot(self) -> None:
+    def _corrupt(self) -> None:
         """Restart the member, corrupting its first segment if a later one is in use."""
-        life, chance = self.life, self.chance
-        expected = Expected(life.acknowledged)
-        life.close(expected.commit)
-        paths = [path for path in life.disk.paths() if "/journal-" in path]
-        if len(paths) > 1 and life.disk.content(paths[1]).durable[HEADER_BYTES]:
+        scenario, chance = self.scenario, self.chance
+        expected = Expected(scenario.acknowledged)
+        scenario.close(expected.commit)
+        paths = [path for path in scenario.disk.paths() if "/journal-" in path]
+        if len(paths) > 1 and scenario.disk.content(paths[1]).durable[HEADER_BYTES]:
             number = int(paths[0][-12:-4])
-            life.rot(number, HEADER_BYTES + int(chance.random() * 50))
-            life.salvage(expected.log.compacted(expected.commit).base)
+            scenario.rot(number, HEADER_BYTES + int(chance.random() * 50))
+            scenario.salvage(expected.log.compacted(expected.commit).base)
         else:
-            life.open()
+            scenario.open()
 
-    def _die(self) -> None:
+    def _crash(self) -> None:
         """Crash the process or fail a disk operation, then reopen. The recovery may crash too."""
-        life, chance = self.life, self.chance
+        scenario, chance = self.scenario, self.chance
         units = self._units()
         while True:
-            life.deaths += 1
+            scenario.deaths += 1
             operation = chance.choice(("pwrite", "datasync", "datasync", "rename"))
             if chance.random() < 0.3:
-                life.disk.fail_next(operation, OSError(5, "input/output error"))
+                scenario.disk.fail_next(operation, OSError(5, "input/output error"))
             else:
-                life.dies_before = operation
+                scenario.dies_before = operation
             try:
                 if units:
-                    life.append(*units)
+                    scenario.append(*units)
                 else:
-                    life.open()
+                    scenario.open()
             except (PowerFailure, StoragePoisonedError):
                 pass
-            life.dies_before = ""
-            life.disk.kill()
+            scenario.dies_before = ""
+            scenario.disk.kill()
             if chance.random() < 0.3:
-                life.disk.after_power_failure(chance)
+                scenario.disk.after_power_failure(chance)
             else:
-                life.disk.after_process_crash()
-            life.disk.before = life.before
+                scenario.disk.after_process_crash()
+            scenario.disk.before = scenario.before
             units = []
             if chance.random() < 0.6:
                 break
-        life.open()
+        scenario.open()
 
     def _units(self) -> list[Persist]:
         chance = self.chance
-        expected = Expected(self.life.acknowledged)
+        expected = Expected(self.scenario.acknowledged)
         units: list[Persist] = []
         for number in range(1 + int(chance.random() * 3)):
             promised = truncate_from = base = recovering = None
@@ -489,13 +489,13 @@ class RandomScenario:
         return units
 
 
-def live(life: JournalScenario, number: int) -> None:
+def live(scenario: JournalScenario, number: int) -> None:
     """Run a scenario: 0 to 2 are scripted, and any other number seeds a random one."""
     if number == 0:
-        told(life)
+        writes_script(scenario)
     elif number == 1:
-        told_again(life)
+        restart_script(scenario)
     elif number == 2:
-        told_at_last(life)
+        compaction_script(scenario)
     else:
-        RandomScenario(life, Random(number)).run()
+        RandomScenario(scenario, Random(number)).run()

@@ -396,7 +396,7 @@ def master_moved_during_an_absence() -> None:
     cluster.run(main(), until=LIMIT_SECONDS)
 
 
-SCENES: dict[str, Callable[[], None]] = {
+CLUSTER_CHECKS: dict[str, Callable[[], None]] = {
     "batch before a change": batch_before_a_change,
     "carrier stops": carrier_stops,
     "clients are answered": clients_are_answered,

@@ -27,12 +27,12 @@ from clusterconsensus.verification.cores.member import Member
 from clusterconsensus.verification.cores.story import StoryError, tell
 from clusterconsensus.verification.journals.crash_states import whole_writes
 from clusterconsensus.verification.journals.scenarios import DisprovedError, JournalScenario, live
-from clusterconsensus.verification.mutants.cluster_checks import SCENES
+from clusterconsensus.verification.mutants.cluster_checks import CLUSTER_CHECKS
 from clusterconsensus.verification.mutants.deploy_checks import DEPLOY_CHECKS
-from clusterconsensus.verification.mutants.runtime_checks import RUNTIME_DRILLS
+from clusterconsensus.verification.mutants.runtime_checks import RUNTIME_CHECKS
 from clusterconsensus.verification.mutants.table import EXPECT, Mutant
-from clusterconsensus.verification.mutants.transport_checks import OUTER_DRILLS
-from clusterconsensus.verification.mutants.unit_checks import DRILLS, quiet
+from clusterconsensus.verification.mutants.transport_checks import TRANSPORT_CHECKS
+from clusterconsensus.verification.mutants.unit_checks import UNIT_CHECKS, quiet
 
 ORDER = "K3"
 
@@ -129,9 +129,13 @@ def _run(mutant: Mutant, context: Callable[[], AbstractContextManager[None]]) ->
     if mutant.lives is not None:
         return _first(f"lives {mutant.lives}", mutant.lives, context, _live)
     if mutant.drill:
-        drill = {**DRILLS, **RUNTIME_DRILLS, **OUTER_DRILLS, **SCENES, **DEPLOY_CHECKS}[
-            mutant.drill
-        ]
+        drill = {
+            **UNIT_CHECKS,
+            **RUNTIME_CHECKS,
+            **TRANSPORT_CHECKS,
+            **CLUSTER_CHECKS,
+            **DEPLOY_CHECKS,
+        }[mutant.drill]
         return _first(f"drill {mutant.drill}", one, context, lambda _: drill())
     if mutant.core_seeds is not None:
         return _first(f"core seeds {mutant.core_seeds}", mutant.core_seeds, context, _schedule)

@@ -239,7 +239,7 @@ def questions() -> None:
 
 
 class SlowWorker:
-    """A worker that defers its jobs until ``go_on``, which runs them all before their callbacks."""
+    """A worker that defers its jobs until ``run_jobs``, which runs all before any callback."""
 
     def __init__(self) -> None:
         self.jobs: list[tuple[Callable[[], Any], Callable[[Any, Exception | None], None]]] = []
@@ -249,7 +249,7 @@ class SlowWorker:
     ) -> None:
         self.jobs.append((function, done))
 
-    def go_on(self) -> None:
+    def run_jobs(self) -> None:
         while self.jobs:
             jobs, self.jobs = self.jobs, []
             ended: list[Callable[[], None]] = []
@@ -262,7 +262,7 @@ class SlowWorker:
                 callback()
 
     async def aclose(self) -> None:
-        self.go_on()
+        self.run_jobs()
 
 
 async def _writing() -> None:
@@ -280,30 +280,30 @@ async def _writing() -> None:
 
     write(1)
     expect(not durable, "D3", "a write was reported as durable before it completed")
-    worker.go_on()
+    worker.run_jobs()
     expect(durable == [1], "D3", f"expected ticket 1 to be durable, got {durable}")
     disk.fail_next("pwrite", OSError(errno.ENOSPC, "no space"))
     write(2)
     write(3)  # queued while the previous write is in flight
-    worker.go_on()
+    worker.run_jobs()
     writing._resume()  # skip the retry delay
-    worker.go_on()
+    worker.run_jobs()
     found = [entry.seq for entry in read_all(journal)]
     expect(found == [1, 2, 3], "W2", f"after a full disk, the journal holds {found}")
     expect(durable[-1] == 3, "I-22", f"three batches were written, but {durable} were reported")
     for number in range(4, 9):  # several segments, the last one with room
         write(number, SEGMENT_BYTES // 2 if number < 8 else 10)
-        worker.go_on()
+        worker.run_jobs()
     write(9)
     compacted: list[int | None] = []
     writing.call(lambda: journal.compact(7), lambda seq, error: compacted.append(seq))
-    worker.go_on()
+    worker.run_jobs()
     expect(
         compacted == [journal.base.seq] != [0], "S6", f"base {journal.base}, expected {compacted}"
     )
     disk.fail_next("datasync", OSError(errno.EIO, "broken"))
     write(10)
-    worker.go_on()
+    worker.run_jobs()
     expect(len(host.failures) == 1 and 10 not in durable, "W2", "a failed write counts as durable")
 
 
@@ -399,7 +399,7 @@ def gate() -> None:
     expect(taken is not None, "I1", "a member without a cluster rejected a master's accept")
 
 
-RUNTIME_DRILLS: dict[str, Callable[[], None]] = {
+RUNTIME_CHECKS: dict[str, Callable[[], None]] = {
     "appliers": appliers,
     "gate": gate,
     "opening": opening,

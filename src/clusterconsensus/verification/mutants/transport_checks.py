@@ -77,7 +77,7 @@ class Held:
         else:
             job()
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Clear ``held`` and run the queued jobs."""
         self.held = False
         jobs, self._jobs = self._jobs, []
@@ -132,7 +132,7 @@ async def _joining() -> None:
         driver._turn()
     early = opened.parts.envelopes.cluster_id or posted.sent
     expect(not early, "D9", "a member participated before its cluster id was durable")
-    worker.let_go()
+    worker.release()
     driver.receive([heartbeat])
     driver.stop()
     found = read_identity(disk, DIRECTORY)
@@ -393,7 +393,7 @@ def channels() -> None:
     asyncio.run(_channels())
 
 
-OUTER_DRILLS: dict[str, Callable[[], None]] = {
+TRANSPORT_CHECKS: dict[str, Callable[[], None]] = {
     "answers": answers,
     "asking again": asking_again,
     "channels": channels,

@@ -159,7 +159,7 @@ def moved_to_a_neighbour() -> None:
     )
 
 
-DRILLS: dict[str, Callable[[], None]] = {
+UNIT_CHECKS: dict[str, Callable[[], None]] = {
     "failing sync": failing_sync,
     "flips": flips,
     "moved to a neighbour": moved_to_a_neighbour,
