@@ -133,3 +133,22 @@ def test_no_submit_pushes_an_unanswered_one_out_of_the_window():
             await stop(slow)
 
     simulate(main)
+
+
+def test_only_local_reads_succeed_at_a_partitioned_member():
+    async def main(rig):
+        [member, *_], client = await rig.cluster("abc"), await rig.client()
+        await client.put("k", "v")
+        await member.get("k")
+        rig.isolate("a")
+        for store in (member, client):
+            for read in (store.get, store.entry, store.range):
+                assert await read("k", consistency="local", timeout=0.1)
+                with pytest.raises(errors.ConsensusError):
+                    await asyncio.wait_for(read("k", timeout=0.1), 1)
+        await asyncio.sleep(5)
+        bounded = calls.Read(question=[], consistency="local", max_staleness_seconds=1)
+        with pytest.raises(errors.ConsensusError):
+            await client._channel.call(bounded, client._channel.deadline(0.1))
+
+    simulate(main)
