@@ -161,7 +161,7 @@ def defined_rules() -> set[str]:
     text = read(DOCS / "protocol.md")
     bold = re.findall(r"\*\*([DERSLXIMWKT]\d{1,2}[a-g]?)\b", text)
     cells = re.findall(r"^\| ([DERSLXIMWKT]\d{1,2}|I-\d{1,2}) \|", text, re.MULTILINE)
-    prevented = re.findall(r"C-\d{1,2}", text.partition("\n## ")[2])
+    prevented = re.findall(r"^\| (C-\d{1,2}) \|", text, re.MULTILINE)
     return {*bold, *cells, *prevented}
 
 
@@ -210,11 +210,12 @@ def test_no_rule_is_missing_from_the_protocol_page() -> None:
 
 
 def test_design_page_names_existing_modules() -> None:
-    figure = read(DOCS / "design.md").partition("## The path of a change")[2].partition("\n#")[0]
-    named = re.findall(r"\b(?:participant|runtime|consensus|storage)/[\w/]+", figure)
+    package = ROOT / "src/clusterconsensus"
+    layers = "|".join(path.name for path in package.iterdir() if path.is_dir())
+    named = re.findall(rf"\b(?:{layers})/[\w/]+", read(DOCS / "design.md"))
     assert len(named) > 10
     for module in named:
-        assert (ROOT / "src/clusterconsensus" / f"{module}.py").exists(), module
+        assert (package / f"{module}.py").exists() or (package / module).is_dir(), module
 
 
 # -- pages

@@ -208,7 +208,7 @@ def test_replicated_class_accepts_the_generated_calls(page, capsys):
     page.run("class Till", __name__="__main__")
     assert capsys.readouterr().out == "2\n"
     page.run("any_call")
-    options = one_member(page, "var/a")
+    options = one_member(page, "var/till")
     with sync.Participant(cluster="shop", state=page["Till"](), **options) as shop:
         assert shop.submit(page["any_call"](Mock(randrange=min))) == 3
 
@@ -248,7 +248,6 @@ async def test_custom_state_starts_submits_reads_and_closes(page, tls):
 def test_blocking_store_participant_and_admin_listener_work(page, capsys):
     page.run("with Store")
     assert "importing with fencing token" in capsys.readouterr().out
-    Path("var").rename("store")
     page.run("with Participant", Stock=stock)
     assert page["apples"] == 5
     page.execute(

@@ -244,6 +244,12 @@ class StoreOnParticipant(BaseStore):
         raise OverloadedError(f"the change timed out after {timeout} s and was not applied")
 
     async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> Result:
+        """Return the result of a change whose outcome was unknown, applying it at most once.
+
+        Raises:
+            SessionExpiredError: the outcome can no longer be determined.
+            OutcomeUnknownError: the request timed out again.
+        """
         try:
             return self._acknowledged(await self.participant.retry(error, timeout=timeout))
         except ApplyError as failure:
