@@ -1,7 +1,12 @@
-"""A remote watch's position only moves forward, whatever a member sends."""
+"""Neither a member's late frames nor another caller can disturb a remote watch."""
+
+import msgspec
 
 from clusterconsensus.store import Range
+from clusterconsensus.store.remote import wire
 from clusterconsensus.store.remote.watches import Cursor, Subscriptions
+from tests.remote.rig import simulate, take
+from tests.store.virtual import started, stop
 
 
 def test_repeated_lagging_and_late_frames_are_ignored():
@@ -16,3 +21,17 @@ def test_repeated_lagging_and_late_frames_are_ignored():
     subscriptions.deliver(id, 9, ())
     assert [revision for (revision, _), _ in cursor.unread] == [5, 6]
     assert cursor.next == 8
+
+
+def test_only_the_caller_that_opened_a_stream_can_update_it():
+    async def main(rig):
+        [store], client = await rig.cluster("a"), await rig.client()
+        reader = await started(take(client.watch("k"), 1))
+        server = store.participant.client_access.service.watches
+        [(owner, name)] = server.streams
+        update = msgspec.json.encode(wire.WatchRequest(name, False, [], []))
+        assert (await server.handle(update, "other")).content == b"false"
+        assert (await server.handle(update, owner)).content == b"true"
+        await stop(reader)
+
+    simulate(main)

@@ -6,13 +6,13 @@ import inspect
 import pytest
 
 from clusterconsensus import client
-from clusterconsensus.store import api, base, embedded
+from clusterconsensus.store import api, base, embedded, shared
 from clusterconsensus.store import client as store_client
 from clusterconsensus.sync import client as sync_client
 from clusterconsensus.sync import lock, mirror, participant, recipes, schedule
 from clusterconsensus.sync import store as sync_store
 
-MODULES = [client, store_client, api, base, embedded]
+MODULES = [client, store_client, api, base, embedded, shared]
 MODULES += [sync_client, sync_store, lock, mirror, participant, recipes, schedule]
 
 
