@@ -8,6 +8,8 @@ import pytest
 
 from clusterconsensus.cli import cluster_view
 from clusterconsensus.cli.cluster_view import ClusterView
+from clusterconsensus.cli.tables import headline
+from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 
 
 def state(member: str, master: str, *members: str) -> dict[str, Any]:
@@ -78,3 +80,15 @@ def test_stale_master_status_is_dropped_after_reconnecting() -> None:
     assert seen.known is None
     seen.take("state", state("b", "b", "a", "b"))
     assert (seen.members["a"].status, seen.summary[:5]) == (None, "b has")
+
+
+@pytest.mark.parametrize("level", [FEATURE_LEVEL - 1, FEATURE_LEVEL])
+def test_headline_shows_unfinished_upgrade_while_all_members_respond(level):
+    view = ClusterView()
+    for name in "ab":
+        data = state(name, "a", "a", "b")
+        data["status"]["feature_level"] = level
+        view.take("state", data)
+    assert (f"feature level {level} of" in headline(view).plain) == (level < FEATURE_LEVEL)
+    view.take("silent", {"cluster": "shop", "member": "b", "reason": "Connection refused"})
+    assert "feature level" not in headline(view).plain

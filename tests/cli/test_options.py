@@ -36,3 +36,36 @@ def test_https_address_is_never_used_without_tls():
 def test_output_json_is_the_same_as_the_json_flag(command):
     flags = ("--json", "--output json", "--output table", "")
     assert [parse(f"{command} {each}").json for each in flags] == [True, True, False, False]
+
+
+SERVE = "serve --name a --members a=127.0.0.1:1 --directory d"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"), [("ON", True), ('"true"\r', True), ("off", False), ("", False)]
+)
+def test_flag_from_environment_accepts_usual_spellings(text, expected, monkeypatch):
+    monkeypatch.setenv("CLUSTERCONSENSUS_NO_AUTO_COMPACTION", text)
+    assert parse(SERVE).no_auto_compaction is expected
+
+
+def test_misspelled_flag_value_fails_only_where_it_is_used(monkeypatch, capsys):
+    monkeypatch.setenv("CLUSTERCONSENSUS_NO_AUTO_COMPACTION", "ture")
+    assert parse("status").command == "status"
+    assert parse(f"{SERVE} --no-auto-compaction").no_auto_compaction is True
+    with pytest.raises(SystemExit):
+        parse(SERVE)
+    assert "--no-auto-compaction: must be true or false, not 'ture'" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("option", "message"),
+    [
+        ("--etcd http://a:1,http://b:1", "--etcd: must be one HOST:PORT"),
+        ("--quota 0", "--quota: must be more than 0"),
+    ],
+)
+def test_values_that_only_etcd_accepts_are_explained(option, message, capsys):
+    with pytest.raises(SystemExit):
+        parse(f"{SERVE} {option}")
+    assert message in capsys.readouterr().err

@@ -94,9 +94,13 @@ def usage_line(usage: Mapping[str, int]) -> str:
     if "quota_bytes" in usage:
         quota = f"{usage['quota_used_percent']} % of the {_size(usage['quota_bytes'])} quota"
     return (
-        f"{usage['keys']:,} keys, {usage['leases']:,} leases, {_size(usage['size_bytes'])} of "
-        f"data, {_size(usage['history_bytes'])} of history, {quota}"
+        f"{_count(usage['keys'], 'key')}, {_count(usage['leases'], 'lease')}, "
+        f"{_size(usage['size_bytes'])} of data, {_size(usage['history_bytes'])} of history, {quota}"
     )
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def _size(count: int) -> str:

@@ -8,6 +8,7 @@ from rich.text import Text
 
 from clusterconsensus.cli.cluster_view import COLUMNS, ClusterView
 from clusterconsensus.cli.console import make_console
+from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.printable import LONGEST_ERROR, printable
 
 NARROWEST_TABLE = 130
@@ -41,7 +42,15 @@ def headline(view: ClusterView) -> Text:
         text.append("not known yet", LEVELS["warning"])
     else:
         text.append("all is well", "green")
-    return text.append("\n  ").append(plain_text(view.summary)).append("\n")
+    text.append("\n  ").append(plain_text(view.summary))
+    # The master also reports a lower level while it has not heard from a member.
+    if view.master and not findings and all(each.status for each in view.members.values()):
+        level = view.master.get("feature_level", FEATURE_LEVEL)
+        if level < FEATURE_LEVEL:
+            text.append(
+                f"\n  feature level {level} of {FEATURE_LEVEL}, until all members are upgraded"
+            )
+    return text.append("\n")
 
 
 def plain_table(*columns: str) -> Table:

@@ -35,6 +35,8 @@ SILENT_SECONDS = KEEP_ALIVE_SECONDS + 1.0
 SNAPSHOT_SECONDS = 600.0
 """Maximum time that a member may take to produce a snapshot."""
 
+NOT_ADMIN = "not an admin listener (HTTP status 404): use the address of --client, not of --etcd"
+
 AnswerT = TypeVar("AnswerT")
 StreamEvent = tuple[str, dict[str, Any]]
 """The name and data of one stream event."""
@@ -117,6 +119,8 @@ class AdminClient:
                 return [status.cluster for status in _decode(content, list[_Served])]
             if response.status == 403:
                 raise DeniedError(_decode(content, Failure).detail)
+            if response.status == 404:
+                raise NoResponseError(NOT_ADMIN)
             raise NoResponseError(f"HTTP status {response.status}")
 
         return await self._first(ask)

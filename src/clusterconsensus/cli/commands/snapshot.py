@@ -55,6 +55,12 @@ def _restore(options: argparse.Namespace) -> int:
         jump=token_jump(options),
     )
     print_report(options, made, f"{made.directory}: created", new_cluster_rows(made))
+    if not options.json:
+        print(
+            f"Next, start member {options.member} on this directory with the cluster name "
+            f"{made.cluster} (serve --cluster {made.cluster}).\n"
+            "Do not restore on other hosts: start them on empty directories, then 'member add'."
+        )
     return DONE
 
 

@@ -65,6 +65,13 @@ def grants(text: str) -> list[tuple[str, list[str]]]:
     return parsed
 
 
+def quota(text: str) -> int:
+    """Parse a quota, which cannot be zero."""
+    if size := values.size(text):
+        return size
+    raise argparse.ArgumentTypeError("must be more than 0, such as 2GiB")
+
+
 def or_unlimited(parse: Callable[[str], float]) -> Callable[[str], float]:
     """Extend a parser to read ``unlimited`` as infinity."""
     return lambda text: math.inf if text == "unlimited" else parse(text)
@@ -97,8 +104,9 @@ def add_to(commands: Commands) -> None:
         serve.add_argument(f"--{name}", default=default, required=required and not default, **more)
 
     def flag(name: str, help: str) -> None:
-        is_set = (from_environment(name.replace("-", "_")) or "").lower() in ("1", "true", "yes")
-        serve.add_argument(f"--{name}", action="store_true", default=is_set, help=help)
+        default = from_environment(name.replace("-", "_"), "false")
+        action = serve.add_argument(f"--{name}", action="store_true", default=default, help=help)
+        action.type = values.boolean  # argparse converts the default only if serve needs it
 
     option(
         "name",
@@ -165,7 +173,7 @@ def add_to(commands: Commands) -> None:
     )
     option(
         "quota",
-        type=values.size,
+        type=quota,
         metavar="SIZE",
         help="size limit of the store; must be the same on every host (default: keep the "
         "cluster's limit, initially 2GiB)",

@@ -30,6 +30,8 @@ def name(text: str) -> str:
 def address(text: str) -> str:
     """Parse ``host:port`` or ``http://host:port``; return ``host:port``."""
     text = text.strip()
+    if "," in text:
+        raise argparse.ArgumentTypeError(f"must be one HOST:PORT, not the list {text!r}")
     if text.lower().startswith("https://"):  # dropping the scheme would only suggest encryption
         raise argparse.ArgumentTypeError(
             f"write {text!r} as HOST:PORT; TLS is enabled by --certificate, --key and --authority"
@@ -41,6 +43,15 @@ def address(text: str) -> str:
     except TransportError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
     return text
+
+
+def boolean(text: str) -> bool:
+    """Parse ``true`` or ``false``, or one of their usual synonyms."""
+    if text.lower() in ("true", "yes", "on", "1"):
+        return True
+    if text.lower() in ("false", "no", "off", "0"):
+        return False
+    raise argparse.ArgumentTypeError(f"must be true or false, not {text!r}")
 
 
 def whole_number(lowest: int, highest: int) -> Callable[[str], int]:
