@@ -38,12 +38,20 @@ from clusterconsensus.store.operations import (
 _encode = msgspec.msgpack.Encoder().encode
 
 
+class _Wrapped(msgspec.Struct, array_like=True):
+    """msgspec caches the type of a field, but analyses a bare union again on every call."""
+
+    change: Change
+
+
 def to_change(change: Any) -> Change:
     """Convert plain data to a change; raises ``msgspec.ValidationError`` if it is not one."""
-    converted: Any = (
-        change if isinstance(change, msgspec.Struct) else msgspec.convert(change, Change)
-    )
-    return cast(Change, converted)
+    if isinstance(change, msgspec.Struct):
+        return cast(Change, change)
+    try:
+        return msgspec.convert((change,), _Wrapped).change
+    except msgspec.ValidationError:
+        return cast(Change, msgspec.convert(change, Change))  # raises with the change's own path
 
 
 class StoreCodec(MsgpackCodec):
@@ -55,7 +63,7 @@ class StoreCodec(MsgpackCodec):
     def encode_change(self, change: Any) -> bytes:
         """Encode a change."""
         if not isinstance(change, msgspec.Struct):
-            change = msgspec.convert(change, Change)
+            change = to_change(change)
         return _encode(change)
 
     def encode_canonical_result(self, result: Any) -> bytes:
