@@ -35,7 +35,7 @@ def test_no_flipped_byte_yields_wrong_data() -> None:
 
 def nothing_is_evidence(monkeypatch: pytest.MonkeyPatch) -> None:
     """The log is cut off at the first bad checksum (C-57)."""
-    monkeypatch.setattr(Scan, "_witness", lambda *_: "")
+    monkeypatch.setattr(Scan, "_find_later_write", lambda *_: "")
 
 
 def one_is_not_paranoid(monkeypatch: pytest.MonkeyPatch) -> None:
