@@ -93,7 +93,7 @@ def test_json_container_count_is_exact_across_chunk_boundaries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """However strings end, and wherever a piece of the text does."""
-    monkeypatch.setattr(calls, "PIECE_BYTES", 7)
+    monkeypatch.setattr(calls, "CHUNK_BYTES", 7)
     random = Random(1)
 
     def text() -> str:

@@ -41,7 +41,7 @@ MAX_NESTED = 250_000
 """Lists and objects in one request of a client."""
 MAX_FIELDS = 500_000
 """Fields of all objects in one request of a client."""
-PIECE_BYTES = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 """Both are counted in chunks of this size, so that counting can stop early."""
 
 
@@ -250,8 +250,8 @@ def _exceeds(text: bytes | bytearray, marks: bytes, limit: int) -> bool:
         return False
     plain = text.replace(rb"\\", b"").replace(rb"\"", b"")
     found, is_inside = 0, False
-    for start in range(0, len(plain), PIECE_BYTES):
-        parts = plain[start : start + PIECE_BYTES].split(b'"')
+    for start in range(0, len(plain), CHUNK_BYTES):
+        parts = plain[start : start + CHUNK_BYTES].split(b'"')
         found += sum(map(b"".join(parts[is_inside::2]).count, marks))
         if found > limit:
             return True

@@ -70,18 +70,18 @@ class Maker:
     """
 
     def __init__(self, chance: Random, *, backwards: bool = False) -> None:
-        self._chance = chance
+        self._rng = chance
         self._backwards = backwards
 
     def value(self, depth: int = 4) -> Any:
         """Any value, with up to so many levels in it."""
-        if depth and self._chance.random() < 0.6:
+        if depth and self._rng.random() < 0.6:
             return self._holder(depth - 1)
         return self.leaf()
 
     def leaf(self) -> Any:
         """Something that holds nothing, and can be in a set."""
-        chance = self._chance
+        chance = self._rng
         moment = datetime(2026, 1, 1) + timedelta(microseconds=chance.getrandbits(50))
         return (
             lambda: None,
@@ -102,7 +102,7 @@ class Maker:
         )[chance.randrange(15)]()
 
     def _holder(self, depth: int) -> Any:
-        chance = self._chance
+        chance = self._rng
         kind = chance.randrange(12)
         if kind < 3:
             return [self.value(depth) for _ in range(chance.randrange(6))]
@@ -128,9 +128,9 @@ class Maker:
 
     def _key(self, depth: int) -> Any:
         """Something that can be in a set."""
-        if depth and self._chance.random() < 0.2:
-            items = [self._key(depth - 1) for _ in range(self._chance.randrange(4))]
-            return tuple(items) if self._chance.random() < 0.5 else frozenset(self._set(items))
+        if depth and self._rng.random() < 0.2:
+            items = [self._key(depth - 1) for _ in range(self._rng.randrange(4))]
+            return tuple(items) if self._rng.random() < 0.5 else frozenset(self._set(items))
         return self.leaf()
 
     def _set(self, items: list[Any]) -> set[Any]:

@@ -276,7 +276,7 @@ def test_disconnect_from_master_shortens_election_timer() -> None:
     assert one.replica.election.deadline - one.now >= 1.0
     one.turn(events.Disconnected(B))
     assert one.replica.election.deadline - one.now <= Settings().reconnect_delay_seconds
-    assert not one.local.hears_master()
+    assert not one.local.has_active_master()
 
 
 def test_requested_election_completes_when_won() -> None:
@@ -423,7 +423,7 @@ def test_member_with_uncommitted_removal_and_no_master_checks_whether_it_was_rem
     (probe,) = sent(found, Probe)
     assert not sent(one.tick(), Probe)  # not again at once
     one.receive(B, ProbeReply(probe.ballot, Refusal.REMOVED, FIRST, START))
-    assert one.local.told_removed
+    assert one.local.removal_reported
     assert one.local.passive_role() is Role.REMOVED
     one.now = one.replica.election.deadline
     assert not sent(one.tick(), Probe)

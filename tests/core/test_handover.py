@@ -415,7 +415,7 @@ def test_ineligible_member_ignores_handover_request(why: str) -> None:
     one = follower(entry)
     one.local.recovering = why == "recovering"
     one.local.quarantined = why == "quarantined"
-    one.local.told_removed = why == "removed"
+    one.local.removal_reported = why == "removed"
     message = TransferMaster(Ballot(2, B), one.local.log.last_seq)
     assert not sent(one.receive(B, message), Prepare)
     assert one.local.promised == Ballot(2, B)

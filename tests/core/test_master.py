@@ -510,16 +510,16 @@ def test_progress_of_removed_member_is_dropped_when_replication_ends() -> None:
 def test_last_contact_is_send_time_of_acknowledged_heartbeat() -> None:
     one = led()
     master = one.replica.master
-    assert master.heard_within(A, 0.0)
-    assert not master.heard_within(C, 100.0), "not in this mastership"
+    assert master.responded_within(A, 0.0)
+    assert not master.responded_within(C, 100.0), "not in this mastership"
     one.tick(0.2)
     number, sent_at = master._round, one.now
     one.now += 0.5
     one.receive(C, Accepted(one.ballot, 2, number, 0, 0))
     assert master.progress[C].contact_at == sent_at
-    assert master.heard_within(C, 0.51)
-    assert not master.heard_within(C, 0.5)
-    assert not master.heard_within(D, 100.0)
+    assert master.responded_within(C, 0.51)
+    assert not master.responded_within(C, 0.5)
+    assert not master.responded_within(D, 100.0)
 
 
 def test_master_does_not_send_compacted_entries() -> None:

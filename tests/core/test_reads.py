@@ -430,8 +430,8 @@ def test_restarted_member_refuses_votes_while_a_lease_may_be_active() -> None:
     assert sent(found, Promise)[0].refusal is Refusal.NONE
     # A lone voter has nobody to protect, and without leases there is nothing to protect.
     alone = One(settings=LEASES, voters=(A,))
-    assert not alone.local.hears_master()
-    assert not One().local.hears_master()
+    assert not alone.local.has_active_master()
+    assert not One().local.has_active_master()
 
 
 def test_requested_election_is_refused_while_a_lease_may_be_active() -> None:
@@ -458,7 +458,7 @@ def test_disconnect_does_not_shorten_election_timer_with_leases_enabled() -> Non
         one.accept(Ballot(2, B))
         before = one.replica.election.deadline
         one.turn(events.Disconnected(B))
-        assert one.local.hears_master() is waits
+        assert one.local.has_active_master() is waits
         assert (one.replica.election.deadline == before) is waits
 
 

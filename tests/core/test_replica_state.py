@@ -116,13 +116,13 @@ def test_disk_wait_is_measured_from_oldest_pending_sync() -> None:
 
 def test_master_contact_expires_after_one_election_timeout() -> None:
     local = made()
-    assert not local.hears_master()
+    assert not local.has_active_master()
     local.heard_at, local.now = 10.0, 10.9
-    assert local.hears_master()
+    assert local.has_active_master()
     local.now = 11.0
-    assert not local.hears_master()
+    assert not local.has_active_master()
     local.change_role(Role.MASTER, ZERO, local.name, "")
-    assert local.hears_master()
+    assert local.has_active_master()
 
 
 @pytest.mark.parametrize(
@@ -220,7 +220,7 @@ def test_member_counts_as_removed_only_after_commit_or_notification(
     log.append(Entry.make(2, FIRST, EntryKind.CONFIG, 1.0, encode_configuration(successor)))
     log.durable_seq = 2
     local = ReplicaState(A, Settings(), log, FIRST, commit, 0, "c1")
-    local.told_removed = told
+    local.removal_reported = told
     assert (local.removed, local.passive_role()) == (removed, role)
     assert local.standing is None
 

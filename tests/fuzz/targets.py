@@ -225,7 +225,7 @@ async def accepted() -> AsyncIterator[Target]:
         connection.eof_received()
         connection.connection_lost(None)
         assert not server.connections
-        assert not server.strangers
+        assert not server.unidentified
         assert not server.holders
 
     said = [(0, msgspec.msgpack.encode(message)) for message in CONTROLS]
@@ -295,7 +295,7 @@ async def journal() -> AsyncIterator[Target]:
     encoder.promise(ballot)
     encoder.truncate(3)
     encoder.trailer(2, 1, ballot)
-    yield Target(feed, [b"".join(encoder.pieces), records.encode_header(1, 4096, "d" * 32)])
+    yield Target(feed, [b"".join(encoder.chunks), records.encode_header(1, 4096, "d" * 32)])
 
 
 class Memory(RealFiles):
@@ -464,15 +464,15 @@ class Context:
 async def parcels() -> AsyncIterator[Target]:
     """What a peer says over gRPC; damaged behind its checksum, too."""
     from clusterconsensus.transport.grpc import members_pb2 as pb
-    from clusterconsensus.transport.grpc.batches import Packer, parcel
+    from clusterconsensus.transport.grpc.batches import Packer, wrap_batch
     from clusterconsensus.transport.grpc.incoming import IncomingCalls
 
     shared = endpoint()
-    hello = parcel(pb.Content(hello=pb.Hello(run=7)).SerializeToString())
+    hello = wrap_batch(pb.Content(hello=pb.Hello(run=7)).SerializeToString())
 
     async def feed(data: bytes) -> None:
         calls = IncomingCalls(shared)
-        for said in (data, parcel(data)):
+        for said in (data, wrap_batch(data)):
             with suppress(EndedError):
                 await calls.exchange(None, cast(Any, Context(hello, said)))
         await calls.stop(1)
@@ -482,7 +482,7 @@ async def parcels() -> AsyncIterator[Target]:
     headers = golden("runtime/golden/envelope.txt")
     sent = [b"".join(packer.pack(cluster, headers[:1])) for cluster in ("shop", "elsewhere")]
     last = pb.Content(left=["shop"], ask=True).SerializeToString()
-    yield Target(feed, [b"".join((*sent, last)), parcel(sent[0])])
+    yield Target(feed, [b"".join((*sent, last)), wrap_batch(sent[0])])
 
 
 @asynccontextmanager

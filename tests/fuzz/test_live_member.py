@@ -33,7 +33,7 @@ from clusterconsensus.transport.frames import (
 )
 from clusterconsensus.transport.grpc import clients_pb2, outgoing
 from clusterconsensus.transport.grpc import members_pb2 as pb
-from clusterconsensus.transport.grpc.batches import parcel
+from clusterconsensus.transport.grpc.batches import wrap_batch
 from tests.fuzz.mutating import mutated
 from tests.fuzz.targets import CALLS, TESTS, golden, request
 from tests.http.test_bodies import golden as bodies
@@ -117,7 +117,7 @@ async def http(address: str) -> AsyncIterator[list[tuple[Send, list[bytes]]]]:
 async def over_grpc(address: str) -> AsyncIterator[list[tuple[Send, list[bytes]]]]:
     """Calls, and parcels behind a good hello."""
     header = pb.Header(version=1, source_id="x", source_address="127.0.0.1:9", to_id="nobody")
-    hello = parcel(pb.Content(hello=pb.Hello(run=7)).SerializeToString())
+    hello = wrap_batch(pb.Content(hello=pb.Hello(run=7)).SerializeToString())
     messages = [
         bytes.fromhex(line.split(": ")[1])
         for line in (TESTS / "grpc/golden/messages.txt").read_text().splitlines()
@@ -143,7 +143,7 @@ async def over_grpc(address: str) -> AsyncIterator[list[tuple[Send, list[bytes]]
             call = exchange(timeout=10)
             with suppress(grpc.RpcError, asyncio.InvalidStateError):
                 await call.write(hello)
-                await call.write(parcel(content))
+                await call.write(wrap_batch(content))
                 await call.done_writing()
                 while await call.read() is not grpc.aio.EOF:
                     pass

@@ -16,7 +16,7 @@ from clusterconsensus.consensus.messages import Identify
 from clusterconsensus.transport import envelope
 from clusterconsensus.transport.grpc import GrpcTransport, incoming, outgoing
 from clusterconsensus.transport.grpc import members_pb2 as pb
-from clusterconsensus.transport.grpc.batches import Packer, parcel
+from clusterconsensus.transport.grpc.batches import Packer, wrap_batch
 from tests.transport.helpers import SMALL, Recorder, member, run, until
 
 RAW = Member("raw", "127.0.0.1:9")
@@ -52,7 +52,7 @@ class RawCall:
 
     async def say(self, *contents: bytes) -> None:
         for each in contents:
-            await self.call.write(parcel(each))
+            await self.call.write(wrap_batch(each))
 
     async def hear(self) -> pb.Notice:
         return pb.Notice.FromString(await self.call.read())
@@ -78,8 +78,8 @@ async def raw_call(to: Member, *contents: bytes) -> AsyncIterator[RawCall]:
     ("said", "counter", "reason"),
     [
         (b"GET / HTTP/1.1", "fault_malformed", "not a valid Parcel"),
-        (parcel(b"\xff"), "fault_malformed", "not a valid Parcel"),
-        (parcel(b""), "fault_malformed", "the first batch has no hello"),
+        (wrap_batch(b"\xff"), "fault_malformed", "not a valid Parcel"),
+        (wrap_batch(b""), "fault_malformed", "the first batch has no hello"),
         (pb.Parcel(content=b"x", crc32=1).SerializeToString(), "fault_checksum", "its checksum"),
     ],
 )

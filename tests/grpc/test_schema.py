@@ -26,7 +26,7 @@ from clusterconsensus.consensus.types import Ballot, Incarnation
 from clusterconsensus.transport import envelope
 from clusterconsensus.transport import grpc as package
 from clusterconsensus.transport.grpc import members_pb2
-from clusterconsensus.transport.grpc.batches import Packer, Reader, parcel, unpack
+from clusterconsensus.transport.grpc.batches import Packer, Reader, unpack, wrap_batch
 from clusterconsensus.transport.grpc.conversion import message_from_proto, message_to_proto
 from tests.core.test_messages import EARLIER, EXAMPLES
 from tests.core.test_messages import GOLDEN as PACKED
@@ -48,7 +48,7 @@ def test_message_encoding_matches_golden_bytes() -> None:
         for name, message in zip(NAMES, EXAMPLES, strict=True)
     }
     pieces = Packer().pack("bank", [envelope.sealed(HEADER, EARLIER["Accepted of 8"])])
-    made["a parcel"] = parcel(b"".join(pieces))
+    made["a parcel"] = wrap_batch(b"".join(pieces))
     assert made == {name: data for name, data in golden().items() if name not in EARLIER}
 
 

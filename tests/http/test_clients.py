@@ -14,7 +14,7 @@ from clusterconsensus.calls import Permission
 from clusterconsensus.errors import ConsensusError, NoMasterError, OverloadedError
 from clusterconsensus.store.errors import CompactedError
 from clusterconsensus.transport.asgi import listener
-from clusterconsensus.transport.http.paths import VERBS
+from clusterconsensus.transport.http.paths import ENDPOINTS
 from tests.http.helpers import Scripted, served
 from tests.transport.helpers import run
 
@@ -47,14 +47,14 @@ async def ask(
 
 
 def test_every_call_type_has_an_endpoint() -> None:
-    assert set(VERBS.values()) == set(calls.Call.__args__)
+    assert set(ENDPOINTS.values()) == set(calls.Call.__args__)
 
 
 def test_each_endpoint_builds_its_call_from_json_fields() -> None:
     async def main() -> None:
-        desk = Scripted(*range(len(VERBS)))
+        desk = Scripted(*range(len(ENDPOINTS)))
         async with served(desk) as address:
-            for place, (verb, kind) in enumerate(VERBS.items()):
+            for place, (verb, kind) in enumerate(ENDPOINTS.items()):
                 fields = FIELDS.get(verb, {})
                 status, headers, answer = await ask(address, verb, fields)
                 assert (status, answer) == (200, place)

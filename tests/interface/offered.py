@@ -23,7 +23,7 @@ from clusterconsensus.cli.main import build_parser
 from clusterconsensus.etcd.methods import methods
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.transport.grpc import clients_pb2
-from clusterconsensus.transport.http.paths import PREFIX, VERBS
+from clusterconsensus.transport.http.paths import ENDPOINTS, PREFIX
 
 MODULES = (
     "clusterconsensus",
@@ -166,7 +166,7 @@ def routes() -> Iterator[str]:
     """Paths, the calls among them with what they take, and the same by gRPC."""
     for route in Admin(participant()).app.routes:
         yield from (f"{method} {route.path}" for method in sorted(route.methods - {"HEAD"}))
-    for verb, call in VERBS.items():
+    for verb, call in ENDPOINTS.items():
         yield f"{PREFIX}/{{cluster}}/{verb} {arguments(call)}"
     for service in clients_pb2.DESCRIPTOR.services_by_name.values():
         for method in service.methods:

@@ -107,18 +107,18 @@ def test_session_cannot_be_used_by_different_client_identity(tmp_path: Path) -> 
 
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
-            desks = [ParticipantClientHandler(held[name]) for name in "ab"]
-            opened: Any = await desks[0].answer(calls.OpenSession(client="till"), "web")
+            client_handlers = [ParticipantClientHandler(held[name]) for name in "ab"]
+            opened: Any = await client_handlers[0].answer(calls.OpenSession(client="till"), "web")
             assert 2**52 <= opened < 2**53, "no sequence, and exact in JavaScript"
             submit = calls.Submit(changes=[["x", 1]], session=opened, number=1)
-            for desk in desks:
+            for desk in client_handlers:
                 for caller in ("other", ""):
                     assert isinstance(await error_of(desk.answer(submit, caller)), DeniedError)
                     closing = desk.answer(calls.CloseSession(session=opened), caller)
                     assert isinstance(await error_of(closing), DeniedError)
             for caller in ("other", ""):
-                await desks[1].answer(calls.OpenSession(client="till"), caller)
-            for desk in desks:
+                await client_handlers[1].answer(calls.OpenSession(client="till"), caller)
+            for desk in client_handlers:
                 assert await desk.answer(submit, "web") == [calls.Result(value=1)]
             assert await held["a"].submit_in_session(opened, 1, [["x", 1]]) == [1]
 

@@ -197,8 +197,8 @@ def test_unknown_peers_are_not_tracked(tmp_path):
             a = await held.start("a")
             monitor = a._driver.quorum_monitor
             for number in range(1_000):
-                monitor.hear(f"b@{number}")
-            assert not monitor._heard_at
+                monitor.on_contact(f"b@{number}")
+            assert not monitor._contact_at
 
     run(main())
 

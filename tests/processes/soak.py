@@ -50,13 +50,13 @@ class Deck(Generic[CardT]):
     """Gives one after the other in random order, and begins again when all were given."""
 
     def __init__(self, chance: random.Random, cards: tuple[CardT, ...]) -> None:
-        self._chance = chance
+        self._rng = chance
         self._cards = cards
         self._left: list[CardT] = []
 
     def draw(self) -> CardT:
         self._left = self._left or list(self._cards)
-        return self._left.pop(self._chance.randrange(len(self._left)))
+        return self._left.pop(self._rng.randrange(len(self._left)))
 
 
 class Soak:

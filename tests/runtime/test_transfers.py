@@ -294,10 +294,10 @@ def test_obsolete_partial_snapshot_is_deleted(tmp_path: Path) -> None:
         snapshot = source.take()
         target.keep(snapshot, 0, source.chunk(snapshot, 0, 100))
         [part] = (tmp_path / "b").glob("*.received.new")
-        target.transfers.give_up(4)
+        target.transfers.abandon_obsolete(4)
         target.worker.steps()
         assert part.exists()
-        target.transfers.give_up(5)
+        target.transfers.abandon_obsolete(5)
         target.worker.steps()
         assert not part.exists()
 

@@ -64,11 +64,11 @@ def test_idle_master_fast_path_does_not_change_trace(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rests = 0
-    is_at_rest = Replica._is_idle
+    is_quiescent = Replica._is_idle
 
     def counted(self: Replica) -> bool:
         nonlocal rests
-        found = is_at_rest(self)
+        found = is_quiescent(self)
         rests += found
         return found
 
@@ -204,7 +204,7 @@ def test_election_during_active_lease_is_caught(
     def soon(self: ReplicaState) -> float:
         return self.settings.election_timeout_seconds * (0.3 + 0.1 * self.chance)
 
-    monkeypatch.setattr(ReplicaState, "hears_master", lambda self: self.leads)
+    monkeypatch.setattr(ReplicaState, "has_active_master", lambda self: self.leads)
     monkeypatch.setattr(ReplicaState, "election_delay", soon)
     assert "I-18" in rules_broken(known(5, of=6), "lease-clock", "isolate-master")
 

@@ -46,8 +46,8 @@ from clusterconsensus.storage.disaster_recovery import (
     survey,
 )
 from clusterconsensus.storage.identity import (
-    GIVEN_UP,
     IDENTITY,
+    RETIRED,
     Identity,
     open_directory,
     read_identity,
@@ -599,7 +599,7 @@ def test_recovery_of_intact_directory_keeps_uncommitted_entries() -> None:
     )
     made_of_it = recovered(files)
     assert made_of_it.source_given_up
-    before[f"{PATH}/{GIVEN_UP}"] = before.pop(f"{PATH}/{IDENTITY}")
+    before[f"{PATH}/{RETIRED}"] = before.pop(f"{PATH}/{IDENTITY}")
     assert content(files, PATH) == before
     assert made_of_it.last_seq == 14
     check_new(files, 14, 5)

@@ -234,7 +234,7 @@ def test_commit_hint_beyond_log_is_corruption() -> None:
         file_seed(DISK, 1), used(files, FIRST), journal._tip.batch, journal._tip.chain, 3
     )
     encoder.trailer(3, 7, ballot(1))
-    damaged = changed(files, FIRST, used(files, FIRST), b"".join(encoder.pieces))
+    damaged = changed(files, FIRST, used(files, FIRST), b"".join(encoder.chunks))
     with pytest.raises(DamagedError, match=r"up to 7 .* ends with sequence 3"):
         open_journal(damaged)
 
@@ -371,7 +371,7 @@ def test_misplaced_record_with_valid_checksum_is_corruption(what: str) -> None:
         if what == "a write that began before":
             encoder.entry(entry(5))
         encoder.trailer(5 if what == "a write that began before" else 3, 3, ballot(2))
-        return changed(files, FIRST, at, b"".join(encoder.pieces))
+        return changed(files, FIRST, at, b"".join(encoder.chunks))
 
     problem, forge = FORGED[what]
     assert open_journal(behind(None)).recovered.last_seq >= 3, "without the forgery all is well"
@@ -394,7 +394,7 @@ def test_first_segment_must_start_at_batch_zero(
         encoder.start(ZERO, NOWHERE)
     encoder.promise(ballot(1))
     encoder.trailer(0, 0, ballot(1))
-    forged = changed(files, FIRST, HEADER_BYTES, b"".join(encoder.pieces))
+    forged = changed(files, FIRST, HEADER_BYTES, b"".join(encoder.chunks))
     if problem:
         with pytest.raises(DamagedError, match=f"does not belong there: .*{problem}"):
             open_journal(forged)

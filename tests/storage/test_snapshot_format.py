@@ -14,8 +14,8 @@ from clusterconsensus.errors import DamagedError, WrongDirectoryError
 from clusterconsensus.storage import snapshot_format
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.snapshot_format import (
+    CHUNK_BYTES,
     MORE,
-    PIECE_BYTES,
     SnapshotFile,
     SnapshotHead,
     SnapshotRecordKind,
@@ -80,7 +80,7 @@ def pieces_of(data: bytes) -> tuple[bytes, list[bytes]]:
 
 
 def test_missing_duplicate_reordered_or_foreign_chunk_is_detected() -> None:
-    state = bytes(3 * PIECE_BYTES)  # three equal pieces
+    state = bytes(3 * CHUNK_BYTES)  # three equal pieces
     start, pieces = pieces_of(file_bytes(7, state))
     _, others = pieces_of(file_bytes(8, state))
     assert len(pieces) == 7
@@ -104,22 +104,22 @@ def test_missing_duplicate_reordered_or_foreign_chunk_is_detected() -> None:
 def test_encoding_is_independent_of_input_chunk_sizes() -> None:
     state = bytes(range(251)) * 4000
     whole = b"".join(encode(head(7), SESSIONS, state))
-    for size in (1000, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, len(state)):
+    for size in (1000, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, len(state)):
         parts = [state[at : at + size] for at in range(0, len(state), size)]
         assert b"".join(encode(head(7), SESSIONS, [b"", *parts, b""])) == whole
     _, pieces = pieces_of(whole)
-    assert max(map(len, pieces)) <= PIECE_BYTES + 9
+    assert max(map(len, pieces)) <= CHUNK_BYTES + 9
     assert b"".join(encode(head(7), [], memoryview(b""))) == b"".join(encode(head(7), [], []))
 
 
 def test_large_sessions_and_entries_are_split_and_joined() -> None:
     files = disk()
     path = f"{PATH}/some.snap"
-    for size in (PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 3 * PIECE_BYTES, 3_000_001):
+    for size in (CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES, 3_000_001):
         sessions = [b"s" * size, b"between", b"t" * size]
         large = entries(8, 2, 2, size)
         parts = list(encode(head(7), sessions, b"", large))
-        assert max(map(len, parts)) <= PIECE_BYTES + 9
+        assert max(map(len, parts)) <= CHUNK_BYTES + 9
         write_raw(files, path, b"".join(parts))
         file = SnapshotFile(files, path)
         items = list(file.items())
@@ -180,7 +180,7 @@ def test_invalid_content_with_valid_checksum_is_detected(monkeypatch: pytest.Mon
     with pytest.raises(DamagedError, match="is not a snapshot"):
         examine(files, path)
     with monkeypatch.context() as other:
-        other.setattr(snapshot_format, "PIECE_BYTES", 2 * 1024 * 1024)
+        other.setattr(snapshot_format, "CHUNK_BYTES", 2 * 1024 * 1024)
         write_raw(files, path, file_bytes(7, bytes(2 * 1024 * 1024)))
     with pytest.raises(DamagedError, match="invalid chunk header"):
         examine(files, path)

@@ -10,7 +10,7 @@ import pytest
 from clusterconsensus.consensus.types import Position, SnapshotId
 from clusterconsensus.errors import DiskFullError, SnapshotError
 from clusterconsensus.storage import files as storage_files
-from clusterconsensus.storage.snapshot_format import PIECE_BYTES
+from clusterconsensus.storage.snapshot_format import CHUNK_BYTES
 from clusterconsensus.storage.snapshot_store import snapshot_path
 from tests.storage.model import PATH, after_power_failure, ballot
 from tests.storage.snapshots import SESSIONS, STATE, disk, head, opened, send, seqs, source
@@ -34,15 +34,15 @@ def test_written_snapshot_is_read_back() -> None:
     assert sessions == SESSIONS
     assert reader.read(0) == b""
     assert reader.read(10) == state[:10]
-    assert reader.read(PIECE_BYTES) == state[10 : PIECE_BYTES + 10]
-    assert reader.read() == state[PIECE_BYTES + 10 :]
+    assert reader.read(CHUNK_BYTES) == state[10 : CHUNK_BYTES + 10]
+    assert reader.read() == state[CHUNK_BYTES + 10 :]
     assert reader.read() == reader.read(5) == b""
     again = opened(files)
     assert again.ids == (found,)
     assert again.damaged == []
 
 
-@pytest.mark.parametrize("state", [b"", b"x", bytes(PIECE_BYTES), [], [b"", b"ab", b""]])
+@pytest.mark.parametrize("state", [b"", b"x", bytes(CHUNK_BYTES), [], [b"", b"ab", b""]])
 def test_empty_bytes_and_chunked_states_round_trip(state: bytes | list[bytes]) -> None:
     store = opened(disk())
     found = store.write(head(1), [], state)
@@ -180,7 +180,7 @@ def test_snapshot_failing_read_back_check_is_discarded() -> None:
 
 
 def test_large_snapshot_is_synced_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(storage_files, "SYNC_BYTES", 2 * PIECE_BYTES)
+    monkeypatch.setattr(storage_files, "SYNC_BYTES", 2 * CHUNK_BYTES)
     files = disk()
     store = opened(files)
     unsynced: list[int] = []
@@ -190,9 +190,9 @@ def test_large_snapshot_is_synced_incrementally(monkeypatch: pytest.MonkeyPatch)
             unsynced.append(sum(len(data) for _, data in files.content(path).writes))
 
     files.before = watch
-    store.write(head(1), [], bytes(20 * PIECE_BYTES))
+    store.write(head(1), [], bytes(20 * CHUNK_BYTES))
     assert len(unsynced) >= 10
-    assert max(unsynced) <= 3 * PIECE_BYTES
+    assert max(unsynced) <= 3 * CHUNK_BYTES
 
 
 # -- on the wire

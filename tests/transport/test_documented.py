@@ -40,7 +40,7 @@ def test_documented_limits_match_constants() -> None:
             "half",
         ),
         "connections in the TLS handshake": (
-            f"{incoming.MAX_STRANGERS}",
+            f"{incoming.MAX_UNIDENTIFIED}",
             f"{listener.MAX_HANDSHAKES}",
             "",
         ),

@@ -211,7 +211,7 @@ def test_a_slow_handshake_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_idle_unidentified_connections_do_not_lock_out_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(incoming, "MAX_STRANGERS", 2)
+    monkeypatch.setattr(incoming, "MAX_UNIDENTIFIED", 2)
 
     async def main() -> None:
         b = member("b")

@@ -311,7 +311,7 @@ asyncio.run(main())
 def test_unauthenticated_connections_are_limited_and_time_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(incoming, "MAX_STRANGERS", 2)
+    monkeypatch.setattr(incoming, "MAX_UNIDENTIFIED", 2)
 
     async def main() -> None:
         a, b = member("a"), member("b")

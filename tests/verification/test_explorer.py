@@ -441,12 +441,12 @@ def whoever_recovers_votes(patch: pytest.MonkeyPatch) -> None:
 
 
 def whole_too_early(patch: pytest.MonkeyPatch) -> None:
-    original = Recovery.on_tell
+    original = Recovery.on_target
 
-    def on_tell(self: Recovery, source: Incarnation, message: RecoverTell) -> None:
+    def on_target(self: Recovery, source: Incarnation, message: RecoverTell) -> None:
         original(self, source, msgspec.structs.replace(message, last_seq=1))
 
-    patch.setattr(Recovery, "on_tell", on_tell)
+    patch.setattr(Recovery, "on_target", on_target)
 
 
 def too_much_is_forgotten(patch: pytest.MonkeyPatch) -> None:

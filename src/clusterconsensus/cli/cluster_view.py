@@ -168,17 +168,17 @@ class ClusterView:
                 cells["master seen"] = (f"silent for {duration(silent)}", silent > 1)
             cells["address"] = (member.silent, False)
             return cells
-        heard = ("none", True)
+        contact = ("none", True)
         if status["role"] == "master":
-            heard = ("itself", False)
+            contact = ("itself", False)
             cells["behind"] = ("0", False)
         elif status["master"] is not None:
             seconds = status["master_seconds"]
             when = "no contact" if seconds is None else f"{duration(seconds)} ago"
-            heard = (f"{status['master']['id']}, {when}", seconds is None)
+            contact = (f"{status['master']['id']}, {when}", seconds is None)
         return cells | {
             "role": ("stopped", True) if status["stopped"] else (status["role"], False),
-            "master seen": heard,
+            "master seen": contact,
             "committed": (_number(status["commit_sequence"]), False),
             "disk p99": (_seconds(member.row.get("sync_p99")), False),
             "loop lag p99": (_seconds(member.row.get("lag_p99")), False),

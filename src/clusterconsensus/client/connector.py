@@ -36,7 +36,7 @@ class Connector(Protocol):
     """Sends requests to the members of one cluster. Callers limit the time by cancellation."""
 
     async def request(
-        self, address: str, verb: str, headers: Mapping[str, str], body: bytes
+        self, address: str, endpoint: str, headers: Mapping[str, str], body: bytes
     ) -> Response:
         """Send a request, without waiting for the response. If cancelled, nothing was sent.
 

@@ -60,7 +60,7 @@ MEMBER_ERRORS = (ParticipantClosedError, RemovedError, DivergedError, WrongClust
 
 _decode_failure = msgspec.json.Decoder(calls.Failure).decode
 _SHAPES: dict[str, Any] = {"submit": list[dict[str, msgspec.Raw]], "session": int}
-"""The types of JSON responses, as far as the verb determines them."""
+"""The types of JSON responses, as far as the endpoint determines them."""
 
 
 class Answer(NamedTuple):
@@ -191,7 +191,7 @@ class Failover:
     ) -> Answer:
         # All attempts name the same cluster, even if the client moves to a restored one meanwhile.
         pinned = {paths.CLUSTER_ID_HEADER: self.cluster_id} if self.cluster_id else {}
-        verb = paths.VERB_OF[type(call)]
+        endpoint = paths.ENDPOINT_OF[type(call)]
         headers, body = _encode(call)
         clock = asyncio.get_running_loop().time
         stays = isinstance(call, MEMBER_CALLS)
@@ -211,7 +211,9 @@ class Failover:
                     seconds = limit
                 is_final = False
                 try:
-                    return await self.post(address, verb, headers | pinned, body, seconds, deadline)
+                    return await self.post(
+                        address, endpoint, headers | pinned, body, seconds, deadline
+                    )
                 except ConnectError as failure:
                     last = failure
                 except ResponseLostError as failure:
@@ -232,9 +234,9 @@ class Failover:
                     raise kind("the client was closed during the call")
                 self.leave(address)
                 if is_final or clock() >= deadline or (is_once and was_lost):
-                    raise self.summarize(verb, failures, was_lost)
+                    raise self.summarize(endpoint, failures, was_lost)
             if clock() + pause >= deadline or self.are_all_foreign(failures):
-                raise self.summarize(verb, failures, was_lost)
+                raise self.summarize(endpoint, failures, was_lost)
             if clock() - began >= limit * MEMBER_PART:
                 limit *= 2
             await asyncio.sleep(pause)
@@ -245,7 +247,7 @@ class Failover:
         return all(isinstance(failures.get(each), WrongClusterError) for each in self.addresses)
 
     def summarize(
-        self, verb: str, failures: Mapping[str, Exception], was_lost: bool
+        self, endpoint: str, failures: Mapping[str, Exception], was_lost: bool
     ) -> ConsensusError:
         """Return the most informative error for the failures at each address."""
         errors = [failure for failure in failures.values() if isinstance(failure, ConsensusError)]
@@ -259,7 +261,7 @@ class Failover:
             return errors[-1]
         reasons = "; ".join(f"{address}: {failure}" for address, failure in failures.items())
         if was_lost:
-            return OutcomeUnknownError(f"{verb!r} was sent, but no result arrived: {reasons}")
+            return OutcomeUnknownError(f"{endpoint!r} was sent, but no result arrived: {reasons}")
         return NotAppliedError(f"no member of {self._cluster!r} answers: {reasons}")
 
     # -- one attempt
@@ -267,7 +269,7 @@ class Failover:
     async def post(
         self,
         address: str,
-        verb: str,
+        endpoint: str,
         headers: Mapping[str, str],
         body: bytes,
         seconds: float,
@@ -285,7 +287,7 @@ class Failover:
         size = 0
         try:
             async with asyncio.timeout(seconds) as timeout:
-                response = await self.send(address, verb, headers, body, seconds)
+                response = await self.send(address, endpoint, headers, body, seconds)
                 while chunk := await response.read():
                     if chunks:
                         now = asyncio.get_running_loop().time()
@@ -295,7 +297,7 @@ class Failover:
                     if size > MAX_ERROR_BYTES and response.status != HTTPStatus.OK:
                         break
             content = b"".join(chunks)
-            _check_shape(verb, response, content)
+            _check_shape(endpoint, response, content)
             return self.check(address, response, content)
         except TimeoutError:
             kind = ConnectError if response is None else ResponseLostError
@@ -305,7 +307,7 @@ class Failover:
                 response.close()
 
     async def send(
-        self, address: str, verb: str, headers: Mapping[str, str], body: bytes, seconds: float
+        self, address: str, endpoint: str, headers: Mapping[str, str], body: bytes, seconds: float
     ) -> Response:
         """Send a request with the common headers. The caller must ``check`` the response."""
         if not self.is_open:
@@ -313,7 +315,7 @@ class Failover:
         common = {"Accept": self._accept, paths.TIMEOUT_HEADER: f"{seconds * MEMBER_PART:.4f}"}
         if self.cluster_id:
             common[paths.CLUSTER_ID_HEADER] = self.cluster_id
-        return await self.connector.request(address, verb, {**common, **headers}, body)
+        return await self.connector.request(address, endpoint, {**common, **headers}, body)
 
     def check(self, address: str, response: Response, body: bytes) -> Answer:
         """Raise the error that a response reports, or else record its cluster information."""
@@ -340,11 +342,11 @@ def _is_frames(response: Response) -> bool:
     return response.headers.get("content-type", "").startswith(paths.FRAMES_TYPE)
 
 
-def _check_shape(verb: str, response: Response, body: bytes) -> None:
+def _check_shape(endpoint: str, response: Response, body: bytes) -> None:
     """Refuse a success that is truncated or not from a member, such as a proxy's own page."""
     if response.status == HTTPStatus.OK and not _is_frames(response):
         try:
-            msgspec.json.decode(body.decode(), type=_SHAPES.get(verb, msgspec.Raw))
+            msgspec.json.decode(body.decode(), type=_SHAPES.get(endpoint, msgspec.Raw))
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise ResponseLostError(f"the response is not from a member: {error}") from None
 
@@ -359,8 +361,8 @@ def _encode(call: Call) -> tuple[dict[str, str], bytes]:
     try:
         return headers, msgspec.json.encode(call)
     except (TypeError, ValueError, RecursionError) as error:
-        verb = paths.VERB_OF[type(call)]
-        raise InvalidChangeError(f"JSON cannot hold this {verb}: {error}") from error
+        endpoint = paths.ENDPOINT_OF[type(call)]
+        raise InvalidChangeError(f"JSON cannot hold this {endpoint}: {error}") from error
 
 
 def _error_of(address: str, status: int, body: bytes) -> Exception:

@@ -55,13 +55,13 @@ class HttpConnector:
             self._options = {"ssl": context}
 
     async def request(
-        self, address: str, verb: str, headers: Mapping[str, str], body: bytes
+        self, address: str, endpoint: str, headers: Mapping[str, str], body: bytes
     ) -> Response:
         pool = self._pools[address]
         connection = pool.take_idle() or await self._connect(pool)
         lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
         head = (
-            f"POST {self._prefix}{verb} HTTP/1.1\r\nHost: {pool.host}\r\n{lines}"
+            f"POST {self._prefix}{endpoint} HTTP/1.1\r\nHost: {pool.host}\r\n{lines}"
             f"Content-Type: {JSON_TYPE}\r\nContent-Length: {len(body)}\r\n\r\n"
         )
         connection.send(head.encode() + body)

@@ -105,11 +105,11 @@ async def follow(
         raise kind(reason_of(error)) from error
 
 
-def _refused(status: int, said: bytes) -> FollowError:
+def _refused(status: int, body: bytes) -> FollowError:
     try:
-        refusal = calls.error(msgspec.json.decode(said, type=calls.Failure))
+        refusal = calls.error(msgspec.json.decode(body, type=calls.Failure))
     except (msgspec.MsgspecError, UnicodeDecodeError):
-        text = said[:200].decode(errors="replace").strip()
+        text = body[:200].decode(errors="replace").strip()
         return FollowError(f"answered {status}: {text}")
     return FollowError(str(refusal), refusal)
 

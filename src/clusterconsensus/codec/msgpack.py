@@ -46,7 +46,7 @@ class MsgpackCodec:
             _encode if type(self) is MsgpackCodec else self.encode_result
         )
         self._looks = LOOKS
-        self._is_told = True
+        self._has_warned = True
         remedy = "; to keep the type, give every member codec=MsgpackCodec"
         self._changes = Conversions(
             self.decode_change,
@@ -59,7 +59,7 @@ class MsgpackCodec:
 
     def be_quiet(self) -> None:
         """Disable conversion warnings, for callers that restore the types themselves."""
-        self._looks, self._is_told = 0, False
+        self._looks, self._has_warned = 0, False
 
     def encode_change(self, change: Any) -> bytes:
         """Encode a change. Logs once for each type that ``decode_change`` would convert.
@@ -108,7 +108,7 @@ class MsgpackCodec:
         except RecursionError:
             raise NestingError from None
         kinds: Collection[type[Any]] = () if is_flat(result) else kinds_in(result)
-        if kinds and self._is_told:
+        if kinds and self._has_warned:
             self._results.look(kinds, data)
         return data if is_canonical(kinds, data) else self.encode_result(canonical(result))
 

@@ -304,7 +304,7 @@ def _cannot_live(
     voters = successor.voters
     if not voters:
         return Refuse(f"member {leaving.id!r} is the last voter")
-    if nobody_to_lead(successor):
+    if has_no_electable_voter(successor):
         return Refuse(
             f"without member {leaving.id!r} no voter has a priority above 0: no master could be "
             "elected. Raise another voter's priority first"
@@ -322,7 +322,7 @@ def _cannot_live(
     return None
 
 
-def nobody_to_lead(configuration: Configuration) -> bool:
+def has_no_electable_voter(configuration: Configuration) -> bool:
     """Return whether no voter has a priority above 0."""
     return not any(seat.is_voter and seat.priority > 0 for seat in configuration.seats)
 
@@ -378,7 +378,7 @@ def _prefer(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Pl
     if seat.priority == change.priority:
         return Settled()
     successor = facts.configuration.with_seat(replace(seat, priority=change.priority), facts.seq)
-    if seat.is_voter and nobody_to_lead(successor):
+    if seat.is_voter and has_no_electable_voter(successor):
         return Refuse(
             f"member {seat.id!r} is the last voter with a priority above 0: no master could be "
             "elected"

@@ -56,7 +56,7 @@ class Recovery:
         if local.is_established:
             local.send(source, RecoverTell(local.master_ballot, message.nonce, local.log.last_seq))
 
-    def on_tell(self, source: Incarnation, message: RecoverTell) -> None:
+    def on_target(self, source: Incarnation, message: RecoverTell) -> None:
         """Record the recovery target that the current master sent."""
         local = self._local
         if not local.recovering or self._ticket or message.nonce != self._nonce:

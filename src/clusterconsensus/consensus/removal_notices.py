@@ -13,7 +13,7 @@ from clusterconsensus.consensus.master import Master
 from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import Incarnation
 
-KEEP_TELLING_SECONDS = 10.0
+NOTIFY_SECONDS = 10.0
 """How long the master tries to notify a removed member."""
 
 
@@ -39,7 +39,7 @@ class RemovalNotices:
     def add(self, name: Incarnation, seq: int) -> None:
         """Start notifying a member that the entry at ``seq`` will remove."""
         self._leaving[name] = Departure(seq)
-        self._master.keep_sending[name] = self._local.now + KEEP_TELLING_SECONDS
+        self._master.keep_sending[name] = self._local.now + NOTIFY_SECONDS
 
     def step_down(self) -> None:
         """Drop all notifications when this member steps down."""

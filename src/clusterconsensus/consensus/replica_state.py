@@ -120,7 +120,7 @@ class ReplicaState:
         self.lease_seconds = lease_seconds
         self.bound_until = -math.inf
         """Until when a lease granted before this start may still be valid (L2)."""
-        self.told_removed = False
+        self.removal_reported = False
         """Whether another member said that this one was removed (M8)."""
         self.cluster_level = OLDEST_LEVEL
         """The cluster's feature level, as last announced by the master."""
@@ -167,11 +167,11 @@ class ReplicaState:
     @property
     def removed(self) -> bool:
         """Whether a committed configuration, local or a peer's, has removed this member (M8)."""
-        if self.told_removed:
+        if self.removal_reported:
             return True
         return self.name in self.log.committed_configuration(self.commit)[1].removed
 
-    def hears_master(self) -> bool:
+    def has_active_master(self) -> bool:
         """Return whether this member is master or had contact with one within the timeout (E2).
 
         Also true after a restart, until any lease granted before it has expired (L2).
@@ -182,7 +182,9 @@ class ReplicaState:
 
     def keeps_lease(self) -> bool:
         """Return whether a master may hold a lease granted by this member (L2)."""
-        return self.now < self.bound_until or (self.settings.lease_reads and self.hears_master())
+        return self.now < self.bound_until or (
+            self.settings.lease_reads and self.has_active_master()
+        )
 
     def election_delay(self) -> float:
         """Return a random delay of one to two election timeouts (E1)."""

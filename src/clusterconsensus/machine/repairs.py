@@ -94,18 +94,18 @@ def find_repairs(value: Any, decoded: Any, path: Path = ()) -> Iterator[Repair]:
         raise TypeError(f"holds a {kind.__qualname__} that would change after a restart")
     if isinstance(value, SETS):
         yield from _member_repairs(value, decoded, path)
-    for (step, part), (_, twin) in zip(children(value), children(decoded), strict=True):
-        yield from find_repairs(part, twin, (*path, step))
+    for (step, part), (_, restored) in zip(children(value), children(decoded), strict=True):
+        yield from find_repairs(part, restored, (*path, step))
 
 
 def _member_repairs(value: Any, decoded: Any, path: Path) -> Iterator[Repair]:
     equal = {member: member for member in decoded}
     encoded = {encode_canonical(member): member for member in decoded}
     for member in sorted(value, key=encode_canonical):
-        twin = equal[member] if member in equal else encoded.get(encode_canonical(member), ...)
-        if twin is ...:
+        restored = equal[member] if member in equal else encoded.get(encode_canonical(member), ...)
+        if restored is ...:
             raise TypeError("holds a set whose members would change after a restart")
-        yield from find_repairs(member, twin, (*path, encode_canonical(twin)))
+        yield from find_repairs(member, restored, (*path, encode_canonical(restored)))
 
 
 def undeclared(record: Any) -> dict[str, Any]:
@@ -126,9 +126,9 @@ def undeclared(record: Any) -> dict[str, Any]:
 
 def _check_undeclared(record: Any, decoded: Any) -> None:
     for name, value in undeclared(record).items():
-        twin = getattr(decoded, name, ...)
+        restored = getattr(decoded, name, ...)
         is_comparable = any("__eq__" in vars(base) for base in type(value).__mro__[:-1])
-        if type(twin) is not type(value) or (is_comparable and twin != value):
+        if type(restored) is not type(value) or (is_comparable and restored != value):
             raise TypeError(
                 f"holds a {type(record).__qualname__} whose attribute {name!r} is not a field and "
                 "would be lost after a restart"

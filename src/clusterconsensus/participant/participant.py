@@ -611,7 +611,7 @@ class Participant(Generic[StateT]):
                 if reads.staleness_seconds() > max_staleness_seconds:
                     await reads.read(timeout)
                     self._serving()
-            elif not driver.leadership.heard_master:
+            elif not driver.leadership.master_contact:
                 raise NotReadyError(
                     f"member {self._member.id!r} has had no contact with a master since it started"
                 )

@@ -29,7 +29,7 @@ from clusterconsensus.runtime.requests.client_requests import ClientRequests
 from clusterconsensus.runtime.requests.reads import ReadRequests
 from clusterconsensus.runtime.requests.submits import SubmitQueue
 from clusterconsensus.runtime.snapshots.manager import SnapshotManager
-from clusterconsensus.runtime.snapshots.snapshotter import checked_pieces
+from clusterconsensus.runtime.snapshots.snapshotter import checked_chunks
 
 LOOK_FOR_IDLE_SESSIONS_SECONDS = 60.0
 """The interval between scans for idle sessions; at most half the session expiry time."""
@@ -40,7 +40,7 @@ QUIET_SECONDS = 90.0
 long (at most half the expiry time), unless there are twice as many sessions as allowed.
 """
 
-TRIED_PIECES = 4
+TRIED_CHUNKS = 4
 """The number of chunks checked in the trial snapshot after the first change."""
 
 
@@ -163,7 +163,7 @@ class ApplyLoop:
                 self._snapshots.on_unfit(error)
 
         if not isinstance(content, bytes):
-            chunks = islice(checked_pieces(content), TRIED_PIECES)
+            chunks = islice(checked_chunks(content), TRIED_CHUNKS)
             self._host.parts.archiver.call(lambda: deque(chunks, maxlen=0), done)
 
     # -- ApplyListener

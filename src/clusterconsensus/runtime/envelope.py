@@ -101,7 +101,7 @@ class EnvelopeValidator:
         return rivals
 
     @property
-    def heard(self) -> list[Member]:
+    def senders(self) -> list[Member]:
         """All known senders, with their advertised addresses."""
         return list(self._addresses.values())
 

@@ -143,7 +143,7 @@ class JournalWriter:
                 try:
                     if self._disk is None:
                         self._disk = DiskThread(self._compiled, self._on_written)
-                    self._disk.write(file, b"".join(staged.pieces), staged.offset)
+                    self._disk.write(file, b"".join(staged.chunks), staged.offset)
                     self._wrote_at = clock()
                 except OSError:
                     pass  # out of threads or file descriptors: fall back to the worker

@@ -93,10 +93,10 @@ class Messenger:
         """Describe why ``to``, or another known peer, is unreachable; return "" if unknown."""
         if reason := self.reason(to):
             return f"it is unreachable: {reason}"
-        for heard in self._envelopes.heard:
-            if obstacle := self.reason(heard):
+        for sender in self._envelopes.senders:
+            if obstacle := self.reason(sender):
                 return (
-                    f"member {heard} sent a message but is unreachable at its advertised address: "
+                    f"member {sender} sent a message but is unreachable at its advertised address: "
                     f"{obstacle}"
                 )
         return ""

@@ -29,7 +29,7 @@ def report(driver: Driver, identity: Identity) -> Status:
         master_seconds = 0.0
     elif local.heard_at > 0:
         master_seconds = now - local.heard_at
-    elif driver.leadership.heard_master:  # the core reset heard_at to allow an election
+    elif driver.leadership.master_contact:  # the core reset heard_at to allow an election
         master_seconds = now - driver.leadership.changed_at
     staleness = driver.reads.staleness_seconds()
     followers = _followers(driver)

@@ -71,7 +71,7 @@ class Line:
         return not (self.is_cut(self.host, address) or self.is_cut(address, self.host))
 
     async def request(
-        self, address: str, verb: str, headers: Mapping[str, str], body: bytes
+        self, address: str, endpoint: str, headers: Mapping[str, str], body: bytes
     ) -> Response:
         network, machine = self.simulated.network, self.simulated.machines[address]
         await asyncio.sleep(network.delay_seconds + self._rng.random() * network.jitter_seconds)
@@ -83,7 +83,7 @@ class Line:
         response = _Response(self, address)
         if not response.is_lost:
             lowered = {name.lower(): value for name, value in headers.items()}
-            response.start(machine, verb, lowered, body)
+            response.start(machine, endpoint, lowered, body)
         return response
 
     async def aclose(self) -> None:
@@ -106,23 +106,23 @@ class _Response:
         self._line = line
         line.responses[self] = None
 
-    def start(self, machine: Machine, verb: str, headers: dict[str, str], body: bytes) -> None:
+    def start(self, machine: Machine, endpoint: str, headers: dict[str, str], body: bytes) -> None:
         loop, cluster = self._loop, self._line.simulated
         if (self._line.host, self.address) in cluster.network.cuts:
             retry_at = cluster.world.now + RETRANSMIT_SECONDS
-            cluster.world.call_at(retry_at, self.start, machine, verb, headers, body)
+            cluster.world.call_at(retry_at, self.start, machine, endpoint, headers, body)
             return
         operation, witness = operation_asked.get(), machine.witness
 
         async def serve(participant: Participant[Any]) -> None:
-            if verb == "submit":
+            if endpoint == "submit":
                 if witness is not None:
                     witness.call(operation)
                 if cluster.on_relay is not None:
                     cluster.on_relay(machine)
             handler = ParticipantClientHandler(participant)
             try:
-                reply = await respond(handler, verb, headers, body, Caller())
+                reply = await respond(handler, endpoint, headers, body, Caller())
             except ConsensusError as error:
                 reply = error_reply(error)
             self.status, self.headers = reply.status, reply.headers

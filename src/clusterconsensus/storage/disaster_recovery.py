@@ -61,11 +61,11 @@ from clusterconsensus.storage.files import (
 from clusterconsensus.storage.identity import (
     LOCK,
     Identity,
-    give_up,
     holder_of,
     in_use,
-    is_given_up,
+    is_retired,
     make_directories,
+    retire,
     take_back,
     write_identity,
 )
@@ -214,7 +214,7 @@ def survey(files: Files, directory: str) -> RecoveryReport:
         time=history.time,
         configuration_seq=history.configuration_seq,
         given_up=seats(history.configuration),
-        was_given_up=is_given_up(files, directory),
+        was_given_up=is_retired(files, directory),
     )
 
 
@@ -254,7 +254,7 @@ def recover(
     with _locked(files, source) as is_held:
         history = _recoverable_history(files, source)
         # Retire the source first, so that a crash cannot leave two startable clusters.
-        retired = is_held and give_up(files, source)
+        retired = is_held and retire(files, source)
         try:
             rebuilt = rebuild(files, history, directory, new, segment_bytes)
         except BaseException:

@@ -95,7 +95,7 @@ class Write(msgspec.Struct):
 
     segment: int
     offset: int
-    pieces: list[bytes]
+    chunks: list[bytes]
     after: JournalTail
     before: Position | None
     changes: list[tuple[int, int]]
@@ -108,7 +108,7 @@ class Write(msgspec.Struct):
         """Yield the bytes to write, joining small buffers without copying large payloads."""
         pending: list[bytes] = []
         size = 0
-        for chunk in self.pieces:
+        for chunk in self.chunks:
             if pending and size + len(chunk) > AT_ONCE_BYTES:
                 yield b"".join(pending)
                 pending, size = [], 0
@@ -271,7 +271,7 @@ def encode_anchor(number: int, promised: Ballot, base: Position, disk_id: str) -
     encoder.base(base)
     encoder.recovery(True)
     encoder.trailer(base.seq, base.seq, promised)
-    return b"".join(encoder.pieces)
+    return b"".join(encoder.chunks)
 
 
 def _encoder(tip: JournalTail, disk_id: str) -> Encoder:
@@ -302,4 +302,4 @@ def _finish(
         recovering,
     )
     before = tip.log.last if tip.is_blank else None
-    return Write(tip.segment, tip.used_bytes, encoder.pieces, after, before, changes)
+    return Write(tip.segment, tip.used_bytes, encoder.chunks, after, before, changes)

@@ -45,7 +45,7 @@ from clusterconsensus.storage.segments import segment_numbers
 
 FORMAT_VERSION = 1
 IDENTITY = "identity"
-GIVEN_UP = "identity.given-up"
+RETIRED = "identity.given-up"
 """The name of the identity file after ``recover`` has retired the directory (M9)."""
 SUPERSEDED = "superseded"
 """Marks a cluster that was bootstrapped by mistake, and holds the reason (I7)."""
@@ -196,11 +196,11 @@ def open_directory(
             raise short from error
         raise StorageError(f"directory {path} cannot be opened: {error}") from error
     try:
-        if is_given_up(files, path):
+        if is_retired(files, path):
             raise WrongDirectoryError(
                 f"directory {path} was retired: `clusterconsensus recover` created a new cluster "
                 "from it. Start the member on the new directory instead. To rejoin the old "
-                f"cluster anyway, rename {GIVEN_UP} in it to {IDENTITY}"
+                f"cluster anyway, rename {RETIRED} in it to {IDENTITY}"
             )
         if SUPERSEDED in files.list_directory(path):
             reason = files.read(f"{path}/{SUPERSEDED}", 0, LONGEST_ERROR).decode(errors="replace")
@@ -278,7 +278,7 @@ def _check(path: str, identity: Identity, cluster: str, member_id: str) -> None:
         )
 
 
-def is_given_up(files: Files, path: str) -> bool:
+def is_retired(files: Files, path: str) -> bool:
     """Return whether ``recover`` has retired the directory, so that no member can start on it.
 
     Raises:
@@ -288,10 +288,10 @@ def is_given_up(files: Files, path: str) -> bool:
         names = files.list_directory(path)
     except OSError as error:
         raise unreadable(path, error) from error
-    return GIVEN_UP in names and IDENTITY not in names
+    return RETIRED in names and IDENTITY not in names
 
 
-def give_up(files: Files, path: str) -> bool:
+def retire(files: Files, path: str) -> bool:
     """Retire a directory, so that no member can start on it.
 
     This needs no free disk space. The caller must hold the directory's lock.
@@ -302,7 +302,7 @@ def give_up(files: Files, path: str) -> bool:
     Raises:
         StorageError: the identity file cannot be renamed.
     """
-    return _rename(files, path, IDENTITY, GIVEN_UP)
+    return _rename(files, path, IDENTITY, RETIRED)
 
 
 def mark_superseded(files: Files, path: str, reason: str) -> None:
@@ -318,12 +318,12 @@ def mark_superseded(files: Files, path: str, reason: str) -> None:
 
 
 def take_back(files: Files, path: str) -> None:
-    """Undo ``give_up``.
+    """Undo ``retire``.
 
     Raises:
         StorageError: the identity file cannot be renamed.
     """
-    _rename(files, path, GIVEN_UP, IDENTITY)
+    _rename(files, path, RETIRED, IDENTITY)
 
 
 def _rename(files: Files, path: str, source: str, target: str) -> bool:
@@ -377,8 +377,8 @@ def _read(files: Files, path: str) -> Identity | None:
     names = files.list_directory(path)
     has_journal = bool(segment_numbers(names))
     file = f"{path}/{IDENTITY}"
-    if IDENTITY not in names and GIVEN_UP in names:
-        file = f"{path}/{GIVEN_UP}"
+    if IDENTITY not in names and RETIRED in names:
+        file = f"{path}/{RETIRED}"
     elif IDENTITY not in names:
         if has_journal:
             raise DamagedError(

@@ -137,7 +137,7 @@ def inspect(directory: str, files: Files | None = None) -> DirectoryReport:
         report.damage.append(str(error))
         return report
     report.in_use_by = held.holder
-    report.given_up = held.is_given_up
+    report.given_up = held.is_retired
     report.identity = held.identity
     if held.identity_error is not None:
         report.damage.append(str(held.identity_error))

@@ -28,7 +28,7 @@ from clusterconsensus.storage.files import Files
 from clusterconsensus.storage.identity import (
     Identity,
     holder_of,
-    is_given_up,
+    is_retired,
     read_identity,
     unreadable,
 )
@@ -110,7 +110,7 @@ class MemberDirectory:
     Attributes:
         path: The path, without a trailing slash.
         holder: The process that has locked the directory, or "".
-        is_given_up: Whether ``recover`` has retired the directory.
+        is_retired: Whether ``recover`` has retired the directory.
         has_journal, has_snapshots: Whether there are such files.
         identity: The directory's identity, or None if it is missing or unreadable.
         identity_error: The error from reading the identity, if any.
@@ -127,7 +127,7 @@ class MemberDirectory:
         except OSError as error:
             raise unreadable(self.path, error) from error
         self.holder = holder_of(files, self.path)
-        self.is_given_up = is_given_up(files, self.path)
+        self.is_retired = is_retired(files, self.path)
         self.has_journal = bool(segment_numbers(names))
         self.has_snapshots = bool(snapshot_names(names))
         self.identity: Identity | None = None

@@ -225,7 +225,7 @@ def link(chain: int, crc: int) -> int:
 
 
 class Encoder:
-    """An encoder for the records of one write. Output collects in ``pieces``, without copying.
+    """An encoder for the records of one write. Output collects in ``chunks``, without copying.
 
     Arguments:
         seed: The segment's CRC seed (``file_seed``).
@@ -241,9 +241,9 @@ class Encoder:
         "_seed",
         "_synced_seq",
         "chain",
+        "chunks",
         "number",
         "offset",
-        "pieces",
     )
 
     def __init__(self, seed: int, offset: int, number: int, chain: int, synced_seq: int) -> None:
@@ -254,7 +254,7 @@ class Encoder:
         self.offset = offset
         self.number = number
         self.chain = chain
-        self.pieces: list[bytes] = []
+        self.chunks: list[bytes] = []
 
     def _add(
         self,
@@ -274,7 +274,7 @@ class Encoder:
         if length:
             crc = crc32(payload, crc)
         crc_bytes = _CRC.pack(crc)
-        self.pieces += (MAGIC, crc_bytes, body, payload)
+        self.chunks += (MAGIC, crc_bytes, body, payload)
         self.chain = small_crc32(crc_bytes, self.chain)
         self.offset += 8 + len(body) + length
         self._records += 1

@@ -42,9 +42,9 @@ from clusterconsensus.errors import DamagedError, SnapshotError, WrongDirectoryE
 from clusterconsensus.storage.files import Files
 
 FORMAT_VERSION = 1
-PIECE_BYTES = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 """The size of the chunks that a writer produces."""
-LARGEST_PIECE_BYTES = 1024 * 1024
+MAX_CHUNK_BYTES = 1024 * 1024
 """The largest chunk that a reader accepts."""
 LARGEST_HEAD_BYTES = 4 * 1024 * 1024
 MAGIC = b"CCSNAP\r\n"
@@ -128,7 +128,7 @@ def encode(
     state: Iterable[Data] | Data,
     entries: Iterable[Entry] = (),
 ) -> Iterator[bytes]:
-    """Yield the bytes of a snapshot file, in parts of at most ``PIECE_BYTES`` plus framing.
+    """Yield the bytes of a snapshot file, in parts of at most ``CHUNK_BYTES`` plus framing.
 
     Arguments:
         sessions: One opaque item per session.
@@ -188,28 +188,28 @@ class _ChunkWriter:
 
     def _item(self, kind: SnapshotRecordKind, item: Data) -> Iterator[bytes]:
         view = memoryview(item).cast("B")
-        last = max(0, len(view) - 1) // PIECE_BYTES * PIECE_BYTES
-        for start in range(0, last, PIECE_BYTES):
-            yield self.chunk(kind | MORE, view[start : start + PIECE_BYTES])
+        last = max(0, len(view) - 1) // CHUNK_BYTES * CHUNK_BYTES
+        for start in range(0, last, CHUNK_BYTES):
+            yield self.chunk(kind | MORE, view[start : start + CHUNK_BYTES])
         yield self.chunk(kind, view[last:])
 
 
 def _resized(parts: Iterable[Data]) -> Iterator[Data]:
-    """Regroup bytes into chunks of ``PIECE_BYTES``. The last chunk may be smaller."""
+    """Regroup bytes into chunks of ``CHUNK_BYTES``. The last chunk may be smaller."""
     pending = bytearray()
     for part in parts:
         view = memoryview(part).cast("B")
         start = 0
         if pending:
-            start = min(len(view), PIECE_BYTES - len(pending))
+            start = min(len(view), CHUNK_BYTES - len(pending))
             pending += view[:start]
-            if len(pending) < PIECE_BYTES:
+            if len(pending) < CHUNK_BYTES:
                 continue
             yield bytes(pending)
             pending.clear()
-        while len(view) - start >= PIECE_BYTES:
-            yield view[start : start + PIECE_BYTES]
-            start += PIECE_BYTES
+        while len(view) - start >= CHUNK_BYTES:
+            yield view[start : start + CHUNK_BYTES]
+            start += CHUNK_BYTES
         pending += view[start:]
     if pending:
         yield bytes(pending)
@@ -263,7 +263,7 @@ class SnapshotFile:
             head = self._take(_CHUNK.size, "the file ends in the middle of a chunk")
             kind, length, crc = _CHUNK.unpack(head)
             bare = kind & ~MORE
-            if bare not in _KINDS or length > LARGEST_PIECE_BYTES:
+            if bare not in _KINDS or length > MAX_CHUNK_BYTES:
                 raise self._damaged(offset, "invalid chunk header")
             content = self._take(length, "the file ends in the middle of a chunk")
             chain = crc32(content, crc32(_CHUNK_CHECKED.pack(kind, length), self._chain))

@@ -255,10 +255,10 @@ def _work_and_die(suite: FilesSuite, directory: str, work: Callable[[Files, str]
 
 def _write(
     file: WritableFile,
-    *pieces: tuple[int, bytes | bytearray | memoryview],
+    *chunks: tuple[int, bytes | bytearray | memoryview],
     sync: bool = False,
 ) -> None:
-    for offset, data in pieces:
+    for offset, data in chunks:
         file.pwrite(data, offset)
     if sync:
         file.datasync()

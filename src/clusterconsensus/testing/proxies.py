@@ -11,7 +11,7 @@ from random import Random
 
 from clusterconsensus.transport.address import parse_address
 
-PIECE_BYTES = 65536
+CHUNK_BYTES = 65536
 UNNOTICED_BYTES = 1024 * 1024
 """How many more bytes a corrupted connection carries before the proxy closes it. Some bits are
 insignificant, so the peers may never close it themselves.
@@ -89,7 +89,7 @@ class CorruptingProxy:
     ) -> None:
         passed, last = 0, math.inf
         with suppress(OSError):
-            while passed < last and (chunk := await reader.read(PIECE_BYTES)):
+            while passed < last and (chunk := await reader.read(CHUNK_BYTES)):
                 if damages and self._left and self._left[-1] < passed + len(chunk):
                     changed = bytearray(chunk)
                     changed[max(0, self._left.pop() - passed)] ^= 1 << self._rng.randrange(8)

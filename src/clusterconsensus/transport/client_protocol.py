@@ -1,6 +1,6 @@
 """The server side of the HTTP client protocol, without I/O.
 
-``POST /_clusterc/<cluster>/<verb>`` executes one of ``calls``. The body is a JSON object with the
+``POST /_clusterc/<cluster>/<endpoint>`` executes one of ``calls``. The body is a JSON object with the
 fields of the call. A failure is a ``calls.Failure`` with a matching status, and with
 ``Retry-After`` if the same call may succeed later. Header names are in lower case here.
 """
@@ -99,15 +99,17 @@ class Reply(NamedTuple):
     content: Content
 
 
-def admit(handler: ClientHandler | None, cluster: str, verb: str, caller: Caller) -> Responder:
+def admit(handler: ClientHandler | None, cluster: str, endpoint: str, caller: Caller) -> Responder:
     """Check a request before its body is read, and return the responder for it.
 
     Raises:
-        ConsensusError: the verb or the cluster is unknown, or the caller lacks the permission.
+        ConsensusError: the endpoint or the cluster is unknown, or the caller lacks the permission.
     """
-    kind = calls.Read if verb == paths.WATCH_VERB else paths.VERBS.get(verb)
+    kind = calls.Read if endpoint == paths.WATCH_ENDPOINT else paths.ENDPOINTS.get(endpoint)
     if kind is None:
-        raise BadRequestError(f"{printable(verb, 100)!r} is none of {', '.join(paths.VERBS)}")
+        raise BadRequestError(
+            f"{printable(endpoint, 100)!r} is none of {', '.join(paths.ENDPOINTS)}"
+        )
     if handler is None:
         calls.demand(kind, caller.permissions)
         raise _UnknownClusterError(f"the cluster {cluster!r} is not served here")
@@ -117,7 +119,7 @@ def admit(handler: ClientHandler | None, cluster: str, verb: str, caller: Caller
 
 
 async def respond(
-    responder: Responder, verb: str, headers: Mapping[str, str], body: bytes, caller: Caller
+    responder: Responder, endpoint: str, headers: Mapping[str, str], body: bytes, caller: Caller
 ) -> Reply:
     """Execute an admitted request.
 
@@ -133,11 +135,11 @@ async def respond(
     if paths.FRAMES_TYPE in headers.get("accept", ""):
         caller = Caller(caller.name, caller.permissions, accepts_frames=True)
     calls.demand_few(body)
-    if verb == paths.WATCH_VERB:
+    if endpoint == paths.WATCH_ENDPOINT:
         result = await responder.watch(body, caller)
     else:
-        call = await _decode(verb, headers, body)
-        logger.debug("%s %.2000r", verb, call)
+        call = await _decode(endpoint, headers, body)
+        logger.debug("%s %.2000r", endpoint, call)
         result = await responder.respond(call, caller)
     info = responder.info().header()
     return Reply(
@@ -173,14 +175,14 @@ def error_reply(error: ConsensusError) -> Reply:
     return Reply(status, headers, msgspec.json.encode(calls.failure(error)))
 
 
-async def _decode(verb: str, headers: Mapping[str, str], body: bytes) -> Call:
-    kind = paths.VERBS[verb]
+async def _decode(endpoint: str, headers: Mapping[str, str], body: bytes) -> Call:
+    kind = paths.ENDPOINTS[endpoint]
     if len(body) > LONG_BYTES:
         await asyncio.sleep(0)
     try:
         call: Call = msgspec.json.decode(body or b"{}", type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise BadRequestError(f"the body does not fit {verb!r}: {error}") from None
+        raise BadRequestError(f"the body does not fit {endpoint!r}: {error}") from None
     if len(body) > LONG_BYTES:
         await asyncio.sleep(0)
     fields: dict[str, Any] = {}

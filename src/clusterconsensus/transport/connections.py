@@ -98,7 +98,7 @@ class ConnectionManager(ABC):
     def _new_server(self, endpoint: Endpoint) -> Server:
         """Create the server, without starting it.
 
-        The server must call ``Endpoint.heard_from`` with the address of each member that connects.
+        The server must call ``Endpoint.on_contact`` with the address of each member that connects.
         """
 
     @abstractmethod

@@ -244,7 +244,7 @@ class Endpoint:
                 ssl_shutdown_timeout=HANDSHAKE_SECONDS,
             )
 
-    def heard_from(self, address: str) -> None:
+    def on_contact(self, address: str) -> None:
         """Reset the reconnect backoff for an address whose member has just contacted this one."""
         for peer in self.peers.values():
             if peer.address == address:

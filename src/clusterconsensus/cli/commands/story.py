@@ -104,7 +104,7 @@ def run_story(
         except Exception as error:
             for each in story.cluster.told:
                 say(f"    {each}")
-            ended = _judge(place, error)
+            ended = _classify(place, error)
             if notes is not None:
                 kind: FindingKind = "crash" if ended.is_crash else "safety"
                 rule = ended.rule or "expect"
@@ -119,7 +119,7 @@ def run_story(
     return None
 
 
-def _judge(place: str, error: Exception) -> Ended:
+def _classify(place: str, error: Exception) -> Ended:
     text = str(error)
     if isinstance(error, BrokenError):
         return Ended(place, error.rule, error.text)

@@ -164,17 +164,21 @@ class Cluster:
         async def look() -> ClusterMember | None:
             for member, status in zip(self.members, await self.statuses(), strict=True):
                 # Require a majority: a member that was just resumed may still claim to be master.
-                if status is not None and status.role == "master" and await self._heard(status.id):
+                if (
+                    status is not None
+                    and status.role == "master"
+                    and await self._contacts(status.id)
+                ):
                     return member
             return None
 
         return await until("no master was found", MASTER_TIMEOUT_SECONDS, look)
 
-    async def _heard(self, master: str) -> bool:
-        heard = sum(
+    async def _contacts(self, master: str) -> bool:
+        responding = sum(
             status is not None and status.master == master for status in await self.statuses()
         )
-        return heard > len(self.members) // 2
+        return responding > len(self.members) // 2
 
     async def until_back(self, member: ClusterMember) -> None:
         """Wait until a member has rejoined and applied everything committed so far."""

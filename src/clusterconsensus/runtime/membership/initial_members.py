@@ -16,7 +16,7 @@ from clusterconsensus.runtime.membership.bootstrap import Bootstrap, ExpectedMem
 from clusterconsensus.runtime.membership.relocation import Relocation
 from clusterconsensus.runtime.membership.tracker import MembershipTracker
 
-STRANGERS_SECONDS = 10.0
+UNKNOWN_PEER_SECONDS = 10.0
 """Interval between probes of listed members that are not in the configuration."""
 
 
@@ -87,7 +87,7 @@ class Roster:
             self._relocation.on_tick(now)
             # While the log is empty, only the list shows which peers need this member's address.
             if now >= self._non_members_at or not self._parts.replica.local.log.last_seq:
-                self._non_members_at = now + STRANGERS_SECONDS
+                self._non_members_at = now + UNKNOWN_PEER_SECONDS
                 self._probe_non_members()
 
     def _probe_all(self) -> None:
@@ -123,7 +123,7 @@ class Roster:
         """
         response = self._response_for(source, message.nonce)
         if source == self._parts.envelopes.name:
-            self.on_told(source, response)  # a listed address points to this member
+            self.on_probe_response(source, response)  # a listed address points to this member
             return
         self._messenger.answer(source, at, response)
         now = self._clock()
@@ -152,7 +152,7 @@ class Roster:
             reached or self._parts.expected,
         )
 
-    def on_told(self, source: Incarnation, message: FormTell) -> None:
+    def on_probe_response(self, source: Incarnation, message: FormTell) -> None:
         """Handle the response to a probe."""
         probe = self._probes.pop(message.nonce, None)
         if probe is None:
@@ -162,4 +162,4 @@ class Roster:
         if self._bootstrap.is_open:
             self._bootstrap.evaluate(self._clock())
         else:
-            self._relocation.on_told(target, self._clock())
+            self._relocation.on_probe_response(target, self._clock())

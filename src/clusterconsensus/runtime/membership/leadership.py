@@ -59,7 +59,7 @@ class Leadership:
         """Whether the last leadership event published was ``BecameMaster``."""
         self._logged_ballot: Ballot | None = None
         """The ballot of the master that was most recently logged as followed."""
-        self.heard_master = False
+        self.master_contact = False
         """Whether this member has known a master, possibly itself, since it started."""
         self.changed_at = self._clock()
         """When the known master last changed or was lost."""
@@ -176,7 +176,7 @@ class Leadership:
         if changed:
             self._host.follow(leader)
         if leader is not None:
-            self.heard_master = True
+            self.master_contact = True
             self._host.wake()
         if role is Role.MASTER:
             self._announced_master = True
@@ -230,9 +230,9 @@ class Leadership:
                 await self.wait_for_master()
         except (ConsensusError, TimeoutError) as error:
             why = str(error) or f"timed out after {seconds} s"
-            heard = replica.master.heard_within
+            responded = replica.master.responded_within
             voters = replica.local.log.voters
-            left = sum(heard(name, seconds) for name in voters if name != replica.local.name)
+            left = sum(responded(name, seconds) for name in voters if name != replica.local.name)
             # Do not warn if the remaining voters are too few to elect a master.
             level = logging.WARNING if left >= majority_size(len(voters)) else logging.INFO
             self._parts.logger.log(level, "closing without handing over: %s", why)

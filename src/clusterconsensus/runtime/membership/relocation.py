@@ -67,9 +67,9 @@ class Relocation:
         """Return whether ``name`` responded recently or, on a follower, whether the master did."""
         local = self._local
         if not local.leads:
-            return local.hears_master()
+            return local.has_active_master()
         seconds = local.settings.election_timeout_seconds
-        return self._parts.replica.master.heard_within(name, seconds)
+        return self._parts.replica.master.responded_within(name, seconds)
 
     def on_tick(self, now: float) -> None:
         """Probe every unreachable member."""
@@ -132,7 +132,7 @@ class Relocation:
             return False
         return True
 
-    def on_told(self, target: ExpectedMember, now: float) -> None:
+    def on_probe_response(self, target: ExpectedMember, now: float) -> None:
         """Handle the response to a probe, and redirect messages if the member has moved."""
         response = target.response
         if response is None:

@@ -24,7 +24,7 @@ from clusterconsensus.storage.identity import SUPERSEDED, mark_superseded
 YOUNG_SECONDS = 60.0
 """How long after its start on an empty directory a member yields to a cluster without a master."""
 
-MAX_WITNESSES = 64
+MAX_FOREIGN_MEMBERS = 64
 
 
 class SplitGuard:
@@ -41,7 +41,7 @@ class SplitGuard:
         self._report = report
         self._log = host.parts.replica.local.log
         self._young_until = -math.inf if self._log.last_seq else host.clock() + YOUNG_SECONDS
-        self._witnesses: set[tuple[str, str]] = set()
+        self._foreign_members: set[tuple[str, str]] = set()
         """Cluster id and member id of each peer that knows this member with another disk."""
         self._stopped = False
 
@@ -61,25 +61,27 @@ class SplitGuard:
 
     def on_contact(self, peer: Member, cluster_id: str) -> None:
         """Query a peer of another cluster, which may lack a master because this member is gone."""
-        if self._wants_witness(cluster_id):
+        if self._should_record(cluster_id):
             # The nonce 0 keeps a peer that is also alone from querying back without end.
             self._host.messenger.contact(peer, FormAsk(0))
 
     def on_response(self, source: Incarnation, peer: Member, response: FormTell) -> None:
         """Stop once half of another cluster's members confirm that this member belongs there."""
         if (
-            not self._wants_witness(response.cluster_id)
+            not self._should_record(response.cluster_id)
             or response.seat_disk in ("", self._parts.envelopes.disk_id)
             or self._parts.member not in response.members
         ):
             return
-        if len(self._witnesses) < MAX_WITNESSES:
-            self._witnesses.add((response.cluster_id, member_id_of(source)))
-        count = sum((response.cluster_id, each.id) in self._witnesses for each in response.members)
+        if len(self._foreign_members) < MAX_FOREIGN_MEMBERS:
+            self._foreign_members.add((response.cluster_id, member_id_of(source)))
+        count = sum(
+            (response.cluster_id, each.id) in self._foreign_members for each in response.members
+        )
         if 2 * count >= len(response.members):
             self._stop(peer, response.cluster_id)
 
-    def _wants_witness(self, cluster_id: str) -> bool:
+    def _should_record(self, cluster_id: str) -> bool:
         foreign = cluster_id not in ("", self._parts.envelopes.cluster_id)
         return foreign and self._host.clock() < self._young_until and self._applies()
 

@@ -28,7 +28,7 @@ from clusterconsensus.runtime.status import CatchUp, MembershipChanged, Removed
 MAX_JOINS = 64
 """Maximum number of join requests that one member forwards concurrently."""
 
-TELL_OF_CATCH_UP_SECONDS = 1.0
+CATCH_UP_REPORT_SECONDS = 1.0
 
 
 class JoinSponsor:
@@ -204,7 +204,7 @@ class MembershipTracker:
         if effect.committed:
             self._note_alone()
         if self._local.log.promoting:
-            self.tell_of_catch_up(self._host.clock())
+            self.report_catch_up(self._host.clock())
 
     def _note_alone(self) -> None:
         """Persist whether this member is the only voter, in case the log becomes corrupt (W4)."""
@@ -222,7 +222,7 @@ class MembershipTracker:
 
         self._parts.writer.call(lambda: self._parts.note_alone(alone), done)
 
-    def tell_of_catch_up(self, now: float) -> None:
+    def report_catch_up(self, now: float) -> None:
         """On the master, periodically publish the progress of learners awaiting promotion."""
         if self._local.role is not Role.MASTER:
             return
@@ -233,7 +233,7 @@ class MembershipTracker:
             if not seat.promoting or name not in progress:
                 continue
             self._catch_up_reported_at[name] = reported_at = previous.get(name, -math.inf)
-            if now >= reported_at + TELL_OF_CATCH_UP_SECONDS:
+            if now >= reported_at + CATCH_UP_REPORT_SECONDS:
                 self._catch_up_reported_at[name] = now
                 self._host.publish(CatchUp(seat.member, progress[name].match, log.last_seq))
 

@@ -25,7 +25,7 @@ class RivalMonitor:
     def __init__(self, host: Host) -> None:
         self._parts = host.parts
         self._clock = host.clock
-        self._heard: dict[str, tuple[str, str, float]] = {}
+        self._contacts: dict[str, tuple[str, str, float]] = {}
         """The address, cluster id and last contact of each foreign member, by id."""
         self._since = 0.0
         self._reminder: LogBackoff | None = None
@@ -35,16 +35,16 @@ class RivalMonitor:
         now = self._clock()
         for member, cluster_id in self._parts.envelopes.take_rivals():
             if cluster_id == self._parts.envelopes.cluster_id:
-                self._heard.pop(member.id, None)  # it has rejoined with an empty directory
+                self._contacts.pop(member.id, None)  # it has rejoined with an empty directory
             else:
-                self._heard[member.id] = (member.address, cluster_id, now)
-        if self._heard:
-            self._heard = {
-                name: heard
-                for name, heard in self._heard.items()
-                if now - heard[2] < SILENT_SECONDS
+                self._contacts[member.id] = (member.address, cluster_id, now)
+        if self._contacts:
+            self._contacts = {
+                name: contact
+                for name, contact in self._contacts.items()
+                if now - contact[2] < SILENT_SECONDS
             }
-        if not self._heard:
+        if not self._contacts:
             if self._reminder is not None:
                 self._parts.logger.warning("the other cluster with this name is no longer detected")
             self._reminder = None
@@ -57,10 +57,12 @@ class RivalMonitor:
     @property
     def trouble(self) -> str:
         """A description of the name conflict and its remedy; empty if there is none."""
-        if not self._heard:
+        if not self._contacts:
             return ""
-        clusters = sorted({cluster_id for _, cluster_id, _ in self._heard.values()})
-        members = ", ".join(f"{name} ({address})" for name, (address, _, _) in self._heard.items())
+        clusters = sorted({cluster_id for _, cluster_id, _ in self._contacts.values()})
+        members = ", ".join(
+            f"{name} ({address})" for name, (address, _, _) in self._contacts.items()
+        )
         return printable(
             f"another cluster has the name {self._parts.cluster!r}, too ({', '.join(clusters)}; "
             f"this one is {self._parts.envelopes.cluster_id}), and both may take changes. "

@@ -78,7 +78,7 @@ class QuorumMonitor:
         self._roster = roster
         timeout = host.settings.election_timeout_seconds
         self._silent_seconds = max(SILENT_SECONDS, SILENT_ELECTIONS * timeout)
-        self._heard_at: dict[Incarnation, float] = {}
+        self._contact_at: dict[Incarnation, float] = {}
         """The last contact with each member while there is no master."""
         self._absences: dict[Incarnation, Absence] = {}
         self._leaderless: LogBackoff | None = None
@@ -94,15 +94,15 @@ class QuorumMonitor:
             self._timer.cancel()
             self._timer = None
 
-    def hear(self, source: Incarnation) -> None:
+    def on_contact(self, source: Incarnation) -> None:
         """Record a contact while there is no master. Ignore non-members, to bound memory use."""
         if self._local.log.configuration.seat(source) is not None:
-            self._heard_at[source] = self._clock()
+            self._contact_at[source] = self._clock()
 
     def on_disconnected(self, seat: Seat) -> None:
         """Record a lost or failed connection to a member."""
         name = seat.incarnation
-        self._heard_at.pop(name, None)
+        self._contact_at.pop(name, None)
         if self._local.leads and name in self._master.progress and name not in self._absences:
             self._absences[name] = Absence(self._clock())
             self._logger.info("member %s disconnected", self._messenger.address(seat))
@@ -201,7 +201,7 @@ class QuorumMonitor:
 
     def _is_reachable(self, seat: Seat, now: float) -> bool:
         name = seat.incarnation
-        heard_at = self._heard_at.get(name)
+        heard_at = self._contact_at.get(name)
         return name == self._local.name or (
             heard_at is not None and now - heard_at < self._silent_seconds
         )
@@ -222,7 +222,7 @@ class QuorumMonitor:
             self._absences.clear()
             self._log_no_master(now - since)
         else:
-            self._heard_at.clear()
+            self._contact_at.clear()
             if self._leaderless is not None and self._leaderless.logged:
                 self._logger.warning("there is a master again")
             self._leaderless = None

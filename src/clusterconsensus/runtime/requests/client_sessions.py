@@ -77,7 +77,7 @@ class ClientSessions:
         self._host = host
         self._applier = host.parts.applier
         self._envelopes = host.parts.envelopes
-        self._chance = host.parts.environment.chance
+        self._rng = host.parts.environment.chance
         self._clock = host.clock
         self._settings = host.settings
         self._requests = requests
@@ -212,7 +212,7 @@ class ClientSessions:
     def _draw(self) -> int:
         """Return a new secret. The generator's raw output would let a client predict later ones."""
         if not self._key:
-            self._key = self._chance.getrandbits(256).to_bytes(32, "big")
+            self._key = self._rng.getrandbits(256).to_bytes(32, "big")
         self._drawn += 1
         return _digest(self._drawn.to_bytes(8, "big"), self._key) or 1
 

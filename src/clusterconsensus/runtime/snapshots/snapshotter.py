@@ -284,7 +284,7 @@ class Snapshotter:
             sessions = encode_saved(capture.sessions)
             state = capture.state
             return store.write(
-                head, sessions, state if isinstance(state, bytes) else checked_pieces(state), pacer
+                head, sessions, state if isinstance(state, bytes) else checked_chunks(state), pacer
             )
 
         def done(snapshot: SnapshotId | None, error: Exception | None) -> None:
@@ -347,7 +347,7 @@ class Snapshotter:
         self._listener.on_trouble(error.code, self.trouble)
 
 
-def checked_pieces(state: Iterable[bytes]) -> Iterator[bytes]:
+def checked_chunks(state: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the chunks that ``State.snapshot`` returned, checking their type.
 
     Raises:

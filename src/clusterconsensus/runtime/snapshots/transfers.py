@@ -108,7 +108,7 @@ class SnapshotTransfers:
 
         self._worker.call(keep, done)
 
-    def give_up(self, commit: float) -> None:
+    def abandon_obsolete(self, commit: float) -> None:
         """Delete a partially received snapshot if ``commit`` has reached its sequence."""
         if self._receiving is not None and self._receiving.seq <= commit:
             self._receiving = None

@@ -126,10 +126,10 @@ class DurableView:
                 if record.seq > self.base.seq:
                     del self.entries[record.seq - self.first_seq :]
                 else:
-                    self._give_up(Position(ZERO, record.seq - 1))
+                    self._discard_up_to(Position(ZERO, record.seq - 1))
                     self._floating = True
             elif record.kind == RecordKind.BASE:
-                self._give_up(Position(record.ballot(ZERO), record.seq))
+                self._discard_up_to(Position(record.ballot(ZERO), record.seq))
             elif record.kind == RecordKind.RECOVERY:
                 self.recovering = bool(record.detail)
             elif record.kind == RecordKind.START:
@@ -143,9 +143,9 @@ class DurableView:
             self.promised = start.promised
             self.recovering = start.recovering
         if first or start.anchor or self._floating:
-            self._give_up(Position(start.ballot, start.last_seq))
+            self._discard_up_to(Position(start.ballot, start.last_seq))
 
-    def _give_up(self, base: Position) -> None:
+    def _discard_up_to(self, base: Position) -> None:
         self.base = base
         self.entries.clear()
         self._floating = False

@@ -141,7 +141,7 @@ class InvariantChecker:
 
     def _on_new_base(self, member: Observed, seen: Seen, base: Position) -> None:
         """Check that a snapshot may replace the log (S3, S4)."""
-        self.rules.may_begin_behind(member, base, seen.commit_before, member.durable_snapshot)
+        self.rules.may_begin_after(member, base, seen.commit_before, member.durable_snapshot)
         self.rules.is_of_the_cluster("S5", member, base, chosen=self.history.is_chosen(base))
         for seq in range(base.seq + 1, seen.last_seq + 1):
             position = Position(seen.ballot_at(seq), seq)
@@ -289,8 +289,8 @@ class InvariantChecker:
             seen.cuts = [each for each in seen.cuts if each[0] >= waiting]
         if local.snapshot is not seen.snapshot:
             self._on_snapshot(member, seen)
-        begins_anew = local.log.base is not seen.log_base
-        if begins_anew:
+        starts_over = local.log.base is not seen.log_base
+        if starts_over:
             seen.log_base = local.log.base
             self.rules.may_forget(member, seen.log_base, member.durable_snapshot)
             is_chosen = self.history.is_chosen(seen.log_base)
@@ -302,7 +302,7 @@ class InvariantChecker:
             self.rules.keeps_commit(member, local.commit, seen.commit)
             self._on_commit(member, seen.commit, local.commit)
             seen.commit = local.commit
-        if begins_anew:
+        if starts_over:
             self._check_configuration(member)
         durable = log.durable_seq, log.ballot_at(log.durable_seq)
         if durable != seen.durable:

@@ -51,7 +51,7 @@ KEPT = frozenset(
         "Master.progress",
         # bounded records of past events
         "QuorumMonitor._absences",  # ``lagging_follower`` checks the running members
-        "QuorumMonitor._heard_at",  # of a member that has no master, such as a removed one
+        "QuorumMonitor._contact_at",  # of a member that has no master, such as a removed one
         "MembershipTracker._catch_up_reported_at",
         "DivergenceDetector._agreeing",
         "DivergenceDetector._order",

@@ -110,7 +110,7 @@ class Rules:
         if chosen:
             self.fail("I-4", f"{who} discarded the committed entry {position}")
 
-    def may_begin_behind(self, who: Who, base: Position, commit: int, snapshot: int) -> None:
+    def may_begin_after(self, who: Who, base: Position, commit: int, snapshot: int) -> None:
         """Check that a snapshot that replaces the log is durable and beyond the commit index."""
         if base.seq <= commit:
             self.fail(

@@ -403,11 +403,13 @@ class Trial:
                 continue
             local = incarnation.local
             known = (*local.log.configuration.everyone, *local.acquaintances)
-            if local.role is not Role.REMOVED and any(self._could_tell(each) for each in known):
+            if local.role is not Role.REMOVED and any(
+                self._knows_of_removals(each) for each in known
+            ):
                 return f"{incarnation} was removed and does not know it"
         return ""
 
-    def _could_tell(self, name: Incarnation) -> bool:
+    def _knows_of_removals(self, name: Incarnation) -> bool:
         """Return whether a member is running and in the configuration, so it knows of removals."""
         incarnation = self.cluster.lives.get(name)
         if (

@@ -192,13 +192,13 @@ class _Watched:
 
     def _chunks(self, taken: Iterable[bytes]) -> Iterator[bytes]:
         """Yield the chunks of a snapshot lazily, monitoring the production of each."""
-        pieces = iter(taken)
+        chunks = iter(taken)
 
         def snapshot() -> bytes | None:
-            return next(pieces, None)
+            return next(chunks, None)
 
-        while (piece := self._listen(snapshot)) is not None:
-            yield piece
+        while (chunk := self._listen(snapshot)) is not None:
+            yield chunk
 
     def install(self, snapshot: Readable) -> None:
         self._listen(self._state.install, snapshot)
@@ -240,7 +240,7 @@ _ID, _HASH = id, hash
 
 _PURE_CLOCK_CALLS = frozenset({"gmtime", "strftime", "strptime", "asctime", "struct_time"})
 _PURE_SYSTEM_CALLS = frozenset({"fspath", "strerror"})
-_CHANCE_CALLS = frozenset({"urandom", "getrandom"})
+_RANDOM_CALLS = frozenset({"urandom", "getrandom"})
 _PURE_SOCKET_CALLS = frozenset(
     {"htonl", "htons", "ntohl", "ntohs", "inet_aton", "inet_ntoa", "inet_ntop", "inet_pton"}
 )
@@ -277,7 +277,7 @@ def _classify(called: Any) -> Forbidden | None:
             return Forbidden.WAITING
         return None if name in _PURE_CLOCK_CALLS else Forbidden.CLOCK
     if module in ("posix", "nt"):
-        if name in _CHANCE_CALLS:
+        if name in _RANDOM_CALLS:
             return Forbidden.CHANCE
         if name in _PURE_SYSTEM_CALLS or name[0] == "_" or name[0].isupper():
             return None

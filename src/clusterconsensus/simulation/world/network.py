@@ -219,7 +219,7 @@ class Network:
             if link is not None and link.target is transport:
                 link.broken = True
                 if told:
-                    self._tell_broken(link)
+                    self._report_broken(link)
         for link in transport.links.values():
             link.broken = True
         transport.links.clear()
@@ -230,9 +230,9 @@ class Network:
         link = transport.links.get(target) if transport is not None else None
         if link is not None and not link.broken:
             link.broken = True
-            self._tell_broken(link)
+            self._report_broken(link)
 
-    def _tell_broken(self, link: Link) -> None:
+    def _report_broken(self, link: Link) -> None:
         source = link.source
         if source.links.get(link.to.address) is link:
             del source.links[link.to.address]
@@ -258,7 +258,7 @@ class Network:
         if link is not None and link.broken:
             # The peer lost power, so no reset was sent. It sends one once it is back.
             if to.address in self._listening:
-                self._tell_broken(link)
+                self._report_broken(link)
         elif link is None:
             target = self._listening.get(to.address)
             link = Link(source, target, to)
@@ -267,7 +267,7 @@ class Network:
             elif to.address not in self.machines_off and (
                 (source.address, to.address) not in self.cuts
             ):
-                self._tell_broken(link)  # refused
+                self._report_broken(link)  # refused
         channel = link.channel(cluster)
         repeated = self.repeat > 0.0 and self._rng.random() < self.repeat
         for again in range(2 if repeated else 1):
@@ -350,7 +350,7 @@ class Network:
     def _break(self, link: Link) -> None:
         if not link.broken:
             link.broken = True
-            self._tell_broken(link)
+            self._report_broken(link)
 
     def deliver(self, link: Link, contents: Sequence[Frame]) -> None:
         """Pass messages to the receivers of their clusters."""

@@ -38,12 +38,12 @@ def as_json() -> Form:
 
 def as_protocol_buffer() -> Form:
     """Return a round trip through the gRPC transport's format."""
-    from clusterconsensus.transport.grpc.batches import Packer, Reader, parcel, unpack
+    from clusterconsensus.transport.grpc.batches import Packer, Reader, unpack, wrap_batch
 
     packer, reader = Packer(), Reader(MAX_BYTES)
 
     def carry(content: bytes) -> bytes:
-        (found,) = unpack(parcel(b"".join(packer.pack("", [content])))).letters
+        (found,) = unpack(wrap_batch(b"".join(packer.pack("", [content])))).letters
         return reader.message(reader.source(found), found)
 
     return carry

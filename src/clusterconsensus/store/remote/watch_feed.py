@@ -33,7 +33,7 @@ from clusterconsensus.store.operations import Event
 from clusterconsensus.store.remote import wire
 from clusterconsensus.store.remote.long_poll import poll
 from clusterconsensus.store.remote.watches import Subscriptions
-from clusterconsensus.transport.http.paths import WATCH_VERB
+from clusterconsensus.transport.http.paths import WATCH_ENDPOINT
 
 MAX_REQUEST_BYTES = 4 * 1024 * 1024
 """The size of the watches in one request; the rest follow as updates."""
@@ -130,7 +130,7 @@ class WatchFeed:
                 self.subscriptions.end_all(failure)
                 return
         if now >= self._report_at:
-            error = failover.summarize(WATCH_VERB, self._failures, was_lost=False)
+            error = failover.summarize(WATCH_ENDPOINT, self._failures, was_lost=False)
             self.subscriptions.report_outage(error)
             self._report_at, self._has_reported = now + self._outage_seconds, True
         rounds, rest = divmod(self._attempts, len(failover.addresses))
@@ -148,7 +148,7 @@ class WatchFeed:
         name, seconds = f"{self._random_bits(128):032x}", self._patience_seconds
         request = self._request(name, open=True)
         async with asyncio.timeout(seconds):
-            response = await failover.send(address, WATCH_VERB, {}, request, seconds)
+            response = await failover.send(address, WATCH_ENDPOINT, {}, request, seconds)
         with closing(response):
             try:
                 async with asyncio.timeout(seconds + len(request) / UPLOAD_BYTES_PER_SECOND):
@@ -190,7 +190,9 @@ class WatchFeed:
                 continue
             request = self._request(name)
             seconds = self._patience_seconds + len(request) / UPLOAD_BYTES_PER_SECOND
-            answer = await self._failover.post(address, WATCH_VERB, {}, request, seconds, math.inf)
+            answer = await self._failover.post(
+                address, WATCH_ENDPOINT, {}, request, seconds, math.inf
+            )
             if answer.body != b"true":
                 return
 

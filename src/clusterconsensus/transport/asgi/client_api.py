@@ -29,7 +29,7 @@ from clusterconsensus.transport.client_protocol import (
     respond,
 )
 from clusterconsensus.transport.extras import needs_extra
-from clusterconsensus.transport.http.paths import PREFIX, WATCH_VERB
+from clusterconsensus.transport.http.paths import PREFIX, WATCH_ENDPOINT
 from clusterconsensus.transport.responder import ALL_PERMISSIONS, BadRequestError, Caller
 from clusterconsensus.transport.tls import Tls
 
@@ -49,22 +49,22 @@ Such a server waits for all responses when it shuts down."""
 
 
 class ClientApi:
-    """The ASGI application for clients. It serves any path that ends in ``<cluster>/<verb>``.
+    """The ASGI application for clients. It serves any path that ends in ``<cluster>/<endpoint>``.
 
     Arguments:
-        desk_of: Returns the client handler of a cluster, or None.
+        handler_of: Returns the client handler of a cluster, or None.
         tls: Maps a client's certificate to permissions. Without it every client has all of them.
         max_body_bytes: The longest body of a request.
     """
 
     def __init__(
         self,
-        desk_of: Callable[[str], ClientHandler | None],
+        handler_of: Callable[[str], ClientHandler | None],
         *,
         tls: Tls | None = None,
         max_body_bytes: int = MAX_BODY_BYTES,
     ) -> None:
-        self._handler_of = desk_of
+        self._handler_of = handler_of
         self._tls = tls
         self._max_body_bytes = max_body_bytes
 
@@ -80,15 +80,15 @@ class ClientApi:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             return
-        parent, _, verb = scope["path"].rpartition("/")
+        parent, _, endpoint = scope["path"].rpartition("/")
         cluster = parent.rpartition("/")[2]
         try:
-            reply = await self._reply(scope, receive, cluster, verb)
+            reply = await self._reply(scope, receive, cluster, endpoint)
         except ConsensusError as error:
-            logger.debug("%s failed: %s", printable(f"{cluster} {verb}"), printable(error))
+            logger.debug("%s failed: %s", printable(f"{cluster} {endpoint}"), printable(error))
             reply = error_reply(error)
         except asyncio.CancelledError:  # the server is stopping, and would log this as a bug
-            kind = OutcomeUnknownError if verb == "submit" else ParticipantClosedError
+            kind = OutcomeUnknownError if endpoint == "submit" else ParticipantClosedError
             reply = error_reply(kind("the listener is closed"))
         headers = [(name.encode(), value.encode()) for name, value in reply.headers.items()]
         start = {"type": "http.response.start", "status": reply.status, "headers": headers}
@@ -100,23 +100,23 @@ class ClientApi:
             await send({"type": "http.response.body", "body": reply.content})
             return
         headers.append((b"x-accel-buffering", b"no"))  # nginx would hold back watch events
-        is_limited = verb == WATCH_VERB and not mark_endless(scope)
+        is_limited = endpoint == WATCH_ENDPOINT and not mark_endless(scope)
         async with aclosing(reply.content) as chunks:
             await send(start)
             await _stream(chunks, receive, send, MOUNTED_STREAM_SECONDS if is_limited else None)
 
-    async def _reply(self, scope: Scope, receive: Receive, cluster: str, verb: str) -> Reply:
+    async def _reply(self, scope: Scope, receive: Receive, cluster: str, endpoint: str) -> Reply:
         tls = self._tls
         permissions = ALL_PERMISSIONS if tls is None else tls.permissions(names_of(scope))
         caller = Caller(caller_of(scope), permissions)
         demand_no_page(scope["method"], scope["headers"])
-        responder = admit(self._handler_of(cluster), cluster, verb, caller)
-        if scope["method"] != "POST" and verb != "status":
-            raise BadRequestError(f"{verb!r} must be requested by POST")
+        responder = admit(self._handler_of(cluster), cluster, endpoint, caller)
+        if scope["method"] != "POST" and endpoint != "status":
+            raise BadRequestError(f"{endpoint!r} must be requested by POST")
         headers = {
             name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]
         }
-        return await respond(responder, verb, headers, await self._body(receive), caller)
+        return await respond(responder, endpoint, headers, await self._body(receive), caller)
 
     async def _body(self, receive: Receive) -> bytes:
         body = bytearray()
@@ -158,13 +158,13 @@ async def _stream(
 
 
 def client_routes(
-    desk_of: Callable[[str], ClientHandler | None],
+    handler_of: Callable[[str], ClientHandler | None],
     *,
     tls: Tls | None = None,
     max_body_bytes: int = MAX_BODY_BYTES,
 ) -> list[Route]:
     """Return routes that serve clients; the arguments are those of ``ClientApi``."""
-    api = ClientApi(desk_of, tls=tls, max_body_bytes=max_body_bytes)
+    api = ClientApi(handler_of, tls=tls, max_body_bytes=max_body_bytes)
     return [Route(f"{PREFIX}/{{cluster}}/{{verb}}", api, methods=["GET", "POST"])]
 
 

@@ -63,28 +63,28 @@ def names_of(scope: Mapping[str, Any]) -> frozenset[str]:
     """Return the DNS names in the client's certificate; none without TLS or under another ASGI
     server.
     """
-    told = (scope.get("extensions") or {}).get(EXTENSION) or {}
-    return cast(frozenset[str], told.get("names", frozenset()))
+    extension = (scope.get("extensions") or {}).get(EXTENSION) or {}
+    return cast(frozenset[str], extension.get("names", frozenset()))
 
 
 def caller_of(scope: Mapping[str, Any]) -> str:
     """Return the client's identity (``tls.caller_in``); empty whenever ``names_of`` is."""
-    told = (scope.get("extensions") or {}).get(EXTENSION) or {}
-    return cast(str, told.get("caller", ""))
+    extension = (scope.get("extensions") or {}).get(EXTENSION) or {}
+    return cast(str, extension.get("caller", ""))
 
 
 def on_next_request(scope: Mapping[str, Any], call: Callable[[], None] | None) -> None:
     """Set a callback for when a pipelined request arrives after this one, which should then be
     completed. None removes it. Other ASGI servers never call it.
     """
-    told = (scope.get("extensions") or {}).get(EXTENSION) or {}
-    if "on_next_request" in told:
-        told["on_next_request"](call)
+    extension = (scope.get("extensions") or {}).get(EXTENSION) or {}
+    if "on_next_request" in extension:
+        extension["on_next_request"](call)
 
 
 def mark_endless(scope: Mapping[str, Any]) -> bool:
     """Tell the listener not to wait for this response when it stops. Returns False under another
-    ASGI server, which cannot be told."""
+    ASGI server, which lacks this extension."""
     extension = (scope.get("extensions") or {}).get(EXTENSION) or {}
     if "mark_endless" not in extension:
         return False
@@ -197,14 +197,14 @@ class HttpConnection(HttpToolsProtocol):
             sock.setsockopt(socket.IPPROTO_TCP, option, int(UNREAD_SECONDS * 1000))
         certificate = transport.get_extra_info("peercert")
         names = names_in(certificate)
-        told: dict[object, object] = {
+        extension: dict[object, object] = {
             "names": names,
             "caller": caller_in(common_names_in(certificate), names),
             "on_next_request": self._call_on_next,
             "mark_endless": self._mark_endless,
             "join_head_and_body": self._join_head_and_body,
         }
-        self._extensions = {EXTENSION: told}
+        self._extensions = {EXTENSION: extension}
         self._admission.enter(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -268,8 +268,8 @@ class HttpConnection(HttpToolsProtocol):
             self._answer_last()
         reason = self._admission.ask(self)
         if reason is not None:
-            told = msgspec.json.encode(calls.failure(reason))
-            self._refuse(HTTPStatus.SERVICE_UNAVAILABLE, told, b"application/json")
+            body = msgspec.json.encode(calls.failure(reason))
+            self._refuse(HTTPStatus.SERVICE_UNAVAILABLE, body, b"application/json")
 
     def on_body(self, body: bytes) -> None:
         if self._refused:
@@ -352,7 +352,7 @@ class HttpConnection(HttpToolsProtocol):
         )
 
     def _refuse(
-        self, status: HTTPStatus, told: bytes, kind: bytes = b"text/plain; charset=utf-8"
+        self, status: HTTPStatus, body: bytes, kind: bytes = b"text/plain; charset=utf-8"
     ) -> None:
         """Refuse the incoming request, unless it already has a response, and stop reading. The
         connection lingers: closing it now would reset it before the client reads the response.
@@ -361,7 +361,7 @@ class HttpConnection(HttpToolsProtocol):
             return
         self._refused = True
         self.due = self.loop.time() + LINGER_SECONDS
-        logger.debug("%s: refused with %d: %r", self.client, status, told)
+        logger.debug("%s: refused with %d: %r", self.client, status, body)
         if self._is_given and not self.is_busy:
             return  # the application responded before the body was complete
         if self.is_busy:
@@ -372,4 +372,4 @@ class HttpConnection(HttpToolsProtocol):
             cycle.disconnected = True
             cycle.message_event.set()
         head = b"content-type: %s\r\ncontent-length: %d\r\nconnection: close\r\n\r\n"
-        self.transport.write(STATUS_LINE[status] + head % (kind, len(told)) + told)
+        self.transport.write(STATUS_LINE[status] + head % (kind, len(body)) + body)

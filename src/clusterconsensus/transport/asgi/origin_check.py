@@ -70,8 +70,8 @@ def only_by_own_name(app: ASGIApp) -> ASGIApp:
                     denied = DeniedError(
                         f"this is a listener on the loopback interface, not {shown!r}"
                     )
-                    told = msgspec.json.encode(calls.failure(denied))
-                    response = Response(told, 403, media_type="application/json")
+                    body = msgspec.json.encode(calls.failure(denied))
+                    response = Response(body, 403, media_type="application/json")
                     await response(scope, receive, send)
                     return
         await app(scope, receive, send)

@@ -114,7 +114,7 @@ def _serialize(body: bytes) -> bytes:
         raise EnvelopeError(f"a {kind} does not fit its protocol buffer: {error}") from None
 
 
-def parcel(content: bytes) -> bytes:
+def wrap_batch(content: bytes) -> bytes:
     """Wrap a serialized ``Content`` in a checksummed ``Parcel``."""
     return b"".join(
         (

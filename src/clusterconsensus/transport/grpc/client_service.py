@@ -86,15 +86,15 @@ def status_of(error: ConsensusError) -> grpc.StatusCode:
     return grpc.StatusCode.INTERNAL
 
 
-def failure(told: calls.Failure) -> pb.Failure:
+def failure(reported: calls.Failure) -> pb.Failure:
     """Convert a failure to its protocol buffer."""
     return pb.Failure(
-        code=told.code,
-        detail=told.detail[:MAX_DETAIL_CHARACTERS],
-        outcome=told.outcome.name,
-        retryable=told.retryable,
-        kind=told.kind,
-        without_effect=told.without_effect is True,
+        code=reported.code,
+        detail=reported.detail[:MAX_DETAIL_CHARACTERS],
+        outcome=reported.outcome.name,
+        retryable=reported.retryable,
+        kind=reported.kind,
+        without_effect=reported.without_effect is True,
     )
 
 
@@ -227,12 +227,12 @@ class ClientService:
     """Serves ``Clients`` for all clusters of one transport.
 
     Arguments:
-        desks: The client handlers by cluster, looked up at each call.
+        client_handlers: The client handlers by cluster, looked up at each call.
         tls: Maps certificates to permissions. Without it every client has all of them.
     """
 
-    def __init__(self, desks: Mapping[str, ClientHandler], tls: Tls | None) -> None:
-        self._handlers = desks
+    def __init__(self, client_handlers: Mapping[str, ClientHandler], tls: Tls | None) -> None:
+        self._handlers = client_handlers
         self._tls = tls
         self._open = 0
         self.unread = UnreadResponses()
@@ -302,8 +302,8 @@ async def _fail(
 ) -> NoReturn:
     """End a call with an error."""
     detail = str(error)[:MAX_DETAIL_CHARACTERS]
-    told = failure(calls.failure(error)).SerializeToString()
-    await context.abort(code or status_of(error), detail, ((FAILURE, told),))
+    reported = failure(calls.failure(error)).SerializeToString()
+    await context.abort(code or status_of(error), detail, ((FAILURE, reported),))
 
 
 def _seconds(context: Context) -> float | None:

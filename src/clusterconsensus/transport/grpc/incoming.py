@@ -271,7 +271,7 @@ class IncomingCall:
             if is_another and channel.attachment is not None:
                 channel.attachment.disconnected(channel.member)  # it was restarted
         # Otherwise the caller was started with the id of a member that is still running.
-        self._endpoint.heard_from(channel.member.address)
+        self._endpoint.on_contact(channel.member.address)
 
     # Attaching and detaching clusters
 

@@ -21,7 +21,7 @@ from google.protobuf.message import DecodeError
 from clusterconsensus.transport.endpoint import logger
 from clusterconsensus.transport.frames import Fault
 from clusterconsensus.transport.grpc import members_pb2 as pb
-from clusterconsensus.transport.grpc.batches import parcel, received
+from clusterconsensus.transport.grpc.batches import received, wrap_batch
 from clusterconsensus.transport.grpc.credentials import channel_credentials
 from clusterconsensus.transport.grpc.probe import Found
 from clusterconsensus.transport.peer import Channel, Connection, Peer
@@ -154,13 +154,13 @@ class OutgoingCall(Connection):
         try:
             async with asyncio.timeout(GREETING_SECONDS) as self._deadline:
                 with suppress(*ENDED):
-                    await call.write(parcel(pb.Content(hello=hello).SerializeToString()))
+                    await call.write(wrap_batch(pb.Content(hello=hello).SerializeToString()))
                     while not listening.done():
                         if self._is_ready and peer.queue:
-                            await call.write(parcel(self._next_content()))
+                            await call.write(wrap_batch(self._next_content()))
                             self._counters.writes += 1
                         elif self._is_ready and peer.is_finishing:
-                            await call.write(parcel(self._farewell()))
+                            await call.write(wrap_batch(self._farewell()))
                             await call.done_writing()
                             break
                         else:

@@ -37,14 +37,14 @@ class GrpcServer:
     """The gRPC listener for members and clients.
 
     Arguments:
-        desks: The client handlers by cluster. The mapping is consulted for each call.
+        client_handlers: The client handlers by cluster. The mapping is consulted for each call.
     """
 
-    def __init__(self, endpoint: Endpoint, desks: Mapping[str, ClientHandler]) -> None:
+    def __init__(self, endpoint: Endpoint, client_handlers: Mapping[str, ClientHandler]) -> None:
         self._endpoint = endpoint
         self._members = IncomingCalls(endpoint)
         self.member_calls = MemberCalls(endpoint)
-        self._clients = ClientService(desks, endpoint.tls)
+        self._clients = ClientService(client_handlers, endpoint.tls)
         self._server: grpc.aio.Server | None = None
 
     @property

@@ -52,16 +52,16 @@ class GrpcTransport(ConnectionManager):
     ) -> None:
         super().__init__(address, tls=tls, plain_text=plain_text, settings=settings)
         self._packer = Packer()
-        self._desks: dict[str, ClientHandler] = {}
+        self._client_handlers: dict[str, ClientHandler] = {}
         self._listener: GrpcServer | None = None
 
     def serve(self, cluster: str, desk: ClientHandler) -> None:
         """Route a cluster's client calls to the handler ``desk`` until the cluster is detached."""
-        self._desks[cluster] = desk
+        self._client_handlers[cluster] = desk
 
     async def detach(self, cluster: str) -> None:
         """Stop serving a cluster's clients, then detach it as ``ConnectionManager.detach`` does."""
-        self._desks.pop(cluster, None)
+        self._client_handlers.pop(cluster, None)
         await super().detach(cluster)
 
     def send(self, cluster: str, to: Member, parts: Sequence[bytes]) -> None:
@@ -84,7 +84,7 @@ class GrpcTransport(ConnectionManager):
             channel.peer.send(channel, size, chunks)
 
     def _new_server(self, endpoint: Endpoint) -> GrpcServer:
-        self._listener = GrpcServer(endpoint, self._desks)
+        self._listener = GrpcServer(endpoint, self._client_handlers)
         return self._listener
 
     def _key(self, to: Member) -> str:

@@ -51,7 +51,7 @@ Senders batch only about ``WRITE_BYTES``.
 GROWTH = 3
 """The approximate maximum size ratio of JSON to MessagePack."""
 
-Piece = tuple[bytes, bytes, bytes]
+PackedMessage = tuple[bytes, bytes, bytes]
 """An encoded message: its type name, the JSON prefix with its header, and its own JSON."""
 
 
@@ -123,7 +123,7 @@ class Packer:
         self._headers: dict[bytes, bytes] = {}
         self._last: tuple[bytes | None, bytes, bytes] = (None, b"", b"")
 
-    def pack(self, parts: Sequence[bytes]) -> Piece:
+    def pack(self, parts: Sequence[bytes]) -> PackedMessage:
         """Encode an envelope as JSON.
 
         Raises:
@@ -165,17 +165,17 @@ def _halves(parts: Sequence[bytes]) -> tuple[bytes, bytes]:
     return joined[:size], joined[size:]
 
 
-def written(pieces: Sequence[Piece]) -> tuple[str, bytes]:
+def written(messages: Sequence[PackedMessage]) -> tuple[str, bytes]:
     """Return the last path segment and the body of a request with these messages."""
-    if len(pieces) == 1:
-        word, prefix, text = pieces[0]
+    if len(messages) == 1:
+        word, prefix, text = messages[0]
         return word.decode(), b"".join((prefix, text, b"}"))
-    return SEVERAL, listed(pieces)
+    return SEVERAL, listed(messages)
 
 
-def listed(pieces: Sequence[Piece]) -> bytes:
+def listed(messages: Sequence[PackedMessage]) -> bytes:
     """Join encoded messages into a JSON list."""
-    return b"[%s]" % b",".join(b"%s%s}" % (prefix, text) for _, prefix, text in pieces)
+    return b"[%s]" % b",".join(b"%s%s}" % (prefix, text) for _, prefix, text in messages)
 
 
 def impostor(

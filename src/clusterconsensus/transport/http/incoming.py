@@ -32,7 +32,7 @@ from clusterconsensus.transport.http.bodies import (
     NO_CHECKSUM,
     SEVERAL,
     Delivery,
-    Piece,
+    PackedMessage,
     Reader,
     checksum,
     deliver,
@@ -67,7 +67,7 @@ class _WaitingRequest:
     """A request held open to return replies in its response."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.answers: list[Piece] = []
+        self.answers: list[PackedMessage] = []
         self.answered = loop.create_future()
 
     def end(self) -> None:
@@ -123,14 +123,14 @@ class HttpServer:
     def detached(self, attachment: Attachment) -> None:
         """Do nothing: each request checks whether its cluster is attached."""
 
-    def answer(self, channel: Channel, piece: Piece) -> bool:
+    def answer(self, channel: Channel, packed: PackedMessage) -> bool:
         """Add a reply to the response to its recipient's waiting request. Return False if
         unable.
         """
         waiting = self._waiting.get((channel.attachment.cluster, channel.member))
-        if waiting is None or piece[0] not in ANSWERS:
+        if waiting is None or packed[0] not in ANSWERS:
             return False
-        waiting.answers.append(piece)
+        waiting.answers.append(packed)
         waiting.end()  # responds in the next loop iteration, so more replies can be added
         return True
 
@@ -232,7 +232,7 @@ class HttpServer:
             )
         waiting = self._ask(cluster, deliveries)
         for address in {delivery.source.address for delivery in deliveries}:
-            self._endpoint.heard_from(address)
+            self._endpoint.on_contact(address)
         deliver(attachment, deliveries, proven=tls is not None)
         if waiting is None:
             return HTTPStatus.NO_CONTENT, b""

@@ -26,7 +26,7 @@ from clusterconsensus.transport.frames import Fault, FrameError
 from clusterconsensus.transport.http.bodies import (
     CHECKSUM_HEADER,
     SEVERAL,
-    Piece,
+    PackedMessage,
     Reader,
     checksum,
     deliver,
@@ -137,12 +137,12 @@ class OutgoingConnection(asyncio.Protocol, Connection):
             number, frames = self._peer.queue.take_turn()
             channel = self._peer.channels.get(number) or self._closed.pop(number, None)
             if channel is not None and self._leads_to(channel):
-                self._send_request(channel, cast(list[Piece], frames))
+                self._send_request(channel, cast(list[PackedMessage], frames))
                 return True
             self._endpoint.counters.dropped_refused += len(frames)
         return False
 
-    def _send_request(self, channel: Channel, messages: Sequence[Piece]) -> None:
+    def _send_request(self, channel: Channel, messages: Sequence[PackedMessage]) -> None:
         cluster = channel.attachment.cluster
         word, body = written(messages)
         head = (

@@ -1,6 +1,6 @@
 """The paths, headers and constants that HTTP clients and servers share.
 
-An external client sends ``POST /_clusterc/<cluster>/<verb>`` with the fields of the call as a JSON
+An external client sends ``POST /_clusterc/<cluster>/<endpoint>`` with the fields of the call as a JSON
 object. Some fields may be sent as headers instead.
 """
 
@@ -13,7 +13,7 @@ from clusterconsensus import calls
 
 PREFIX = "/_clusterc"
 
-VERBS: dict[str, type[Any]] = {
+ENDPOINTS: dict[str, type[Any]] = {
     "submit": calls.Submit,
     "session": calls.OpenSession,
     "endsession": calls.CloseSession,
@@ -33,7 +33,7 @@ VERBS: dict[str, type[Any]] = {
 }
 """The call for the last segment of a path."""
 
-VERB_OF = {kind: verb for verb, kind in VERBS.items()}
+ENDPOINT_OF = {kind: endpoint for endpoint, kind in ENDPOINTS.items()}
 
 TIMEOUT_HEADER = "Clusterconsensus-Timeout"
 """``timeout_seconds`` of any call."""
@@ -48,7 +48,7 @@ CLUSTER_ID_HEADER = "Clusterconsensus-Cluster-Id"
 INFO_HEADER = "Clusterconsensus-Cluster"
 """``ClusterInfo``, in a successful response. Members below feature level 4 do not send it."""
 
-WATCH_VERB = "watch"
+WATCH_ENDPOINT = "watch"
 """Opens or updates a store's watch stream."""
 
 JSON_TYPE = "application/json"
@@ -86,6 +86,6 @@ class ClusterInfo(NamedTuple):
         return cls(cluster_id, int(level), float(seconds), int(rest[0]) if rest else 0)
 
 
-def path_of(cluster: str, verb: str) -> str:
-    """Return the path of a verb for a cluster."""
-    return f"{PREFIX}/{quote(cluster, safe='')}/{verb}"
+def path_of(cluster: str, endpoint: str) -> str:
+    """Return the path of an endpoint for a cluster."""
+    return f"{PREFIX}/{quote(cluster, safe='')}/{endpoint}"

@@ -51,7 +51,7 @@ from clusterconsensus.transport.frames import (
 )
 from clusterconsensus.transport.tls import LONGEST_CONNECTION_SECONDS, names_in, reason_of
 
-MAX_STRANGERS = 64
+MAX_UNIDENTIFIED = 64
 """The maximum number of connections without a valid hello. At the limit, the oldest is closed."""
 MAX_CONNECTIONS = 1024
 """The maximum number of incoming connections, far above any cluster's size."""
@@ -77,7 +77,7 @@ class TcpServer:
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
         self.connections: dict[IncomingConnection, None] = {}
-        self.strangers: dict[IncomingConnection, None] = {}
+        self.unidentified: dict[IncomingConnection, None] = {}
         """The connections that have not sent a valid hello, oldest first."""
         self.holders: dict[tuple[str, str], dict[IncomingConnection, None]] = {}
         """The connections of each remote member, by cluster and member id."""
@@ -143,18 +143,18 @@ class TcpServer:
             return f"there are {self._most} connections already"
         if here >= MAX_CONNECTIONS_PER_HOST:
             return f"there are {MAX_CONNECTIONS_PER_HOST} connections from this host already"
-        if len(self.strangers) >= MAX_STRANGERS:
-            oldest = next(iter(self.strangers))
-            del self.strangers[oldest]
+        if len(self.unidentified) >= MAX_UNIDENTIFIED:
+            oldest = next(iter(self.unidentified))
+            del self.unidentified[oldest]
             self.endpoint.counters.turned_away += 1
             oldest.drop()
-        self.strangers[connection] = None
+        self.unidentified[connection] = None
         return None
 
     def gone(self, connection: IncomingConnection) -> None:
         """Unregister a closed connection."""
         self.connections.pop(connection, None)
-        self.strangers.pop(connection, None)
+        self.unidentified.pop(connection, None)
         here = self._hosts[connection.host] - 1
         if here:
             self._hosts[connection.host] = here
@@ -360,7 +360,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
             self._timer = None
         if tls is not None:
             self._timer = self._endpoint.loop.call_later(LONGEST_CONNECTION_SECONDS, self._too_old)
-        self._server.strangers.pop(self, None)
+        self._server.unidentified.pop(self, None)
         self._counters.greeted += 1
         self._parser.limit = self._endpoint.settings.max_message_bytes
         self._parser.read_bytes = READ_BYTES
@@ -411,7 +411,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
             if earlier is not self and earlier.run == self.run:
                 earlier.end_after(LINGER_SECONDS)  # the process has replaced that connection
         holders[self] = None
-        self._endpoint.heard_from(channel.member.address)
+        self._endpoint.on_contact(channel.member.address)
 
     def _left(self, channel: IncomingChannel) -> None:
         """Unregister a channel, and report a disconnect if its member has no other connection."""

@@ -326,7 +326,7 @@ def persist(
     base = batch.base
     if base is not None:
         with noted(found):
-            rules.may_begin_behind(who, base, commit, disk.snapshot_seq)
+            rules.may_begin_after(who, base, commit, disk.snapshot_seq)
         for entry in log.entries[max(0, base.seq - log.base.seq) :]:
             found.append(Cuts(entry.seq, entry.ballot))
     after = log.after(batch)
