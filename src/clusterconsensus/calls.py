@@ -38,15 +38,15 @@ from clusterconsensus.errors import (
 )
 
 MAX_NESTED = 250_000
-"""Lists and objects in one request of a client."""
+"""The maximum number of lists and objects in a client's request."""
 MAX_FIELDS = 500_000
-"""Fields of all objects in one request of a client."""
+"""The maximum total number of object fields in a client's request."""
 CHUNK_BYTES = 256 * 1024
 """Both are counted in chunks of this size, so that counting can stop early."""
 
 
 class Permission(StrEnum):
-    """A client's permission. None includes another."""
+    """A client's permission. No permission implies another."""
 
     SUBMIT = "submit"
     """Submit changes."""
@@ -58,7 +58,7 @@ class Permission(StrEnum):
 
 class _Call(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag=str.lower):
     timeout_seconds: float | None = None
-    """How long to try; the participant's own setting by default."""
+    """The call's timeout; defaults to the participant's setting."""
 
 
 class Submit(_Call, frozen=True, kw_only=True, omit_defaults=True):
@@ -239,9 +239,7 @@ def demand_few(text: bytes | bytearray) -> None:
         (b":", MAX_FIELDS, "fields"),
     ):
         if len(text) > limit and _exceeds(text, marks, limit):
-            raise InvalidChangeError(
-                f"a request may have {limit} {what} in it, and this one has more"
-            )
+            raise InvalidChangeError(f"the request exceeds the limit of {limit} {what}")
 
 
 def _exceeds(text: bytes | bytearray, marks: bytes, limit: int) -> bool:

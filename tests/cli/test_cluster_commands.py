@@ -102,7 +102,10 @@ def test_status_explains_tls_and_protocol_failures(tmp_path: Path, command: Comm
             assert (status, "does not speak HTTP" in err) == (3, True), err
             asked = ("--address", str(plain.address), "--cluster", "bank")
             status, _, err = await command("status", *asked)
-            assert (status, "'bank' is not served here, but 'shop'" in err) == (2, True), err
+            assert (status, "'bank' is not served here; available clusters: 'shop'" in err) == (
+                2,
+                True,
+            ), err
 
     run(run_all())
 

@@ -116,7 +116,7 @@ def test_transfer_with_unknown_outcome_on_only_one_member_is_detected() -> None:
 
 
 def test_check_without_ledgers_raises_value_error() -> None:
-    with pytest.raises(ValueError, match="no book"):
+    with pytest.raises(ValueError, match="no ledger"):
         check(FATES, [], SEED)
 
 

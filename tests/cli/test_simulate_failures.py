@@ -112,7 +112,7 @@ def test_nondeterministic_rerun_fails_without_writing_report(
     monkeypatch.setattr(seeds, "run", pretended)
     assert run("--seed", "5", "--report", str(tmp_path / "page.html")) == 4
     text = capsys.readouterr().out
-    assert "not deterministic: seed 5 did something else when it was run again" in text
+    assert "not deterministic: seed 5 is not reproducible" in text
     assert os.listdir(tmp_path) == []
 
 
@@ -176,7 +176,7 @@ def test_custom_state_machine_is_checked_and_simulated(
     assert run("--seeds", "2", *QUICK, *own, "--json") == 0
     output = capsys.readouterr()
     assert [line["violation"] for line in lines_of(output.out)] == [None, None]
-    assert f"examining {states}:Fine by itself" in output.err
+    assert f"checking {states}:Fine in isolation" in output.err
     assert "no errors" in output.err
 
 

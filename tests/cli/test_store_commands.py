@@ -95,7 +95,10 @@ def _locks(served):
     [
         (["--members", "a"], "invalid member 'a': write the list as a=HOST:PORT"),
         (["--members", "a=127.0.0.1:1,a=127.0.0.1:2"], "'a' is named twice"),
-        (["--members", "b=127.0.0.1:1"], "is not among --members: b; say with --name"),
+        (
+            ["--members", "b=127.0.0.1:1"],
+            "is not among --members: b; select one of them with --name",
+        ),
         (["--set", "speed=9"], "there is no setting 'speed'"),
         (["--set", "election_timeout_seconds=x"], "election_timeout_seconds must be a duration"),
         (["--set", "max_connections=1e99"], "max_connections=1e99: Expected `int`"),

@@ -277,7 +277,7 @@ def test_restoring_invalid_session_fails_and_leaves_table_unchanged(piece: bytes
 def test_restoring_duplicate_session_fails() -> None:
     table = a_table()
     pieces = table.export()
-    with pytest.raises(SnapshotError, match="in it twice"):
+    with pytest.raises(SnapshotError, match="a duplicate"):
         table.restore([*pieces, pieces[0]])
     assert table.export() == pieces
 

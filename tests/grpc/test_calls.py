@@ -222,17 +222,17 @@ def test_error_is_returned_with_status_code_and_failure_metadata() -> None:
         (
             pb.ReadRequest(cluster="shop", consistency=9),  # type: ignore[arg-type]
             "INVALID_ARGUMENT",
-            "no consistency 9",
+            "unknown consistency 9",
         ),
         (
             pb.SubmitRequest(cluster="shop", changes=["1"] * (MAX_CHANGES + 1)),
             "INVALID_ARGUMENT",
-            f"a submit may have {MAX_CHANGES} changes",
+            f"a submit must have at most {MAX_CHANGES} changes",
         ),
         (
             pb.SubmitRequest(cluster="shop", changes=["1"] * (5 * MAX_CHANGES)),
             "INVALID_ARGUMENT",
-            f"a submit may have {MAX_CHANGES} changes",
+            f"a submit must have at most {MAX_CHANGES} changes",
         ),
         (
             pb.ReadRequest(cluster="shop", question="[" + "[]," * MAX_NESTED),

@@ -103,7 +103,9 @@ def test_get_is_allowed_only_for_status() -> None:
 @pytest.mark.parametrize(
     ("verb", "body", "reason"),
     [
-        pytest.param("submitt", b"{}", "'submitt' is none of submit, ", id="verb"),
+        pytest.param(
+            "submitt", b"{}", "'submitt' is not an endpoint; use one of submit, ", id="verb"
+        ),
         pytest.param("submit", b"{", "truncated", id="no JSON"),
         pytest.param("submit", b"[1]", "Expected `object`", id="no object"),
         pytest.param("submit", b"{}", "`changes`", id="missing"),

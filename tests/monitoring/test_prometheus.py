@@ -92,7 +92,7 @@ def test_collector_for_async_participant_requires_its_event_loop(tmp_path: Path)
             return held.make("a")
 
     participant = asyncio.run(make())
-    with pytest.raises(WrongLoopError, match="make the collector in the event loop"):
+    with pytest.raises(WrongLoopError, match="must be created in the participants' event loop"):
         ParticipantCollector(participant)
 
 

@@ -269,7 +269,7 @@ def test_new_member_of_existing_cluster_is_advised_to_join(
         ("a", {"a": "127.0.0.1:1", "b": "127.0.0.1:0"}, "port 0"),
         ("a", {"a": "127.0.0.1:1", "b c": "127.0.0.1:2"}, "member id 'b c'"),
         ("a", {"a": "127.0.0.1:1", 1: "127.0.0.1:2"}, "member id 1"),
-        (Member("a", "127.0.0.1:2"), {"a": "127.0.0.1:1"}, "has the address 127.0.0.1:1 on the"),
+        (Member("a", "127.0.0.1:2"), {"a": "127.0.0.1:1"}, "the address 127.0.0.1:1 on the"),
     ],
 )
 def test_invalid_member_list_is_rejected(

@@ -658,5 +658,5 @@ def test_duplicate_sessions_in_snapshot_fail_before_state_is_installed() -> None
     source.feed(session(1))
     pieces = source.applier.sessions.export()
     member.applier.begin_install()
-    with pytest.raises(BrokenInvariantError, match="in it twice"):
+    with pytest.raises(BrokenInvariantError, match="a duplicate"):
         member.applier.install(3, 0, 0.0, pieces * 2, io.BytesIO(b"\xc1"))

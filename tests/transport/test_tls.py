@@ -59,7 +59,7 @@ def test_client_permissions_come_from_certificate_names(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        ("member.shop.example", r"has no \{id\}"),
+        ("member.shop.example", r"must contain \{id\}"),
         ("{id}.clusterconsensus.internal", "which is for clients"),
         ("{id}", "which is for clients"),
     ],

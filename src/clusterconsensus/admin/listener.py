@@ -225,7 +225,8 @@ class Admin:
         *,
         members: Callable[[Request, Tls, frozenset[str]], bool] = lambda *_: False,
     ) -> Callable[[Request], Awaitable[Response]]:
-        """Restrict a route to clients that may make the call ``like``, or pass ``members``."""
+        """Guard a route: callers need the permission for ``like``, unless ``members`` accepts
+        them."""
 
         async def guarded(request: Request) -> Response:
             try:
@@ -289,7 +290,9 @@ class Admin:
         name = request.query_params.get("cluster") or next(iter(self._histories))
         if name not in self._histories:
             served = ", ".join(map(repr, self._histories))
-            raise SettingsError(f"the cluster {name!r} is not served here, but {served}")
+            raise SettingsError(
+                f"the cluster {name!r} is not served here; available clusters: {served}"
+            )
         return self._histories[name]
 
     async def _watch(self, request: Request) -> Response:

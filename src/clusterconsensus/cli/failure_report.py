@@ -121,8 +121,7 @@ def record(seed: int, options: Options, plan: Plan, expected: Result) -> Recordi
     result = run_seed(seed, options, plan=plan, recorder=recorder)
     if result.trace != expected.trace:
         raise NotRepeatedError(
-            f"seed {seed} did something else when it was run again: its trace is {result.trace} "
-            f"and was {expected.trace}"
+            f"seed {seed} is not reproducible: its trace is {result.trace} and was {expected.trace}"
         )
     assert result.recording is not None
     return result.recording

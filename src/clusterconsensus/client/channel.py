@@ -24,7 +24,8 @@ MAX_CALLS = 100
 """Calls outside the session that may be in flight; each takes a connection."""
 
 inherited: list[object] = []
-"""What a forked child has replaced. It is never finalized: its sockets are registered with a
+"""The parent's state that a forked child has replaced. It is never finalized: its sockets are
+registered with a
 selector that the parent still uses."""
 
 

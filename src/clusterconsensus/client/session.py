@@ -156,7 +156,7 @@ class ClientSession:
         except asyncio.CancelledError:
             self.rename()
             raise
-        except OutcomeUnknownError as error:  # of the session, not of any change
+        except OutcomeUnknownError as error:  # the error concerns the session, not a change
             raise NoMasterError(f"no session was opened: {error}") from error
         if answer.is_legacy and self._name == self._given_name:
             self.rename()  # such a member gives one session to all who open that name at once

@@ -1,4 +1,4 @@
-"""What a recovering member still knows of the log that it has lost (W4).
+"""A recovering member's remaining information about its lost log (W4).
 
 A promise must reveal any entries that the candidate lacks. A member that lost its log may therefore
 promise only if the candidate lacks none of them, or if all that it lacks are still readable. The

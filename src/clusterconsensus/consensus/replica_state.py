@@ -121,7 +121,7 @@ class ReplicaState:
         self.bound_until = -math.inf
         """Until when a lease granted before this start may still be valid (L2)."""
         self.removal_reported = False
-        """Whether another member said that this one was removed (M8)."""
+        """Whether another member reported that this one was removed (M8)."""
         self.cluster_level = OLDEST_LEVEL
         """The cluster's feature level, as last announced by the master."""
         self.rules_level = 0

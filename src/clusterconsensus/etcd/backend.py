@@ -1,4 +1,4 @@
-"""What the services share: the store, the member's identity, and etcd's rules for waiting."""
+"""The services' shared backend: the store, the member's identity, and etcd's rules for waiting."""
 
 from __future__ import annotations
 

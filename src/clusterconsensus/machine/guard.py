@@ -3,7 +3,7 @@
 The first is only its caller's error. The second may have been acknowledged, so skipping it would
 lose data. The member that receives a call therefore validates it (``screen``), and logs a rejection
 in place of an invalid one. From ``CHECKED_LEVEL`` all members do so, and any other call that does
-not fit stops the member (``Guard``). Older entries are judged at startup, by weaker evidence.
+not fit stops the member (``Guard``). Older entries are checked at startup, by weaker evidence.
 """
 
 from __future__ import annotations

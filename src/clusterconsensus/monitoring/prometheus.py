@@ -73,7 +73,7 @@ class ParticipantCollector(Collector):
         with contextlib.suppress(RuntimeError):
             self._loop = asyncio.get_running_loop()
         if self._loop is None and any(isinstance(each, Participant) for each in participants):
-            raise WrongLoopError("make the collector in the event loop in which participants run")
+            raise WrongLoopError("the collector must be created in the participants' event loop")
 
     def describe(self) -> Iterable[Metric]:
         """Return the metrics without samples, so that a registry can detect duplicate names."""

@@ -72,7 +72,7 @@ class ClientAccess:
         self.service: StateService | None = None
 
     def info(self) -> ClusterInfo:
-        """Return what clients are told about the cluster."""
+        """Return the cluster information for clients."""
         driver, seconds = self._driver(), self._settings.election_timeout_seconds
         if driver is None:
             return ClusterInfo(election_seconds=seconds)

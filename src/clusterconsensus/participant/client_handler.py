@@ -187,7 +187,9 @@ def _result(found: object) -> calls.Result:
         return calls.Result(value=plain(found))
     except TypeError as error:
         # The client must learn that the change was applied, even without its result.
-        failure = ApplyError(type(found).__name__, f"the result has no plain form: {error}")
+        failure = ApplyError(
+            type(found).__name__, f"the result cannot be converted to plain data: {error}"
+        )
         return calls.Result(error=calls.failure(failure))
 
 

@@ -86,5 +86,7 @@ def listed(member: Member | str, members: object) -> tuple[Member, tuple[Member,
             )
     own = Member(own_id, members[own_id])
     if isinstance(member, Member) and member != own:
-        raise SettingsError(f"member {member} has the address {own.address} on the list of members")
+        raise SettingsError(
+            f"member {member} conflicts with the address {own.address} on the list of members"
+        )
     return own, found

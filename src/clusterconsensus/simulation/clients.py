@@ -134,7 +134,7 @@ class Clients:
                     call = operation.call
                     again = self.call(f"{name}.{generation}'", machine, rng, 0, call)
                     outcomes.append(await again)
-                    self.cluster.sometimes["asked somebody else, too"] += 1
+                    self.cluster.sometimes["also sent to another member"] += 1
             if any(operation.outcome == "unknown" for operation in outcomes):
                 generation += 1
                 home = None

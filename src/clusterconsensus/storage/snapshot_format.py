@@ -49,7 +49,7 @@ MAX_CHUNK_BYTES = 1024 * 1024
 LARGEST_HEAD_BYTES = 4 * 1024 * 1024
 MAGIC = b"CCSNAP\r\n"
 READ_BYTES = 1024 * 1024
-"""How much is read at a time."""
+"""The number of bytes per read."""
 
 MORE = 0x80
 """A flag in a chunk's kind: the item continues in the next chunk."""

@@ -115,7 +115,7 @@ class StoreClient(BaseStore):
         self._unsent_start: asyncio.Task[int] | None = None
 
     def _on_restored(self, error: WrongClusterError) -> None:
-        """Give up the queued calls, watches and leases of the lost cluster."""
+        """Abandon the queued calls, watches and leases of the lost cluster."""
         self._requests.refuse_queued(error)
         self._feed.restart(error)
         for lease in tuple(self._keeper.granted.values()):

@@ -1,4 +1,4 @@
-"""What every store object has underneath its methods: a way to the cluster, and a lease keeper."""
+"""The base of every store object: its connection to the cluster and its lease keeper."""
 
 from __future__ import annotations
 

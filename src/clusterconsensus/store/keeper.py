@@ -40,7 +40,7 @@ REVOKED = "it was revoked or has expired"
 
 
 class LeaseState:
-    """What a holder knows about its lease."""
+    """The holder's local view of its lease."""
 
     def __init__(self, keeper: LeaseKeeper, ttl: int) -> None:
         self.id = 0

@@ -39,7 +39,7 @@ class Keyspace:
         self.pending: list[Event] = []
         """The uncommitted writes. Each is recorded before it takes effect."""
         self.growth_bytes = 0
-        """What the uncommitted writes add to ``size_bytes``."""
+        """The bytes that uncommitted writes add to ``size_bytes``."""
         self._savepoint: tuple[int, SortedMap[KeyValue]] | None = None
         """The number of pending events, and the keys, before the first bulk deletion."""
 

@@ -28,7 +28,7 @@ MAX_KEY_BYTES = 64 * 1024
 MAX_VALUE_BYTES = 3 * MIB // 2
 
 MAX_OPERATIONS = 128
-"""Comparisons, and operations of each branch, in one transaction."""
+"""The maximum number of comparisons, and of operations per branch, in a transaction."""
 
 MAX_TOTAL_OPERATIONS = 20_000
 """Comparisons and operations in one request, including nested transactions."""

@@ -1,7 +1,7 @@
 """The server side of the HTTP client protocol, without I/O.
 
-``POST /_clusterc/<cluster>/<endpoint>`` executes one of ``calls``. The body is a JSON object with the
-fields of the call. A failure is a ``calls.Failure`` with a matching status, and with
+``POST /_clusterc/<cluster>/<endpoint>`` executes one of ``calls``. The body is a JSON object with
+the fields of the call. A failure is a ``calls.Failure`` with a matching status, and with
 ``Retry-After`` if the same call may succeed later. Header names are in lower case here.
 """
 
@@ -108,7 +108,8 @@ def admit(handler: ClientHandler | None, cluster: str, endpoint: str, caller: Ca
     kind = calls.Read if endpoint == paths.WATCH_ENDPOINT else paths.ENDPOINTS.get(endpoint)
     if kind is None:
         raise BadRequestError(
-            f"{printable(endpoint, 100)!r} is none of {', '.join(paths.ENDPOINTS)}"
+            f"{printable(endpoint, 100)!r} is not an endpoint; use one of "
+            f"{', '.join(paths.ENDPOINTS)}"
         )
     if handler is None:
         calls.demand(kind, caller.permissions)
@@ -182,7 +183,7 @@ async def _decode(endpoint: str, headers: Mapping[str, str], body: bytes) -> Cal
     try:
         call: Call = msgspec.json.decode(body or b"{}", type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise BadRequestError(f"the body does not fit {endpoint!r}: {error}") from None
+        raise BadRequestError(f"invalid request body for {endpoint!r}: {error}") from None
     if len(body) > LONG_BYTES:
         await asyncio.sleep(0)
     fields: dict[str, Any] = {}

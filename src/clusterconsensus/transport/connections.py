@@ -326,9 +326,7 @@ class ConnectionManager(ABC):
                 return None
             if len(self._peers) >= MAX_PEERS and not self._make_room():
                 self._counters.dropped_too_many_peers += 1
-                endpoint.log.warn(
-                    to.address, "peers", f"there are {MAX_PEERS} peers in use already"
-                )
+                endpoint.log.warn(to.address, "peers", f"the limit of {MAX_PEERS} peers is reached")
                 return None
             peer = self._peers[key] = Peer(endpoint, to.address, self._connect)
         channel = attachment.channels[to] = peer.open_channel(attachment, to)

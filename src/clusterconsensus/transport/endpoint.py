@@ -178,7 +178,7 @@ class Attachment:
         except Exception:
             self._endpoint.counters.receiver_errors += 1
             logger.exception(
-                "the receiver of cluster %r failed on the loss of %s",
+                "the receiver of cluster %r failed to handle the disconnect of %s",
                 self.cluster,
                 member,
                 extra=self._extra,

@@ -53,7 +53,7 @@ class Responder:
         self._handler = handler
 
     def info(self) -> ClusterInfo:
-        """Return what clients are told about the cluster with each response."""
+        """Return the cluster information that accompanies each response."""
         return ClusterInfo()
 
     def admits(self, kind: type[Call], caller: Caller) -> bool:

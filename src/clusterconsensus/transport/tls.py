@@ -127,7 +127,7 @@ class Tls:
         object.__setattr__(self, "_members", tuple)
         before, found, after = self.member_name.partition("{id}")
         if not found:
-            raise TransportError(f"the member_name {self.member_name!r} has no {{id}} in it")
+            raise TransportError(f"the member_name {self.member_name!r} must contain {{id}}")
         for permission in Permission:
             name = CLIENT_NAME.format(permission=permission)
             if name.startswith(before) and name.endswith(after):

@@ -74,7 +74,7 @@ def kill(name: str, out: TextIO, report: Path | None, lines: TextIO | None) -> C
         line = {"seed": None, "caught_by": found.how, "violation": violation}
         print(msgspec.json.encode(line).decode(), file=lines, flush=True)
     print(f"  caught by {found.how} in {found.seconds:.2f} s", file=out)
-    rule = "a story expects something else" if found.rule == EXPECT else found.rule
+    rule = "a story's expectation failed" if found.rule == EXPECT else found.rule
     text = found.text.removeprefix(f"{found.rule}: ")
     print_paragraph(f"{rule} ({violation.kind}): {text}", out, 2)
     print(file=out)

@@ -47,7 +47,7 @@ def run(options: argparse.Namespace) -> int:
         if own is None:
             raise SettingsError(
                 f"member {options.name!r} is not among --members: {', '.join(options.members)}; "
-                "say with --name which of them this one is"
+                "select one of them with --name"
             )
         store = Store(
             options.name,

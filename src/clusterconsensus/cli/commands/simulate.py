@@ -204,7 +204,7 @@ class _Run:
         from clusterconsensus.simulation.state_checks import check_state
 
         settings = self.settings
-        print(f"examining {settings.state} by itself", file=self.out, flush=True)
+        print(f"checking {settings.state} in isolation", file=self.out, flush=True)
         with self._own_prints():
             findings = check_state(settings.state, settings.changes)
         print(textwrap.indent(findings.describe(), "  "), file=self.out, flush=True)

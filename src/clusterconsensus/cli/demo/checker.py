@@ -106,7 +106,7 @@ def check(outcomes: Mapping[str, TransferOutcome], books: Iterable[Book], seed: 
         expected = book_of(book.applied.items(), seed)
         balances_right = balances_right and book.balances == expected.balances
     if first is None:
-        raise ValueError("there is no book to check")
+        raise ValueError("there is no ledger to check")
     return Verdict(
         acknowledged=len(acknowledged),
         unknown=sum(outcome is TransferOutcome.UNKNOWN for outcome in outcomes.values()),

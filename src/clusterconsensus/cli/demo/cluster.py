@@ -89,7 +89,7 @@ class Cluster:
     Arguments:
         directory: The parent of the members' data directories and log files.
         count: The number of members.
-        chance: Chooses the ports.
+        rng: Chooses the ports.
         unsafe_acknowledge_early: Whether members acknowledge transfers before they are durable.
         ended: Resolved with a message when a member exits unexpectedly.
         dashboard: Whether members run admin listeners.
@@ -136,7 +136,7 @@ class Cluster:
         """Start all processes; the first begins a new cluster, the others are added to it."""
         await asyncio.gather(*(member.process.start() for member in self.members))
         for member in self.members:
-            await until(f"member {member.id} did not come up", START_TIMEOUT_SECONDS, member.status)
+            await until(f"member {member.id} failed to start", START_TIMEOUT_SECONDS, member.status)
         first, *others = self.members
         await self._order(first, Bootstrap())
         for other in others:
@@ -190,7 +190,7 @@ class Cluster:
                 return None
             return status if status.applied >= target else None
 
-        await until(f"member {member.id} did not come back", BACK_TIMEOUT_SECONDS, look)
+        await until(f"member {member.id} failed to restart", BACK_TIMEOUT_SECONDS, look)
 
     async def until_agreed(self) -> None:
         """Wait until all members are up, one leads, and all have applied the same log to its end.

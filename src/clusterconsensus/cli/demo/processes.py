@@ -108,9 +108,11 @@ class Child:
         self.state = ProcessState.DOWN
         if not self._exit_expected and not self._ended.done():
             if status < 0:  # its last log line would not explain a signal
-                text = f"{self.name} was ended by a signal from elsewhere ({-status})"
+                text = f"{self.name} was killed by an external signal ({-status})"
             else:
-                text = f"{self.name} ended by itself with status {status}: {self.last_log_line()}"
+                text = (
+                    f"{self.name} exited unexpectedly with status {status}: {self.last_log_line()}"
+                )
             self._ended.set_result(text)
 
     def last_log_line(self) -> str:

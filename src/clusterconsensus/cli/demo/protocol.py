@@ -18,7 +18,8 @@ from clusterconsensus.cli.demo.bank import Book, Transfer
 HOST = "127.0.0.1"
 
 MAX_LINE_BYTES = 512 * 1024 * 1024
-"""The largest line, a whole book at the end of a very long run. Longer ones end the connection."""
+"""The line length limit, which fits the ledger of a very long run. Longer lines end the
+connection."""
 
 
 class Request(msgspec.Struct, frozen=True, tag=True):
@@ -88,7 +89,7 @@ class Status(Response, frozen=True, tag="status"):
     members: list[str]
     waiting: int
     """Transfers that this process has accepted and not yet handed to its participant. Always 0
-    unless members were told to acknowledge too early."""
+    unless members are configured to acknowledge too early."""
 
 
 class BookResponse(Response, frozen=True, tag="book"):

@@ -27,7 +27,7 @@ class MemberScene:
 
 @dataclass
 class Scene:
-    """Everything a view may show."""
+    """The demo's current state, as the views display it."""
 
     seed: int
     members: list[MemberScene]

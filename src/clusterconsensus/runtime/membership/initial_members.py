@@ -43,7 +43,7 @@ class Roster:
         self._relocation = Relocation(host, self._max_age, self._probe)
         self._non_members_at = 0.0
         self.deadline = math.inf
-        """When ``on_tick`` has something to do."""
+        """The time at which ``on_tick`` must run next."""
 
     @property
     def obstacle(self) -> str:

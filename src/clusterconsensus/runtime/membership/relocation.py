@@ -171,7 +171,10 @@ class Relocation:
     def _redirect(self, seat: Seat, member: Member) -> None:
         if self._messenger.redirect(seat, member):
             self._parts.logger.warning(
-                "member %r is reached at %s, and not at %s", seat.id, member.address, seat.address
+                "member %r is now reached at %s instead of %s",
+                seat.id,
+                member.address,
+                seat.address,
             )
             self.report_moves()
 

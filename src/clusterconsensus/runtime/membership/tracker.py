@@ -45,7 +45,7 @@ class JoinSponsor:
         if key in self._pending:
             return
         if len(self._pending) >= MAX_JOINS:
-            refusal = f"{MAX_JOINS} members are joining here already"
+            refusal = f"the limit of {MAX_JOINS} joining members is reached"
             self._messenger.send(source, MembershipReply(message.nonce, refusal, True))
             return
         action = Action.ADD_LEARNER if message.learner else Action.ADD

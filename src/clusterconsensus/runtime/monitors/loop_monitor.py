@@ -36,7 +36,7 @@ class LoopMonitor:
         self._reported: dict[str, tuple[float, float]] = {}
         """For each warning, when it was last logged and the delay that it reported."""
         self._applied_at = -math.inf
-        """When a long call of ``apply`` had ended."""
+        """The time at which the latest slow ``apply`` call ended."""
 
     def on_slice(self, seconds: float, sequence: int) -> None:
         """Warn if applying the entries up to ``sequence`` took long, which means a slow change."""

@@ -239,7 +239,9 @@ class Replay:
         )
         if not self._is_strict:
             logger.error(
-                "%s: %s; it is not deterministic, or has changed", self._directory, problem
+                "%s: %s; the state machine is not deterministic, or has changed",
+                self._directory,
+                problem,
             )
             return
         if self._guard is not None:

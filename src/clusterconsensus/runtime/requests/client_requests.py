@@ -101,7 +101,8 @@ class ClientRequests:
         self._wall = host.parts.environment.wall_seconds
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[tuple[int, int] | str, _Waiting] = {}
-        """By session and number, or by the owner of the session that is to be opened."""
+        """Keyed by session and request number; a request to open a session is keyed by its
+        owner."""
         self._keys: dict[int, tuple[int, int]] = {}
         """The keys of the requests, by the number that each was sent under."""
         self.pending_bytes = 0

@@ -443,7 +443,7 @@ class SubmitQueue:
 
     @property
     def deadline(self) -> float:
-        """When ``on_tick`` has something to do."""
+        """The time at which ``on_tick`` must run next."""
         if not self._pending:
             return math.inf
         soonest = min(self._next_deadline, self._resend_at)

@@ -121,7 +121,7 @@ class MapState:
             case ["delete", key]:
                 return self.values.pop(key, None) is not None
             case ["refuse", key]:
-                raise RefusedError(f"{key} cannot be had")
+                raise RefusedError(f"{key} is unavailable")
         return self.query(change)
 
     def query(self, call: Call) -> Any:

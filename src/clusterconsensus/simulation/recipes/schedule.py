@@ -18,7 +18,7 @@ PERIOD_SECONDS = 0.5
 
 
 class ScheduleActors(RecipeActors):
-    """Runners of one schedule.
+    """Simulated processes that compete for the ticks of one schedule.
 
     No tick may be claimed twice or early, or while an earlier one is held (T9). An overdue tick
     must be claimed if a runner waits and nobody is ahead of it (T7).

@@ -51,7 +51,7 @@ class Trace:
 
     @property
     def digest(self) -> str:
-        """The hash so far, 32 hexadecimal digits."""
+        """The hash of all events so far, as 32 hexadecimal digits."""
         return self._hash.hexdigest()
 
     def note(self, now: float, text: str) -> None:

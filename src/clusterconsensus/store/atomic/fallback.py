@@ -97,7 +97,9 @@ class Fallback:
             async with asyncio.timeout(self._timeout):
                 await mutex.acquire()
         except TimeoutError:
-            raise NotAppliedError(f"timed out behind other requests for {key!r:.80}") from None
+            raise NotAppliedError(
+                f"timed out waiting for earlier requests for {key!r:.80}"
+            ) from None
         try:
             yield
         finally:

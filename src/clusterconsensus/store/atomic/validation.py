@@ -31,7 +31,7 @@ MAX_COUNT = 2**31 - 1
 MAX_OWNER_CHARACTERS = 300
 
 _QUEUE_KEY_BYTES = 71
-"""What the longest key of a work queue adds to the queue's name."""
+"""The bytes by which the longest key of a work queue exceeds the queue's name."""
 
 
 def check_atomic(change: AtomicChange) -> None:

@@ -64,7 +64,7 @@ class WatchServer:
         try:
             request = _decode_request(body)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise BadRequestError(f"the body does not fit 'watch': {error}") from None
+            raise BadRequestError(f"invalid request body for 'watch': {error}") from None
         if max(len(request.add), len(request.remove)) > wire.MAX_WATCHES:
             raise BadRequestError(f"a request may add or remove at most {wire.MAX_WATCHES} watches")
         key = (caller, request.stream)

@@ -31,7 +31,7 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 SLICE_BYTES = 256 * 1024
 """Roughly how much is encoded or decoded in one iteration of the event loop."""
 ENTRY_BYTES = 64
-"""What an entry counts towards a slice, besides its key and value."""
+"""The overhead in bytes that an entry adds to a slice, besides its key and value."""
 MAX_FRAME_BYTES = 64 * 1024 * 1024
 MAX_WATCHES = 100_000
 """Watches of one client."""

@@ -146,7 +146,7 @@ class HttpConnection(HttpToolsProtocol):
         self.due = self.loop.time() + HEAD_SECONDS
         """The client's deadline for the current phase of its request."""
         self.used_at = self.loop.time()
-        """When its last request began, had arrived, or was answered."""
+        """The time of the last activity: a request began, was fully received, or was answered."""
         self.is_member = False
         """Whether the peer is a member of a cluster."""
         self._max_body_bytes = max_body_bytes

@@ -154,7 +154,7 @@ class Listener:
         try:
             await self._lifespan.startup()
             if self._lifespan.should_exit:
-                raise TransportError(f"the application at {self._address} refuses to start")
+                raise TransportError(f"the application at {self._address} failed to start")
         except BaseException:
             for bound in sockets:
                 bound.close()
@@ -196,7 +196,7 @@ class Listener:
         await asyncio.sleep(0)  # a connection closes its socket one loop iteration after it ends
 
     async def _all_gone(self) -> None:
-        """Wait until no connection is left, for a bounded time."""
+        """Wait until all connections have closed or the wait times out."""
         if self.connections:
             self._admission.emptied.clear()
             with suppress(TimeoutError):
@@ -284,7 +284,7 @@ def _listen_unix(address: str) -> socket.socket:
 
 
 async def _cancelled(tasks: list[asyncio.Task[None]]) -> None:
-    """Cancel tasks and wait for their end."""
+    """Cancel tasks and wait until they have finished."""
     for task in tasks:
         task.cancel()
     if tasks:

@@ -68,7 +68,7 @@ def only_by_own_name(app: ASGIApp) -> ASGIApp:
                 if not is_loopback(host):
                     shown = printable(host, 100)
                     denied = DeniedError(
-                        f"this is a listener on the loopback interface, not {shown!r}"
+                        f"this listener on the loopback interface does not serve the host {shown!r}"
                     )
                     body = msgspec.json.encode(calls.failure(denied))
                     response = Response(body, 403, media_type="application/json")

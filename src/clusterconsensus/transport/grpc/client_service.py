@@ -49,7 +49,7 @@ MAX_CALLS = 16_384
 MAX_CHANGES = 250_000
 """Changes in one request; ``max_pending_changes`` is usually lower."""
 MAX_DETAIL_CHARACTERS = 1_000
-"""Metadata has to be short."""
+"""The length limit of error details, because gRPC limits the size of metadata."""
 IN_TIME = 0.9
 """The fraction of a client's deadline that the participant may use, so that its error arrives
 before the client times out.
@@ -68,7 +68,7 @@ _STATUS: tuple[tuple[type[ConsensusError], grpc.StatusCode], ...] = (
     (ElectionError, grpc.StatusCode.ABORTED),
     (SnapshotError, grpc.StatusCode.ABORTED),
 )
-"""The first class that an error belongs to decides."""
+"""The first matching error class determines the status code."""
 
 
 def status_of(error: ConsensusError) -> grpc.StatusCode:
@@ -126,7 +126,7 @@ def _has_too_many(data: bytes) -> bool:
 
 
 def _too_many() -> InvalidChangeError:
-    return InvalidChangeError(f"a submit may have {MAX_CHANGES} changes, not more")
+    return InvalidChangeError(f"a submit must have at most {MAX_CHANGES} changes")
 
 
 def _submit(request: pb.SubmitRequest) -> dict[str, Any]:
@@ -142,7 +142,7 @@ def _read(request: pb.ReadRequest) -> dict[str, Any]:
     calls.demand_few(request.question.encode())
     fields["question"] = _json(request.question, "the question") if request.question else None
     if request.consistency not in pb.ReadRequest.Consistency.values():
-        raise SettingsError(f"there is no consistency {request.consistency}")
+        raise SettingsError(f"unknown consistency {request.consistency}")
     fields["consistency"] = pb.ReadRequest.Consistency.Name(request.consistency).lower()
     return fields
 
@@ -247,7 +247,10 @@ class ClientService:
     def _serving(self, method: Method) -> Callable[[Context], Any]:
         async def serve(context: Context) -> bytes:
             if self._open >= MAX_CALLS:
-                await _fail(context, OverloadedError(f"{MAX_CALLS} calls of clients are open"))
+                await _fail(
+                    context,
+                    OverloadedError(f"the limit of {MAX_CALLS} open client calls is reached"),
+                )
             self._open += 1
             try:
                 return await self._serve(method, context)

@@ -74,7 +74,7 @@ class IncomingCalls:
         await demand_member(self.endpoint.tls, context)
         if len(self.calls) >= MAX_CALLS:
             counters.turned_away += 1
-            reason = f"there are {MAX_CALLS} calls already"
+            reason = f"the limit of {MAX_CALLS} calls is reached"
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, reason)
         call = IncomingCall(self, context)
         self.calls[call] = None

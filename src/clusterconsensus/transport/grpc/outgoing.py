@@ -39,7 +39,7 @@ OPTIONS = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
     ("grpc.service_config_disable_resolution", 1),
-    ("grpc.max_send_message_length", -1),  # the queue has the limit
+    ("grpc.max_send_message_length", -1),  # the send queue enforces the limit
 )
 ASK = pb.Content(ask=True).SerializeToString()
 ENDED = (grpc.RpcError, asyncio.InvalidStateError)

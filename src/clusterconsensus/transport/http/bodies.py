@@ -101,7 +101,9 @@ def _apart(body: bytes) -> list[msgspec.Raw]:
         ValueError: the body is not a list of objects, or has too many.
     """
     if body.count(b"{") > MAX_OBJECTS:
-        raise ValueError(f"a message cannot be read, among more than {MAX_OBJECTS} objects")
+        raise ValueError(
+            f"a message is invalid, and the body exceeds the limit of {MAX_OBJECTS} objects"
+        )
     _look_through(body)
     return _split(body)
 

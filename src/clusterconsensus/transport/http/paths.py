@@ -1,7 +1,7 @@
 """The paths, headers and constants that HTTP clients and servers share.
 
-An external client sends ``POST /_clusterc/<cluster>/<endpoint>`` with the fields of the call as a JSON
-object. Some fields may be sent as headers instead.
+An external client sends ``POST /_clusterc/<cluster>/<endpoint>`` with the fields of the call as a
+JSON object. Some fields may be sent as headers instead.
 """
 
 from __future__ import annotations

@@ -108,12 +108,12 @@ class HttpTransport(ConnectionManager):
             packed = self._packer.pack(parts)
         except EnvelopeError as error:
             self._counters.dropped_unreadable += 1
-            logger.error("nothing is sent to %s: %s", to, error)
+            logger.error("dropped a message to %s: %s", to, error)
             return
         size = sum(map(len, packed))
         if size > GROWTH * self._settings.max_message_bytes:
             self._counters.dropped_too_large += 1
-            logger.error("nothing is sent to %s: %d bytes as JSON", to, size)
+            logger.error("dropped a message to %s: too large (%d bytes as JSON)", to, size)
         elif self._members is not None and self._members.answer(channel, packed):
             self._counters.messages_sent += 1
             self._counters.bytes_sent += size

@@ -140,9 +140,9 @@ class TcpServer:
         crowded = len(self.connections)
         self.connections[connection] = None
         if crowded >= self._most:
-            return f"there are {self._most} connections already"
+            return f"the limit of {self._most} connections is reached"
         if here >= MAX_CONNECTIONS_PER_HOST:
-            return f"there are {MAX_CONNECTIONS_PER_HOST} connections from this host already"
+            return f"the limit of {MAX_CONNECTIONS_PER_HOST} connections from this host is reached"
         if len(self.unidentified) >= MAX_UNIDENTIFIED:
             oldest = next(iter(self.unidentified))
             del self.unidentified[oldest]
