@@ -79,7 +79,7 @@ def test_container_limit_ignores_brackets_inside_strings() -> None:
     most = calls.MAX_NESTED
     calls.demand_few(b"[" + b"{}," * (most - 1) + b"]")
     calls.demand_few(b'["' + b'[{\\"' * most + b'"]')
-    with pytest.raises(InvalidChangeError, match=f"may have {most} lists and objects"):
+    with pytest.raises(InvalidChangeError, match=f"limit of {most} lists and objects"):
         calls.demand_few(b'["' + b"[{" * most + b'",' + b"[]," * most + b"0]")
 
 
@@ -92,7 +92,7 @@ def test_unterminated_string_is_scanned_in_linear_time() -> None:
 def test_json_container_count_is_exact_across_chunk_boundaries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """However strings end, and wherever a piece of the text does."""
+    """The count is independent of string endings and chunk boundaries."""
     monkeypatch.setattr(calls, "CHUNK_BYTES", 7)
     random = Random(1)
 

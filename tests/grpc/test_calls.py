@@ -129,7 +129,7 @@ REQUESTS: list[tuple[Any, Call, object, Any]] = [
 
 
 class Clerk:
-    """A desk that notes what it is asked, and answers what it is told to."""
+    """A client handler that records calls and returns scripted responses."""
 
     def __init__(self) -> None:
         self.asked: list[Any] = []
@@ -186,7 +186,7 @@ def test_grpc_deadline_becomes_call_timeout_minus_margin() -> None:
         async with served() as (address, clerk), grpc.aio.insecure_channel(address) as channel:
             clerk.answer_next = 1.0
             await client_stub(channel).Ping(pb.PingRequest(cluster="shop"), timeout=100)
-            # gRPC sends what is left in few digits, rounded up: 100 seconds may arrive as 101.
+            # gRPC rounds the remaining time up: 100 seconds may arrive as 101.
             assert 50 < clerk.asked.pop().timeout_seconds <= 91
 
     run(main())
@@ -237,7 +237,7 @@ def test_error_is_returned_with_status_code_and_failure_metadata() -> None:
         (
             pb.ReadRequest(cluster="shop", question="[" + "[]," * MAX_NESTED),
             "INVALID_ARGUMENT",
-            f"may have {MAX_NESTED} lists",
+            f"limit of {MAX_NESTED} lists",
         ),
         (pb.ReadRequest(cluster="elsewhere"), "NOT_FOUND", "'elsewhere' is not here"),
     ],

@@ -127,7 +127,7 @@ def test_arbitrary_codec_payload_round_trips_through_json(requests: list[Any]) -
 
 
 def test_url_path_determines_message_type() -> None:
-    """So that whoever writes one by hand need not say it again, nor what has a default."""
+    """A handwritten message can therefore omit its type, and fields with defaults."""
     body = (
         b'{"source_id": "x", "source_address": "127.0.0.1:9", "to_id": "a", "message": '
         b'{"ballot": {"instance": 1, "owner": "x@"}, "configuration_seq": 0}}'
@@ -136,7 +136,7 @@ def test_url_path_determines_message_type() -> None:
     header, message = envelope.opened(delivery.data)
     assert header == Header(1, "", "x", "", "127.0.0.1:9", "a", "")
     assert message == envelope.decode_message(encode(message))
-    with pytest.raises(FrameError, match="no 'prepare'"):
+    with pytest.raises(FrameError, match="invalid body for 'prepare'"):
         reader()[0].read("prepare", body)
 
 
@@ -156,7 +156,7 @@ def test_invalid_message_is_dropped_without_rest_of_batch() -> None:
 
 @pytest.mark.parametrize("body", [b"", b"{}", b"[", b"[1", b"\xff", b"[" * 100_000])
 def test_batch_body_that_is_not_a_json_list_is_rejected(body: bytes) -> None:
-    with pytest.raises(FrameError, match="the body is no 'messages'"):
+    with pytest.raises(FrameError, match="invalid body for 'messages'"):
         reader()[0].read(SEVERAL, body)
 
 
@@ -165,7 +165,7 @@ def test_huge_list_of_invalid_messages_is_rejected_quickly(item: bytes) -> None:
     held, counters = reader()
     body = b"[" + (item + b",") * 1_000_000 + item + b"]"
     begin = time.process_time()
-    with pytest.raises(FrameError, match="the body is no 'messages'"):
+    with pytest.raises(FrameError, match="invalid body for 'messages'"):
         held.read(SEVERAL, body)
     assert time.process_time() - begin < 0.5, "one by one they take several seconds"
     assert not counters.fault_malformed
