@@ -10,16 +10,13 @@ from collections.abc import Iterator
 import pytest
 
 MOST_WORK_SECONDS = 60.0
-"""Of the processor, for one test with all its processes. So it does not matter what else the
-machine does; the time-out of pytest only ends what hangs."""
+"""The CPU time limit of one test, including its subprocesses. It is independent of the machine's
+load; pytest's timeout only ends tests that hang."""
 
 
 def pytest_configure() -> None:
-    """What the processes that tests start inherit, too.
-
-    Nobody believes the authorities that the machine does: to load them takes a tenth of a second.
-    And all hear Ctrl-C, which a shell has what it runs in the background ignore.
-    """
+    """Set up the environment, which subprocesses inherit. Skip the system's CA certificates, which
+    take 0.1 s to load. Restore SIGINT, which shells ignore in background jobs."""
     os.environ["SSL_CERT_FILE"] = os.devnull
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -27,7 +24,7 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Those that may take longest come first, so that nobody waits for one of them at the end."""
+    """Run the slowest tests first, so that none of them delays the end of the run."""
 
     def seconds(item: pytest.Item) -> float:
         limit = item.get_closest_marker("timeout")
@@ -37,14 +34,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Keep what was collected out of the garbage collector's way: many tests call it."""
+    """Exclude the collected objects from garbage collection, which many tests trigger."""
     gc.collect()
     gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
-    """A test that takes a minute has failed, unless it is there to search."""
+    """Fail a test that takes a minute, unless it is marked as a search."""
     before = os.times()
     yield
     spent = sum(os.times()[:4]) - sum(before[:4])

@@ -45,7 +45,7 @@ TESTS = [
 ]
 
 NEWEST_PYTHON = (3, 13)
-"""For later ones such old packages were never built."""
+"""The oldest packages have no builds for later Python versions."""
 
 UNREACHED = re.compile(r"Retrying \(Retry|connection broken|timed out|name resolution", re.I)
 
@@ -84,7 +84,7 @@ def main() -> int:
                 return 0
             return found.returncode
         made.write_text("\n".join(versions))
-    # Whatever was compiled for this checkout, members do without it here.
+    # Run without this checkout's compiled extension.
     bare = {**os.environ, "CLUSTERCONSENSUS_COMPILED": "0"}
     return subprocess.call([python, "-m", "pytest", "-q", "-n2", *TESTS], cwd=ROOT, env=bare)
 

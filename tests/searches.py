@@ -16,10 +16,11 @@ IS_FULL = os.environ.get("SEARCH") == "full"
 
 
 def how_many(part: int, full: int, variable: str = "") -> int:
-    """A part or all; or as many as an environment variable says."""
+    """Return the reduced or the full count, unless an environment variable overrides it."""
     return int(os.environ.get(variable) or (full if IS_FULL else part))
 
 
 def combined(every: Iterable[AnyT], part: Collection[AnyT]) -> list[AnyT]:
-    """Of all combinations a part in which each value occurs; or, in ``make search``, the others."""
+    """Return a subset of combinations that covers each value; in ``make search``, return the
+    rest."""
     return [one for one in every if (one in part) is not IS_FULL]

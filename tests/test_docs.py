@@ -54,7 +54,7 @@ def rows(page: str) -> dict[str, list[str]]:
 
 
 def written(name: str, default: object) -> str:
-    """As the page has it: bytes in the largest unit of which they are a multiple."""
+    """Format a value as the page does: bytes in the largest unit that divides them."""
     if isinstance(default, int) and "bytes" in name:
         unit, size = next(each for each in SIZES if default % each[1] == 0)
         return f"{default // size} {unit}"
@@ -109,7 +109,7 @@ def test_error_codes_are_unique() -> None:
 
 
 def generated(page: str) -> set[str]:
-    """What a page of the reference takes from the docstrings; of a module all that it defines."""
+    """Return the names that a reference page documents, expanding modules."""
     found: set[str] = set()
     for path in re.findall(r"^::: ([\w.]+)$", read(DOCS / page), re.MULTILINE):
         if inspect.ismodule(module := sys.modules.get(path)):
@@ -170,7 +170,7 @@ def sources() -> Iterator[Path]:
 
 
 def members() -> Iterator[Path]:
-    """What a member runs, without what tries it."""
+    """Return the production source, without simulation and test code."""
     package = ROOT / "src/clusterconsensus"
     tries = [package / "simulation", package / "verification"]
     return (path for path in sources() if not any(map(path.is_relative_to, tries)))
@@ -184,7 +184,7 @@ def test_every_rule_that_the_source_cites_is_on_the_protocol_page() -> None:
 
 
 def test_the_source_cites_every_rule() -> None:
-    """The protocol page names no modules: whoever looks for a rule searches for its number."""
+    """The protocol page names no modules, so readers search the source for rule numbers."""
     cited = {rule for path in members() for rule in RULE.findall(read(path))}
     rules = {rule for rule in defined_rules() if rule[0] in "DERSLXIMW" and "-" not in rule}
     assert rules - cited == {"E12"}  # which follows from others
@@ -320,7 +320,7 @@ class Shop:
         return number
 
     def complaints(self) -> str:
-        """What the processes wrote to their standard error, for whoever reads a failure."""
+        """Return the processes' stderr, for failure messages."""
         files = sorted(self._directory.glob("*.errors"))
         return "\n".join(f"{file.name}:\n{read(file)}" for file in files)
 

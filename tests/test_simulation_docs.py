@@ -84,7 +84,7 @@ def test_tutorial_tests_pass(tmp_path: Path) -> None:
 
 
 def test_cluster_simulation_also_catches_buggy_tutorial_example(tmp_path: Path) -> None:
-    """Even without the examination: the members' results differ."""
+    """The members' results differ, so the isolated state checks are not needed."""
     code = WRONG.replace("return list(self.reserved)", "return [self.changed]")
     (tmp_path / "shop.py").write_text(code, encoding="utf-8")
     test = IN_A_TEST.replace("    findings = check_state", "    return\n    findings = check_state")

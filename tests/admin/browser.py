@@ -17,7 +17,7 @@ import aiohttp
 CHROMIUM = next(
     filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), ""
 )
-"""Where it is, empty if it is not installed."""
+"""The browser's path, or empty if it is not installed."""
 
 FLAGS = (
     "--headless",
@@ -38,10 +38,10 @@ class Page:
         self._socket = socket
         self._numbers = count(1)
         self.complaints: list[str] = []
-        """What the page wrote to its console as an error, and exceptions that nobody caught."""
+        """The page's console errors and uncaught exceptions."""
 
     async def ask(self, method: str, **parameters: Any) -> dict[str, Any]:
-        """One command of the protocol."""
+        """Send one DevTools command and return its result."""
         number = next(self._numbers)
         await self._socket.send_json({"id": number, "method": method, "params": parameters})
         while True:
@@ -68,7 +68,7 @@ class Page:
         await self.ask("Page.navigate", url=url)
 
     async def evaluate(self, expression: str) -> Any:
-        """The value of a JavaScript expression, or of the promise that it is."""
+        """Evaluate a JavaScript expression, awaiting it if it is a promise."""
         found = await self.ask(
             "Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True
         )
@@ -76,7 +76,7 @@ class Page:
         return found["result"].get("value")
 
     async def text(self, selector: str) -> str:
-        """What a person reads in the first such element; empty if there is none."""
+        """Return the visible text of the first matching element, or "" if there is none."""
         found = await self.evaluate(f"document.querySelector({selector!r})?.innerText ?? ''")
         return str(found)
 
@@ -91,7 +91,7 @@ class Page:
         )
 
     async def picture(self, width: int, height: int, *, dark: bool = False) -> bytes:
-        """What a screen of this size shows, down to the end of the page, as a PNG."""
+        """Return a full-page PNG screenshot at this screen size."""
         await self.resize(width, height)
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         await self.ask("Emulation.setEmulatedMedia", features=[scheme])
@@ -102,7 +102,7 @@ class Page:
 
 @asynccontextmanager
 async def browser(profile: Path) -> AsyncIterator[Page]:
-    """A browser with one empty tab, which ends with this.
+    """Run a browser with one empty tab for the duration of the block.
 
     Arguments:
         profile: An empty directory for its files.

@@ -46,7 +46,7 @@ async def get(address: str | None, path: str, **options: Any) -> tuple[int, str]
 
 @asynccontextmanager
 async def watching(address: str | None, **options: Any) -> AsyncIterator[AsyncIterator[Any]]:
-    """What comes from a stream, as pairs of the event's name and its data."""
+    """Yield a stream's events as pairs of name and data."""
     scheme = "https" if options else "http"
 
     async def events() -> AsyncIterator[tuple[str, Any]]:

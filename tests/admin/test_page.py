@@ -27,7 +27,7 @@ CUT_OFF = """
   })
   .map((one) => `${one.tagName} ${one.textContent}`)
 """
-"""What reaches out of its card or of the window."""
+"""Finds elements that overflow their card or the window."""
 
 CLOCK_LABELS = """
 import("./charts.js").then(async ({ Charts, Times }) => {
@@ -51,11 +51,11 @@ import("./charts.js").then(async ({ Charts, Times }) => {
   return found;
 })
 """
-"""How many labels the time has, in charts of many widths and spans."""
+"""Counts the time axis labels in charts of many widths and time spans."""
 
 
 async def until_shown(page: Page, selector: str, *texts: str, without: str | None = None) -> str:
-    """Wait until an element of the page reads like this."""
+    """Wait until an element of the page shows the expected text."""
     deadline = asyncio.get_running_loop().time() + PATIENCE
     while True:
         shown = await page.text(selector)
@@ -66,7 +66,7 @@ async def until_shown(page: Page, selector: str, *texts: str, without: str | Non
 
 
 async def another_leads(cluster: Cluster, member: ClusterMember) -> ClusterMember:
-    """Who leads, after this member has handed over if it was the one."""
+    """Transfer leadership away from this member if it has it, and return the master."""
     while (master := await cluster.master()) is member:
         async with Client(cluster.dashboards[member.id], CLUSTER) as client:
             await client.transfer_master()

@@ -23,14 +23,13 @@ FRAGILE = [
     *("--faults", "kill-master,kill,loss"),
     *("--first-seed", "1"),
 ]
-"""Options with which the planted bug below shows at once: whoever is elected anew. The first seed
-is one that is soon made smaller."""
+"""Options under which any re-election exposes the injected bug. The first seed shrinks quickly."""
 
 PLANTED = "promise-only-in-memory"
 
 
 def run(*arguments: str) -> int:
-    """The exit status of ``simulate``, all in this process."""
+    """Run ``simulate`` in this process and return its exit status."""
     return main(["simulate", "--jobs", "1", *arguments])
 
 
@@ -39,7 +38,7 @@ def lines_of(text: str) -> list[dict[str, Any]]:
 
 
 def pretend(monkeypatch: pytest.MonkeyPatch, **changes: Any) -> None:
-    """Let every seed end like this."""
+    """Make every seed end with the given result."""
 
     def pretended(plan: Plan, **_: object) -> Result:
         return msgspec.structs.replace(lost(plan, "", ""), violation=None, **changes)
@@ -59,7 +58,7 @@ def child(*arguments: str, **environment: str) -> subprocess.Popen[str]:
 
 
 def first_failure(text: str) -> list[str]:
-    """The commands that replay it, in full first."""
+    """Return the commands that replay the first failure, the unminimized one first."""
     return [
         line.split(None, 1)[1]
         for line in text.splitlines()

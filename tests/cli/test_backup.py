@@ -41,7 +41,7 @@ def directory(tmp_path: Path) -> Path:
 
 
 def cut_off(directory: Path) -> None:
-    """Damage the journal in the middle of what is there."""
+    """Corrupt the middle of the journal's data."""
     path = sorted(directory.glob("journal-*.log"))[0]
     data = bytearray(path.read_bytes())
     used = len(bytes(data).rstrip(b"\0"))
@@ -66,8 +66,8 @@ ALL_BUT_THE_LAST = WHOLE - 9
 
 
 async def goes_on(base: Path, arguments: list[str], *expected: int) -> None:
-    """A directory ``base/made`` is made by a command; its member starts, leads, and takes in
-    another one."""
+    """Check that the member of ``base/made``, which a command creates, starts, becomes master and
+    adds another member."""
     ports = Ports()
     held = Cluster(base, ports, FAST, "shop2")
     try:

@@ -22,7 +22,7 @@ def certs(*arguments: str | Path) -> int:
 
 
 def strict(tls: Tls, *, is_server: bool) -> ssl.SSLContext:
-    """As ``ssl.create_default_context`` makes it from Python 3.13 on."""
+    """Apply the strict verification that is the default from Python 3.13 on."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     context.verify_mode = ssl.CERT_REQUIRED

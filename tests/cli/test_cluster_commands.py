@@ -111,7 +111,7 @@ def test_status_explains_tls_and_protocol_failures(tmp_path: Path, command: Comm
 
 
 def test_expired_client_certificate_is_named_in_the_error(tmp_path: Path, command: Command) -> None:
-    """By the commands, and by the client in a program: the listener just hangs up."""
+    """Both the commands and the client must report it, because the listener only disconnects."""
 
     async def run_all() -> None:
         ours = write(tmp_path / "ours", names_of("a"))

@@ -13,7 +13,7 @@ from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 
 
 def state(member: str, master: str, *members: str) -> dict[str, Any]:
-    """What a member says of itself, as far as it matters here."""
+    """Return the relevant part of a member's status."""
     status = {
         "role": "master" if member == master else "follower",
         "ballot": {"instance": 3, "owner": f"{master}@1"},

@@ -26,7 +26,7 @@ from tests.cli.simulate_helpers import FRAGILE, PLANTED, QUICK, first_failure, l
 
 @pytest.fixture
 def planted() -> Iterator[None]:
-    """Promises are given and not written."""
+    """Inject a bug: promises are sent but not persisted."""
     with mutants.apply(PLANTED):
         yield
 

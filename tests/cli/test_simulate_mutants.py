@@ -26,7 +26,7 @@ from tests.cli.simulate_helpers import FRAGILE, PLANTED, first_failure, lines_of
 
 @pytest.fixture
 def bug(monkeypatch: pytest.MonkeyPatch) -> str:
-    """A bug of the table that only its seeds are known to catch."""
+    """Return a mutant that only simulator seeds are known to catch."""
     monkeypatch.setitem(MUTANTS, "planted", planted_mutant())
     return "planted"
 
@@ -185,7 +185,8 @@ def test_explore_writes_replayable_counterexample(
     path = tmp_path / "found story.txt"
     assert main(["explore", *SMALL, "--story", str(path)]) == 1
     text = capsys.readouterr().out
-    assert re.search("^E5 is violated: ", text, re.MULTILINE)  # a slow machine tells progress first
+    # a slow machine prints progress first
+    assert re.search("^E5 is violated: ", text, re.MULTILINE)
     story = path.read_text()
     assert story in text
     (command,) = [line[8:] for line in text.splitlines() if line.startswith("replay: ")]

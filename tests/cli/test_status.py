@@ -7,7 +7,7 @@ from clusterconsensus.cli.commands import member
 
 
 def test_output_escapes_markup_and_control_characters(monkeypatch, capsys):
-    """An IPv6 address is no markup, and nobody's address commands the terminal."""
+    """An IPv6 address must not be parsed as markup, and no address may control the terminal."""
     red = "\x1b[31mRED\x07\nFORGED"
 
     async def look(*_, **__):

@@ -48,7 +48,7 @@ def test_kv_commands_work_against_served_store_after_member_is_killed(
 
 
 def _locks(served):
-    """A command runs while nobody else's does, and knows its token."""
+    """Check that commands run one at a time and receive their fencing tokens."""
     script = "echo $CLUSTERCONSENSUS_TOKEN; read line; exit 7"
     first = subprocess.Popen(
         [*PROGRAM, "lock", "job", "--", "sh", "-c", script],
@@ -136,7 +136,7 @@ def test_deployment_files_use_only_existing_options(monkeypatch, capsys):
 
 @pytest.mark.parametrize("line", ["{}", '"{}"', "'{}'", " {} ", "{}\r", '"{}"\r'])
 def test_environment_values_are_stripped_of_quotes_and_whitespace(line, monkeypatch):
-    """``--env-file`` keeps quotes, and what Windows ends lines with."""
+    """``--env-file`` keeps quotes and Windows line endings."""
     monkeypatch.setenv("CLUSTERCONSENSUS_MEMBERS", line.format("a=127.0.0.1:1"))
     monkeypatch.setenv("CLUSTERCONSENSUS_NAME", line.format("a"))
     monkeypatch.setenv("CLUSTERCONSENSUS_DIRECTORY", line.format("/data"))

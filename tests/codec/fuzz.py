@@ -17,7 +17,7 @@ from tests.codec.values import Maker
 
 
 def digest(count: int, seed: int) -> str:
-    """Encode so many values, check each, and return the digest of their bytes."""
+    """Encode and check random values, and return the digest of their bytes."""
     codec = MsgpackCodec()
     found = hashlib.sha256()
     for number in range(count):

@@ -18,12 +18,12 @@ from tests.codec.values import NANS, Box, Colour, Crate, Maker
 
 
 def test_encoding_of_random_values_matches_golden_digest() -> None:
-    """Strings are in another order in the sets of each run of this test."""
+    """The order of strings in sets differs between runs of this test."""
     assert digest(400, 1) == "896520a6cedb016c8109b7c02b3c99ac54175a6189377a15504be85f5322b380"
 
 
 def test_canonical_encoding_equals_plain_encoding_without_sets() -> None:
-    """Members of an earlier version know no other, and must come to the same checksum."""
+    """Older members have only the plain encoding and must compute the same checksum."""
     codec, compared = MsgpackCodec(), 0
     for seed in range(1_000):
         value = Maker(Random(seed)).value(2)
@@ -37,7 +37,7 @@ def test_canonical_encoding_equals_plain_encoding_without_sets() -> None:
 
 
 def test_canonicalizing_a_set_leaves_sibling_values_unchanged() -> None:
-    """What is put into its canonical form keeps its fields, its defaults and its order."""
+    """Canonicalization preserves fields, defaults and order."""
     codec = MsgpackCodec()
     for value in (Box(), Box(1), Crate({"b": 1, "a": [2]}), {"b": (1, 2), "a": None}, Colour.HALF):
         both = codec.encode_canonical_result([value, {"b", "a"}])

@@ -24,7 +24,7 @@ from clusterconsensus.codec import (
 from tests.codec.values import Named, Pair, Slot
 
 VERY_DEEP = 20_000
-"""More than any interpreter decodes."""
+"""Deeper than any interpreter can decode."""
 
 
 def nested(levels: int, *, inside: Any = 1, dicts: bool = False) -> Any:
@@ -35,7 +35,7 @@ def nested(levels: int, *, inside: Any = 1, dicts: bool = False) -> Any:
 
 
 def depth(value: Any) -> int:
-    """How many lists and dicts stand in each other, each the only thing in the next."""
+    """Return the depth of a chain of single-element lists and dicts."""
     levels = 0
     while isinstance(value, dict | list):
         (value,) = value.values() if isinstance(value, dict) else value

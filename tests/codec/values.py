@@ -62,7 +62,7 @@ NANS = ("7ff8000000000000", "fff8000000000000", "7ff8000000000001", "fffffffffff
 
 
 class Maker:
-    """Makes values.
+    """A generator of random values.
 
     Arguments:
         chance: Decides everything but the order of sets.
@@ -74,13 +74,13 @@ class Maker:
         self._backwards = backwards
 
     def value(self, depth: int = 4) -> Any:
-        """Any value, with up to so many levels in it."""
+        """Return a random value of limited depth."""
         if depth and self._rng.random() < 0.6:
             return self._holder(depth - 1)
         return self.leaf()
 
     def leaf(self) -> Any:
-        """Something that holds nothing, and can be in a set."""
+        """Return a hashable scalar."""
         chance = self._rng
         moment = datetime(2026, 1, 1) + timedelta(microseconds=chance.getrandbits(50))
         return (
@@ -127,18 +127,18 @@ class Maker:
         )
 
     def _key(self, depth: int) -> Any:
-        """Something that can be in a set."""
+        """Return a hashable value."""
         if depth and self._rng.random() < 0.2:
             items = [self._key(depth - 1) for _ in range(self._rng.randrange(4))]
             return tuple(items) if self._rng.random() < 0.5 else frozenset(self._set(items))
         return self.leaf()
 
     def _set(self, items: list[Any]) -> set[Any]:
-        """A set of these. Of equal ones, such as 1 and True, the first is in it."""
+        """Build a set, keeping the first of equal values such as 1 and True."""
         unique = list(dict.fromkeys(items))
         if not self._backwards:
             return set(unique)
-        made = set(range(1000, 1200))  # a larger table, in which all stand elsewhere
+        made = set(range(1000, 1200))  # a larger hash table changes the order
         made.clear()
         made.update(range(2000, 2040))
         made.update(reversed(unique))

@@ -84,7 +84,7 @@ class One:
         self.replica.start(self.now, self.chance)
 
     def turn(self, *happened: events.Event) -> list[Effect]:
-        """One turn with these events, and the syncs that it asks for."""
+        """Run one driver iteration with these events, and complete the requested syncs."""
         found: list[Effect] = []
         for event in happened:
             found += self.replica.step(event, self.now, self.chance)
@@ -102,11 +102,11 @@ class One:
         return self.turn(events.Tick())
 
     def apply(self) -> list[Effect]:
-        """Report everything that it asked for as applied."""
+        """Report all entries that the replica asked to apply as applied."""
         return self.turn(events.Applied(self.local.apply_asked, self.local.apply_asked))
 
     def lead(self) -> list[Effect]:
-        """Win an election against b's vote, and commit the first own entry with b."""
+        """Win an election with b's vote, and commit the new ballot's first entry with b."""
         self.now = max(self.now, self.replica.election.deadline)
         self.tick()
         candidacy = self.replica.election.candidacy
@@ -132,7 +132,7 @@ class One:
         commit: int = 0,
         number: int = 1,
     ) -> list[Effect]:
-        """An accept of a ballot arrives from its owner; ``number`` is its round."""
+        """Deliver an Accept from the ballot's owner; ``number`` is its round."""
         behind = previous or Position(FIRST, 1)
         return self.receive(ballot.owner, Accept(ballot, behind, entries, commit, number))
 

@@ -44,7 +44,7 @@ def test_probe_is_refused_while_another_master_is_active() -> None:
     one = One()
     one.accept(SECOND)
     assert sent(one.receive(C, Probe(THIRD, 1)), ProbeReply)[0].refusal is Refusal.STICKY
-    # ... but not to the master itself (C-31), nor when it was heard too long ago.
+    # ... but not to the master itself (C-31), nor if the last contact is too old.
     own = sent(one.receive(B, Probe(Ballot(4, B), 1)), ProbeReply)[0]
     assert own.refusal is Refusal.NONE
     one.now += 1.0
@@ -69,7 +69,7 @@ def test_promise_is_sent_only_after_it_is_durable() -> None:
     found = one.receive(B, Prepare(SECOND, 1, START))
     assert of_kind(found, effects.Persist)[0].promised == SECOND
     assert not sent(found, Promise)
-    # A repetition meanwhile is answered once.
+    # A duplicate that arrives meanwhile gets no second response.
     assert not sent(one.receive(B, Prepare(SECOND, 1, START)), Promise)
     promises = sent(one.turn(events.Persisted(1)), Promise)
     assert promises == [Promise(SECOND, Refusal.NONE, SECOND, START)]
@@ -177,7 +177,7 @@ def test_nothing_is_acknowledged_before_the_promise_is_durable() -> None:
 
 
 def test_sync_of_truncated_entries_does_not_advance_durable_sequence() -> None:
-    """Written, cut and written anew: only the second sync covers it."""
+    """An entry is written, truncated and rewritten: only the second sync covers it."""
     one = One()
     one.slow = True
     one.accept(SECOND, noop(2, SECOND), noop(3, SECOND))
@@ -274,7 +274,7 @@ def test_pull_outside_log_range_is_ignored(first: int, cached: bool) -> None:
 
 
 def compacted(*, removed: bool = False) -> One:
-    """Entries 5 to 8 of ballot 2 behind a base; all of it chosen up to 6."""
+    """Return a replica with entries 5 to 8 of ballot 2 after the base, committed up to 6."""
     one = One(*(noop(seq, SECOND) for seq in range(2, 9)), promised=SECOND)
     one.local.commit = one.local.apply_asked = one.local.applied = 6
     one.local.log.compact(4)
@@ -307,7 +307,7 @@ def test_candidate_that_needs_compacted_entries_is_refused(
 
 
 def test_probe_includes_candidate_log_position() -> None:
-    """Otherwise everybody whose log is compacted refuses its probe, and nobody is ever elected."""
+    """Otherwise members with compacted logs refuse the probe, and no election succeeds."""
     one = compacted()
     one.now = one.replica.election.deadline
     (probe,) = sent(one.tick(), Probe)
@@ -318,7 +318,7 @@ def test_probe_includes_candidate_log_position() -> None:
 
 
 def test_accept_starting_in_compacted_prefix_appends_only_new_entries() -> None:
-    """What is covered matches by definition: compacted is never read as conflicting (C-12)."""
+    """Compacted entries match by definition and never count as a conflict (C-12)."""
     one = compacted()
     entries = tuple(noop(seq, SECOND) for seq in range(3, 10))
     found = one.accept(SECOND, *entries, previous=Position(SECOND, 2), commit=7)
@@ -381,7 +381,7 @@ def test_probe_from_removed_member_is_refused_as_removed() -> None:
 
 
 def test_probe_with_zero_ballot_is_never_granted() -> None:
-    """M8, E2: not even by who has promised nothing yet; and it leaves nothing behind."""
+    """M8, E2: even a member without a promise refuses, and its state does not change."""
     replica = Replica(ReplicaState(B, Settings(), Log()))
     replica.start(0.0, 0.5)
     before = freeze(replica)
@@ -403,7 +403,7 @@ def test_member_notified_of_removal_stops_running_for_election() -> None:
     (ended,) = of_kind(one.turn(events.StartElection()), effects.ElectionEnded)
     assert "M8" in ended.refusal
     assert one.local.passive_role().value == "removed"
-    # A master knows better than an old answer.
+    # A master ignores a stale response.
     leader = One()
     leader.lead()
     leader.receive(C, ProbeReply(leader.ballot, Refusal.REMOVED, FIRST, START))
@@ -411,7 +411,7 @@ def test_member_notified_of_removal_stops_running_for_election() -> None:
 
 
 def test_handover_prepare_overrides_stickiness_only_for_current_ballot() -> None:
-    """E11: only whom it asked, and only for the very ballot that is followed."""
+    """E11: only for the chosen successor, and only for the current master's ballot."""
     one = One()
     one.accept(SECOND)
     for wrong in (Ballot(0, C), FIRST, THIRD):
@@ -431,7 +431,7 @@ def test_handover_prepare_overrides_stickiness_only_for_current_ballot() -> None
 
 
 def test_zero_handover_ballot_does_not_override_stickiness_after_restart() -> None:
-    """The ballot of nobody is no master's: it excuses nothing."""
+    """The zero ballot belongs to no master, so it authorizes no handover."""
     one = One(settings=Settings(lease_reads=True))
     found = one.receive(C, Prepare(THIRD, 1, START))
     assert sent(found, Promise)[0].refusal is Refusal.STICKY

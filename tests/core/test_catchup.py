@@ -41,7 +41,7 @@ LIMITS = Settings(keep_log_entries=0, chunk_bytes=CHUNK, catch_up_bytes_per_seco
 
 
 def piece(offset: int, size: int = CHUNK) -> bytes:
-    """What stands at this place of the made-up file."""
+    """Return the chunk at this offset of the fake snapshot file."""
     return bytes((offset + place) % 251 for place in range(size))
 
 
@@ -49,7 +49,7 @@ def piece(offset: int, size: int = CHUNK) -> bytes:
 
 
 class Leader:
-    """The master ``a``, whose log begins behind entry 11; ``c`` has none of it."""
+    """The master ``a``, whose log starts after entry 11; ``c`` has none of it."""
 
     def __init__(self, size_bytes: int = 1_000, settings: Settings = LIMITS) -> None:
         self.one = one = One(*(noop(seq, FIRST) for seq in range(2, 11)), settings=settings)
@@ -80,7 +80,7 @@ class Leader:
         return found + self.ack_log(self.one.local.log.last_seq)
 
     def refuse(self, hint: int = 0, name: Incarnation = C) -> list[Effect]:
-        """c lacks the entry that stands before the last message."""
+        """Make c reject the last message because it lacks the preceding entry."""
         progress = self.one.replica.master.progress[name]
         previous = max(progress.next, self.one.local.log.base.seq + 1) - 1
         number = self.one.replica.master._round
@@ -94,7 +94,7 @@ class Leader:
         return found
 
     def load(self, found: list[Effect]) -> list[Effect]:
-        """Give it the piece that it asked for."""
+        """Supply the chunk that the master requested."""
         (wanted,) = of_kind(found, effects.LoadChunk)
         assert (wanted.to, wanted.snapshot, wanted.max_bytes) == (C, self.snapshot, CHUNK)
         size = min(CHUNK, self.snapshot.size_bytes - wanted.offset)
@@ -107,7 +107,7 @@ class Leader:
         )
 
     def drain(self, found: list[Effect]) -> list[int]:
-        """Give it whatever it asks for, until it asks for no more; the offsets that it sends."""
+        """Supply chunks until the master requests no more; return the offsets that it sent."""
         offsets: list[int] = []
         while of_kind(found, effects.LoadChunk):
             found = self.load(found)
@@ -127,7 +127,7 @@ def test_follower_missing_compacted_entries_is_sent_snapshot() -> None:
 
 
 def test_follower_absent_during_compaction_gets_snapshot_on_return() -> None:
-    """What was sent to it first was lost, and is no longer in the log when it answers at last."""
+    """The first entries sent are lost, and are compacted before the follower responds."""
     leader = Leader()
     found: list[Effect] = []
     for _ in range(3):
@@ -155,7 +155,7 @@ def test_returning_follower_that_is_up_to_date_gets_no_snapshot() -> None:
 
 
 def test_snapshot_transfer_respects_rate_limit() -> None:
-    """1000 bytes each second, in pieces of 100 bytes."""
+    """1000 bytes per second, in chunks of 100 bytes."""
     leader = Leader()
     found = leader.load(leader.begin())
     assert not of_kind(found, effects.LoadChunk)
@@ -171,7 +171,7 @@ def test_delayed_transfer_does_not_burst_to_catch_up() -> None:
     leader.ack(100)
     found = leader.beat(0.5)
     found = leader.load(found)
-    # One piece late is made up for; the three others that could have been sent are not.
+    # The sender makes up for one late chunk, but not for the three others.
     found = leader.load(found) if of_kind(found, effects.LoadChunk) else found
     assert not of_kind(found, effects.LoadChunk)
 
@@ -193,10 +193,10 @@ def full_window() -> Leader:
 def test_lost_chunk_is_resent_once() -> None:
     leader = full_window()
     assert leader.drain(leader.ack(CHUNK)) == [WINDOW_CHUNKS * CHUNK]
-    # The second piece was lost: each that follows it is answered with what is wanted.
+    # The second chunk was lost: each later one is answered with the expected offset.
     assert leader.drain(leader.ack(CHUNK)) == [CHUNK, 2 * CHUNK, 3 * CHUNK, 4 * CHUNK]
     assert leader.drain(leader.ack(CHUNK)) == [], "it does not go back for each of them"
-    # When it wants more, another loss is another matter.
+    # After the follower has advanced, a new loss is handled separately.
     leader.ack(3 * CHUNK)
     assert not leader.catch_up.sending[C].went_back
 
@@ -269,7 +269,7 @@ def test_transfer_switches_to_newest_snapshot_if_file_is_deleted() -> None:
     found = leader.one.turn(events.ChunkLoaded(C, leader.snapshot, 0, b""))
     (wanted,) = of_kind(found, effects.LoadChunk)
     assert (wanted.snapshot, wanted.offset) == (newer, 0)
-    # That one too: there is none now, and the next that is taken serves.
+    # That one is gone too, so the transfer uses the next snapshot taken.
     found = leader.one.turn(events.ChunkLoaded(C, newer, 0, b""))
     assert not of_kind(found, effects.LoadChunk)
     assert (leader.one.local.snapshot, leader.catch_up.sending) == (None, {})
@@ -307,7 +307,7 @@ def test_invalid_snapshot_acknowledgement_is_ignored(wanted: int) -> None:
 
 
 def test_an_acknowledgement_beyond_the_log_is_ignored() -> None:
-    """What a peer says never stops this member."""
+    """A peer's message must never stop this member."""
     leader = full_window()
     found = leader.ack(1_000, installed=10**9)
     found += leader.beat()
@@ -326,7 +326,7 @@ def test_rejects_during_snapshot_transfer_count_as_quorum_contact() -> None:
         leader.one.tick(0.1)
         leader.refuse()
         assert leader.one.local.role is Role.MASTER
-    # What wants nothing more for very long may never be given it.
+    # A transfer that makes no progress for very long may never complete.
     while leader.one.local.leads:
         assert leader.one.now < began + (PATIENCE + 2) * limit
         leader.one.tick(0.1)
@@ -441,7 +441,7 @@ def test_chunk_is_acknowledged_after_it_is_stored() -> None:
     found = one.turn(events.ChunkStored(SNAPSHOT, 100))
     assert sent(found, SnapshotAck) == [SnapshotAck(SECOND, SNAPSHOT, 100, 1)]
     assert one.replica.receiver.received_bytes == 100
-    # An answer of the disk that concerns another file is none.
+    # A disk result for another file is ignored.
     other = SnapshotId(Position(SECOND, 19), 250, 77)
     assert one.turn(events.ChunkStored(other, 200)) == []
 
@@ -543,7 +543,7 @@ def test_received_snapshot_replaces_conflicting_log() -> None:
 
 
 def test_promise_survives_snapshot_installation() -> None:
-    """S4: the log may go, what was promised may not."""
+    """S4: the log may be discarded, but the promise may not."""
     one = One()
     give(one)
     one.receive(C, Prepare(Ballot(7, C), 1, Position(FIRST, 1)))
@@ -617,7 +617,7 @@ def test_sync_from_before_snapshot_install_does_not_make_new_entries_durable() -
     give(one, snapshot=(other := SnapshotId(Position(SECOND, 60), 250, 77)))
     one.turn(whole(other))
     base = one.local.tickets[-1].number
-    # Behind the base something new is on its way, whose sequences the old log never had.
+    # New entries after the base are in flight, with sequences that the old log never had.
     one.accept(SECOND, noop(61, SECOND), previous=other.position)
     assert one.local.log.durable_seq == 60
     one.turn(events.Persisted(old))
@@ -649,7 +649,7 @@ def test_sync_of_longer_replaced_log_does_not_make_new_entries_durable() -> None
 
 
 def test_snapshot_installed_during_candidacy_fails_election_safely() -> None:
-    """The promises were given for the log as it was: this attempt comes to nothing, safely."""
+    """The promises refer to the previous log, so this candidacy fails safely."""
     one = One()
     give(one)
     one.now = one.replica.election.deadline

@@ -47,7 +47,7 @@ def test_follower_with_minority_checksum_is_quarantined() -> None:
 
 def test_master_with_minority_checksum_halts() -> None:
     one = led()
-    report(one, C, 0, applied=0)  # it is there, and will report: nothing is decided before
+    report(one, C, 0, applied=0)  # it is connected, so the decision waits for its report
     assert not sent(report(one, B, 99), Quarantine)
     found = report(one, C, 99)
     assert of_kind(found, effects.Halt)[0].diverged
@@ -104,7 +104,7 @@ def test_repeated_sequence_is_stored_once_in_checksum_history() -> None:
 
 def test_checksums_reported_in_previous_mastership_are_discarded() -> None:
     one = led()
-    report(one, C, 0, applied=0)  # it is there: nothing is decided before it reports
+    report(one, C, 0, applied=0)  # it is connected, so the decision waits for its report
     report(one, B, 99)
     assert one.replica.master.divergence.found_differences
     one.receive(C, Reject(one.ballot, Refusal.LOWER, Ballot(9, C), 2, 0, 1))

@@ -50,7 +50,7 @@ START = Position(FIRST, 1)
 
 
 def stand(one: One) -> Ballot:
-    """Let the timer run out; returns the ballot that is asked about."""
+    """Let the election timer expire; return the probed ballot."""
     one.now = max(one.now, one.replica.election.deadline)
     (probe,) = sent(one.tick(), Probe)
     return probe.ballot
@@ -337,7 +337,7 @@ def away(reason: str) -> One:
 
 @pytest.mark.parametrize("reason", ["learner", "recovering", "priority 0"])
 def test_ineligible_member_without_master_checks_whether_it_was_removed(reason: str) -> None:
-    """M8: within 2 E, all whom it knows but itself, and as long as it hears no master."""
+    """M8: it queries all other known members within 2 E, for as long as it has no master."""
     one = away(reason)
     began = one.now
     one.now = one.replica.election.deadline
@@ -366,7 +366,7 @@ def wait(one: One, times: int) -> None:
 
 
 def test_priority_zero_member_can_be_elected_on_request_as_last_resort() -> None:
-    """E15: it is a master like any other, not one that only stands in (E14)."""
+    """E15: it becomes a regular master, not a temporary one (E14)."""
     one = away("priority 0")
     for waits in range(LAST_RESORT_WAITS):
         found = one.turn(events.StartElection())
@@ -413,7 +413,7 @@ def test_priority_zero_member_does_not_retry_failed_election() -> None:
 
 
 def test_member_with_uncommitted_removal_and_no_master_checks_whether_it_was_removed() -> None:
-    """M8: it may be committed without this member knowing, and nobody left who would tell."""
+    """M8: the removal may be committed without its knowledge, with no member left to notify it."""
     seats = tuple(sorted([seat(B), seat(C)]))
     payload = encode_configuration(Configuration(seats, 1, None, (A,)))
     one = One(Entry.make(2, FIRST, EntryKind.CONFIG, 1.0, payload))

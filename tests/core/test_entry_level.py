@@ -57,7 +57,7 @@ def test_new_cluster_uses_newest_feature_level_despite_silent_member() -> None:
 
 
 def test_silent_member_does_not_lower_feature_level() -> None:
-    """Otherwise each election with a dead member would end them for good."""
+    """Otherwise an election with a dead member would disable the new features permanently."""
     one = One()
     one.lead()
     hear(one, FEATURE_LEVEL)
@@ -66,7 +66,7 @@ def test_silent_member_does_not_lower_feature_level() -> None:
 
 
 def test_new_master_takes_feature_level_from_unapplied_entries() -> None:
-    """It may have started a moment ago, and whoever is down may stay so for long."""
+    """The master may have just started, and a member that is down may stay down for long."""
     payload = encode_groups([group(1)], FEATURE_LEVEL)
     changes = Entry.make(2, FIRST, EntryKind.CHANGES, 1.0, payload)
     one = One(changes, noop(3, FIRST))

@@ -65,7 +65,7 @@ class Led(One):
     def hear(
         self, *names: Incarnation, match: int | None = None, recovering: bool = False
     ) -> list[Effect]:
-        """They acknowledge the latest round, and everything unless ``match`` says less."""
+        """Make followers acknowledge the latest round, up to ``match`` or the end of the log."""
         found: list[Effect] = []
         for name in names:
             held = self.local.log.last_seq if match is None else match
@@ -114,7 +114,7 @@ def test_handover_to_caught_up_target_starts_immediately() -> None:
 
 
 def test_lease_stays_disabled_after_failed_handover() -> None:
-    """C-22: not even after the handover came to nothing."""
+    """C-22: the lease stays disabled even if the handover fails."""
     one = One(settings=Settings(lease_reads=True))
     one.lead()
 
@@ -278,7 +278,7 @@ def test_handover_without_named_target_succeeds_when_successor_prepares() -> Non
 
 @pytest.mark.parametrize("action", [Action.REMOVE, Action.DEMOTE])
 def test_master_hands_over_before_its_removal_or_demotion(action: Action) -> None:
-    """M7: and the next one is to be asked."""
+    """M7: the request must then go to the next master."""
     one = Led()
     found = one.turn(events.ChangeMemberLocal(1, action, Member("a", "")))
     (target,) = targets(found)
@@ -333,7 +333,7 @@ def test_equal_priorities_cause_no_handover() -> None:
 
 
 def slow_syncs(one: Led, seconds: float, *ahead: Incarnation) -> list[Effect]:
-    """Entries whose syncs take long here; ``ahead`` have them sooner."""
+    """Append entries that sync slowly on the master and sooner on the members ``ahead``."""
     found: list[Effect] = []
     for attempt in range(ENOUGH_SYNCS + 2):
         one.slow = True

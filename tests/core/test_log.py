@@ -226,7 +226,7 @@ def test_compacting_keeps_the_newest_configuration_at_or_below_the_base() -> Non
 
 
 def test_compaction_keeps_configuration_preceding_an_uncommitted_one() -> None:
-    """It may be cut off still, and then the one before counts again."""
+    """The newer one may still be truncated, which puts the previous one back in force."""
     log = make(
         configuration_entry(1, FIRST, A, B),
         noop(2, FIRST),
@@ -292,7 +292,8 @@ def test_truncation_into_compacted_prefix_is_rejected() -> None:
 
 def test_merge_treats_compacted_entries_as_matching() -> None:
     log = compacted()
-    # Even of another ballot: nobody can tell here (C-12); the acceptor compares what it can.
+    # Even with another ballot, which the log cannot detect (C-12); the acceptor compares what it
+    # can.
     fresh = (noop(9, SECOND),)
     entries = (noop(4, FIRST), noop(5, FIRST), *(noop(seq, SECOND) for seq in (6, 7, 8)), *fresh)
     assert log.merge(entries, 4) == (None, fresh)

@@ -133,7 +133,7 @@ def test_entry_commits_when_durable_on_majority() -> None:
     one.slow = True
     one.turn(events.SubmitLocal(1, group()))
     ack(one, 3)
-    assert one.local.commit == 2  # b and nobody else: the own copy is not durable (D4)
+    assert one.local.commit == 2  # only b: the master's copy is not durable (D4)
     one.turn(events.Persisted(one.local.tickets[-1].number))
     assert one.local.commit == 3
 
@@ -275,7 +275,7 @@ def test_probing_allows_one_message_in_flight() -> None:
     assert not progress.may_send(LIMITS)
     assert progress.next == 5
     progress.on_accepted(4)
-    assert progress.next == 6  # what was sent while probing is on its way, not to be sent again
+    assert progress.next == 6  # entries sent while probing are in flight and not resent
     assert progress.may_send(LIMITS)
 
 
@@ -340,7 +340,7 @@ def test_only_a_master_closes_sessions() -> None:
     entry = one.local.log.entry(3)
     assert (entry.kind, decode_session_order(entry.payload)) == (EntryKind.SESSION, order)
     assert 3 not in one.replica.master.origins, "nobody waits for it"
-    # One that has committed nothing of its own does not know what is idle.
+    # A master that has not committed in its ballot cannot know which sessions are idle.
     one.local.role = Role.PENDING_MASTER
     one.turn(events.CloseSessionsLocal(order))
     assert one.local.log.last_seq == 3
@@ -429,7 +429,7 @@ def test_cluster_feature_level_is_minimum_over_members() -> None:
     one.receive(C, Accepted(one.ballot, 2, 1, 0, 0, 9))
     one.replica.master.append_configuration(configuration_entry(3, one.ballot, A, B, C, D).payload)
     assert master.feature_level == OLDEST_LEVEL, "d was not heard yet"
-    # Who is no member any more has no say.
+    # A removed member is ignored.
     one.receive(D, Accepted(one.ballot, 3, 1, 0, 0, 2))
     master.keep_sending[D] = math.inf
     one.replica.master.append_configuration(configuration_entry(4, one.ballot, A, B, C).payload)
@@ -467,7 +467,7 @@ def test_submits_during_handover_are_queued_up_to_staging_limit() -> None:
     one.replica.master.holding = False
     one.turn()
     assert one.local.log.last_seq == 4
-    # The limit holds all the same.
+    # The limit still applies.
     small = led(Settings(max_staged_bytes=400))
     small.replica.master.holding = True
     small.turn(events.SubmitLocal(1, group(1, 200)))
@@ -550,7 +550,7 @@ def test_entries_compacted_while_loading_are_not_sent() -> None:
 
 
 def test_repeated_disconnects_rebroadcast_pending_read_only_once() -> None:
-    """Each message to a member that cannot be reached tells again that the connection is lost."""
+    """Each message to an unreachable member produces another disconnect event."""
     one = One()
     one.lead()
     one.turn(events.ReadLocal(1))

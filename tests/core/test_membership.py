@@ -76,7 +76,7 @@ def test_a_member_is_identified_added_and_promoted() -> None:
     one.tick(0.1)
     catch_up(one, B, D)
     assert list(one.local.log.voters) == [A, B, C, D]
-    # It counts from now on: two of four choose nothing.
+    # It counts from now on: two of four cannot commit.
     assert not of_kind(catch_up(one, B), effects.MembershipDone)
     assert ended(catch_up(one, C)) == effects.MembershipDone(1, "")
 
@@ -193,7 +193,7 @@ def test_learner_is_not_promoted_while_too_few_voters_are_alive() -> None:
     one.tick()
     number = one.replica.master._round
     one.receive(D, Accepted(one.ballot, 3, number, 0, 0))
-    # Only a and d were heard lately: two of the four that would be needed.
+    # Only a and d responded recently: two of four are not a majority.
     assert list(one.local.log.voters) == [A, B, C]
 
 
@@ -232,7 +232,7 @@ def test_pending_requests_fail_as_retryable_when_master_steps_down() -> None:
 
 
 def test_learner_that_caught_up_then_fell_behind_is_not_promoted() -> None:
-    """M4: the latest round counts, also while the configuration before is not chosen yet."""
+    """M4: the latest round counts, even while the previous configuration is uncommitted."""
     one = led()
     one.receive(D, Identity(asked_nonce(ask(one)), ""))
     behind = one.local.log.last_seq - 1  # B and C lack the learner's configuration

@@ -132,7 +132,7 @@ def test_remove_and_demote_require_live_majority_of_remaining_voters(action: Act
 
 @pytest.mark.parametrize("action", [Action.REMOVE, Action.DEMOTE])
 def test_recovering_voter_does_not_count_toward_live_majority(action: Action) -> None:
-    """M9, W4: b acknowledges and has no vote, so without c nobody could follow the master a."""
+    """M9, W4: b acknowledges but cannot vote, so without c no successor to a could be elected."""
     step = ask(action, "c", recovering=(B,))
     assert isinstance(step, Refuse)
     assert step.passing, "it may be whole in a moment"
@@ -142,7 +142,7 @@ def test_recovering_voter_does_not_count_toward_live_majority(action: Action) ->
 
 
 def test_replacing_recovering_member_is_refused() -> None:
-    """W4: it will be whole again; nobody takes its place unless forced."""
+    """W4: the member will recover, so replacing it requires force."""
     step = ask(Action.REPLACE, "b", "b:1", disk_id="2", recovering=(B,))
     assert "alive with its old disk" in refused(step)
 
@@ -186,7 +186,7 @@ def test_demote_makes_learner_and_promote_marks_it_for_promotion() -> None:
 
 
 def test_replace_swaps_old_incarnation_for_learner_in_one_step() -> None:
-    """M2: one vote goes, and none comes before it has caught up."""
+    """M2: the old vote is removed, and the new one is added only after catch-up."""
     assert ask(Action.REPLACE, "c", "c:2") == Ask()
     alive = (A, B)
     before = Configuration(tuple(replace(held, priority=3) for held in THREE.seats), 1)

@@ -114,7 +114,7 @@ EARLIER: dict[str, Message] = {
     "ReadAsk of 2": ReadAsk(4, True, ZERO, 0),
     "OpenClientSession of 2": OpenClientSession("till-7", 77, 0),
 }
-"""What earlier versions send, as it is understood now."""
+"""Messages of earlier versions, as this version decodes them."""
 
 
 def golden_lines() -> dict[str, str]:
@@ -173,7 +173,7 @@ def test_message_from_earlier_version_is_decoded(name: str) -> None:
 
 @pytest.mark.parametrize("name", list(EARLIER))
 def test_earlier_version_ignores_new_fields(name: str) -> None:
-    """It was made with fewer fields, and reads what has more."""
+    """A decoder with fewer fields accepts a message with more."""
     kind, _, count = name.partition(" of ")
     (message,) = (each for each in EXAMPLES if type(each).__name__ == kind)
     fields = [
@@ -187,8 +187,8 @@ def test_earlier_version_ignores_new_fields(name: str) -> None:
 
 
 def test_fields_added_since_earlier_version_have_defaults() -> None:
-    """What an earlier version sends in full is all that it sends: every field behind is new, has a
-    default, and is listed here."""
+    """Every field after those that an earlier version sends must have a default and be listed
+    here."""
     grown = {name.partition(" of ")[0]: int(name.partition(" of ")[2]) for name in EARLIER}
     for message in EXAMPLES[:20]:
         kind = type(message).__name__

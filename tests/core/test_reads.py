@@ -39,7 +39,7 @@ def rounds(found: list[effects.Effect]) -> int:
 
 def test_read_waits_for_majority_to_acknowledge_new_heartbeat_round() -> None:
     one = led()
-    busy = events.Persisted(0)  # whatever ends a turn: its reads share a round
+    busy = events.Persisted(0)  # reads of one driver iteration share a round
     found = one.turn(busy, events.ReadLocal(7), events.Received(C, ReadAsk(3)))
     number = rounds(found)
     assert not of_kind(found, effects.ReadReady)
@@ -56,18 +56,18 @@ def test_read_round_contacts_minimal_majority_then_falls_back_to_all() -> None:
         sends = of_kind(found, effects.Send)
         return sorted(name for send in sends if type(send.message) is Accept for name in send.to)
 
-    # b has answered lately, c never.
+    # b has responded recently, c never.
     first = one.turn(events.ReadLocal(1))
     assert asked(first) == [B]
-    # Who reads is asked itself: it needs the commit.
+    # The reading follower is included, because it needs the commit sequence.
     assert asked(one.receive(C, ReadAsk(2))) == [C]
-    # b does not answer: everybody is asked, and c is the quickest from then on.
+    # b does not respond: all members are queried, and c is the fastest from then on.
     found = one.tick(0.011)
     assert asked(found) == [B, C]
     answered = one.receive(C, Accepted(one.ballot, 2, rounds(found), 1, 1))
     assert of_kind(answered, effects.ReadReady) == [effects.ReadReady(1, 2)]
     assert asked(one.turn(events.ReadLocal(3))) == [C]
-    # A connection that breaks is news: nobody waits for who may be gone.
+    # After a disconnect, the master stops waiting for that member.
     assert asked(one.turn(events.Disconnected(C))) == [B, C]
     assert asked(one.turn(events.ReadLocal(4))) == [B]
 
@@ -151,7 +151,7 @@ def test_reads_beyond_pending_limit_are_dropped(monkeypatch: pytest.MonkeyPatch)
     number = rounds(one.turn(busy, *(events.ReadLocal(nonce) for nonce in (1, 2, 3))))
     found = one.receive(B, Accepted(one.ballot, 2, number, 0, 0))
     assert [ready.nonce for ready in of_kind(found, effects.ReadReady)] == [1, 2]
-    # The limit is on what waits for a round: there is room again.
+    # The limit counts only reads that wait for a round, so there is room again.
     number = rounds(one.turn(events.ReadLocal(4)))
     found = one.receive(B, Accepted(one.ballot, 2, number, 0, 0))
     assert [ready.nonce for ready in of_kind(found, effects.ReadReady)] == [4]
@@ -196,7 +196,7 @@ def test_follower_read_with_different_promised_ballot_needs_heartbeat_round(
 
 
 def test_follower_read_waits_if_follower_and_master_are_not_a_majority() -> None:
-    """Two of four are none, and who has no vote adds nothing."""
+    """Two of four are not a majority, and a non-voter does not count."""
     one = led()
     assert not sent(one.receive(D, ReadAsk(3, False, one.ballot, 2)), ReadTell)
     payload = configuration_entry(3, one.ballot, A, B, C, D).payload
@@ -234,7 +234,7 @@ def held(name: Incarnation = B, *, seconds: float = 1.0) -> One:
 
 
 def renew(one: One, name: Incarnation = B, *, seconds: float = 1.0) -> None:
-    """The next round, and an answer to it that binds its sender for so long."""
+    """Start the next round and deliver a response that grants a lease of the given length."""
     one.tick(0.1)
     number = one.replica.master._round
     one.receive(name, Accepted(one.ballot, 2, number, 0, 0, 2, lease_seconds=seconds))
@@ -245,7 +245,7 @@ def has_lease(one: One) -> bool:
 
 
 def reads_at_once(one: One) -> bool:
-    """Whether a read that is content with the lease is answered without a round."""
+    """Return whether a lease read is served without a confirmation round."""
     return bool(
         of_kind(one.replica.step(events.ReadLocal(9, True), one.now, 0.5), effects.ReadReady)
     )
@@ -258,7 +258,7 @@ def test_lease_read_needs_no_heartbeat_round() -> None:
     assert of_kind(found, effects.ReadReady) == [effects.ReadReady(1, 2)]
     assert sent(found, ReadTell) == [ReadTell(2, True, 2)]
     assert one.replica.master._round == before
-    # Whoever does not want to rely on clocks is answered after a round all the same.
+    # A linearizable read still waits for a round.
     found = one.turn(events.ReadLocal(3))
     assert not of_kind(found, effects.ReadReady)
     assert one.replica.master._round == before + 1
@@ -345,7 +345,7 @@ def test_a_clock_that_goes_back_ends_the_lease_for_the_ballot() -> None:
 
 
 def test_master_elected_while_clock_is_set_back_gets_no_lease() -> None:
-    """A mastership that begins before the clock has caught up does not know when it sent what."""
+    """A master elected before the clock has caught up cannot trust its send times."""
     one = One(settings=LEASES)
     one.tick(6.0)
     ahead = one.local.now
@@ -356,7 +356,7 @@ def test_master_elected_while_clock_is_set_back_gets_no_lease() -> None:
     one.receive(B, ProbeReply(ballot, Refusal.NONE, FIRST, START))
     one.receive(B, Promise(ballot, Refusal.NONE, ballot, START))
     assert (one.local.leads, one.local.now) == (True, ahead)
-    one.now = ahead + 0.05  # the answer was five seconds on its way, and b is long free again
+    one.now = ahead + 0.05  # the response took five seconds, so b's grant has expired
     one.receive(B, Accepted(ballot, 2, 1, 0, 0, 2, lease_seconds=1.0))
     assert one.local.role is Role.MASTER
     assert not has_lease(one)
@@ -369,7 +369,7 @@ def test_a_handover_ends_the_lease_for_the_ballot() -> None:
     member = Member("b", "b:1")
     one.turn(events.ChangeMemberLocal(1, Action.TRANSFER, member))
     assert not has_lease(one)
-    for _ in range(15):  # nothing comes of it, and the master goes on
+    for _ in range(15):  # the attempt fails, and the master continues
         renew(one)
     assert one.local.leads
     assert not one.replica.master.holding
@@ -402,7 +402,7 @@ def test_lease_requires_majority_of_current_configuration() -> None:
     assert not has_lease(one)
     renew(one, C)
     assert has_lease(one)
-    # And whoever has left gives none.
+    # A removed member grants no lease.
     payload = configuration_entry(4, one.ballot, A, D).payload
     one.replica.master.append_configuration(payload)
     assert not has_lease(one)
@@ -416,7 +416,7 @@ def test_stepping_down_ends_the_lease() -> None:
 
 
 def test_restarted_member_refuses_votes_while_a_lease_may_be_active() -> None:
-    """What it acknowledged before may be somebody's lease."""
+    """A master's lease may depend on an acknowledgement from before the restart."""
     one = One(settings=LEASES)
     ballot = Ballot(2, B)
     found = one.receive(B, Probe(ballot, 1, 1, START))
@@ -428,7 +428,7 @@ def test_restarted_member_refuses_votes_while_a_lease_may_be_active() -> None:
     one.now += LEASES.election_timeout_seconds
     found = one.receive(B, Prepare(ballot, 1, START))
     assert sent(found, Promise)[0].refusal is Refusal.NONE
-    # A lone voter has nobody to protect, and without leases there is nothing to protect.
+    # A single voter need not wait, nor does a member without leases.
     alone = One(settings=LEASES, voters=(A,))
     assert not alone.local.has_active_master()
     assert not One().local.has_active_master()
@@ -452,7 +452,7 @@ def test_requested_election_is_refused_while_a_lease_may_be_active() -> None:
 
 
 def test_disconnect_does_not_shorten_election_timer_with_leases_enabled() -> None:
-    """E13 would: whoever stands at once has a vote that may still be part of it."""
+    """E13 would shorten it, but the candidate's own vote may still be part of a lease."""
     for settings, waits in ((LEASES, True), (Settings(), False)):
         one = One(settings=settings)
         one.accept(Ballot(2, B))

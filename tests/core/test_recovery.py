@@ -29,7 +29,8 @@ START = Position(FIRST, 1)
 
 
 def lost() -> One:
-    """A member that lost what it acknowledged behind entry 1; it has promised ballot 2."""
+    """Return a member that lost its acknowledged entries after entry 1 and has promised ballot
+    2."""
     return One(promised=SECOND, recovering=True)
 
 
@@ -39,7 +40,7 @@ def nonce_of(found: list[Effect]) -> int:
 
 
 def asked() -> tuple[One, int]:
-    """One that has heard b and asked it."""
+    """Return a recovering member that has requested its recovery target from b."""
     one = lost()
     return one, nonce_of(one.accept(SECOND))
 
@@ -124,7 +125,7 @@ def test_recovery_ends_when_target_sequence_is_durable() -> None:
 
 
 def test_recovery_counts_only_entries_verified_against_master() -> None:
-    """Old entries that nobody compared may be of another history."""
+    """Unverified old entries may belong to another history."""
     one = One(*(noop(seq, FIRST) for seq in range(2, 9)), promised=SECOND, recovering=True)
     nonce = nonce_of(one.accept(SECOND))
     found = one.receive(B, RecoverTell(SECOND, nonce, 5))
@@ -147,7 +148,7 @@ def test_recovery_response_with_wrong_nonce_ballot_or_sender_is_ignored(wrong: s
 
 
 def test_recovery_target_is_requested_again_in_new_ballot() -> None:
-    """What this member acknowledged last may have been acknowledged in that one."""
+    """The member's last acknowledgement may have been sent in the new ballot."""
     one, nonce = asked()
     one.receive(B, RecoverTell(SECOND, nonce, 2))
     one.now += one.local.settings.heartbeat_seconds
@@ -209,7 +210,7 @@ def test_master_resends_entries_that_follower_lost() -> None:
     found = one.receive(C, Reject(one.ballot, Refusal.LOST, one.ballot, 2, 1, 1))
     assert (progress.match, progress.probing) == (0, True)
     assert [entry.seq for accept in sent(found, Accept) for entry in accept.entries] == [2]
-    # One that cannot be: it would hold more than there is.
+    # An impossible report: it is beyond the end of the log.
     one.receive(C, Accepted(one.ballot, 2, 1, 0, 0))
     one.receive(C, Reject(one.ballot, Refusal.LOST, one.ballot, 2, 9, 1))
     assert progress.match == 2

@@ -129,7 +129,7 @@ def test_same_events_produce_same_effects() -> None:
 
 
 def test_malformed_submit_is_dropped() -> None:
-    """It would stop every member once it is chosen."""
+    """It would stop every member once committed."""
     one = One()
     one.lead()
     before = one.local.log.last_seq
@@ -164,7 +164,7 @@ def test_submit_attempt_cache_evicts_least_recently_used_session(
     body = encode_requests([b"x"])
 
     def submit(session: int, attempt: int) -> bool:
-        """Whether the attempt is taken."""
+        """Submit, and return whether the attempt was accepted."""
         before = one.local.log.last_seq
         one.receive(B, messages.Submit(attempt, messages.Group(session, 1, 1, 1, body)))
         return one.local.log.last_seq > before

@@ -212,8 +212,8 @@ def test_recent_sync_durations_are_recorded() -> None:
 def test_member_counts_as_removed_only_after_commit_or_notification(
     commit: int, told: bool, removed: bool, role: Role
 ) -> None:
-    """By the newest committed configuration, or because somebody said so; not by one that is not
-    committed and may be cut off (M8)."""
+    """A committed configuration or a peer's report counts; an uncommitted configuration does not,
+    because it may be truncated (M8)."""
     log = Log()
     log.append(configuration_entry(1, FIRST, A, B, C))
     successor = log.configuration.without_seat(A, 1)

@@ -51,7 +51,7 @@ def test_deposed_master_continues_time_from_its_last_entry() -> None:
 
 
 def submit(one: One, number: int) -> Entry:
-    """The entry that a master makes of one more change."""
+    """Submit one change and return the master's entry for it."""
     body = encode_requests([b"x"])
     found = one.turn(events.SubmitLocal(number, Group(1, number, number, 1, body)))
     return of_kind(found, effects.Persist)[0].entries[0]
@@ -60,7 +60,7 @@ def submit(one: One, number: int) -> Entry:
 def test_new_master_with_lagging_clock_continues_time_from_log() -> None:
     ahead = Entry.make(2, Ballot(2, B), EntryKind.NOOP, DAY)
     one = One(ahead, promised=Ballot(2, B))
-    one.now += 100  # in which nobody wrote anything
+    one.now += 100  # a period without writes
     one.lead()
     first = submit(one, 1)
     assert first.time > DAY + 50
@@ -69,7 +69,7 @@ def test_new_master_with_lagging_clock_continues_time_from_log() -> None:
 
 
 def test_timestamp_of_truncated_entry_is_discarded() -> None:
-    """A deposed master's clock was ahead, and nobody chose what it wrote."""
+    """A deposed master's clock was ahead, and its entry was never committed."""
     one = One(promised=Ballot(2, B))
     ahead = Entry.make(2, Ballot(2, B), EntryKind.NOOP, DAY)
     one.accept(Ballot(2, B), ahead)

@@ -116,7 +116,7 @@ def test_rarely_used_sessions_are_evicted_first() -> None:
     assert table.idle(0.0, 1) == CloseSessions(
         ((3, 3.0), (4, 4.0), (5, 5.0), (6, 6.0), (2, 2.0)),
     )
-    # What was used lately makes room only where there are twice as many as there may be.
+    # Recently used sessions are evicted only at twice the limit.
     assert table.idle(0.0, 4, quiet_since=0.5) is None
     assert table.idle(0.0, 2, quiet_since=0.5) == CloseSessions(((3, 3.0), (4, 4.0)))
     assert table.idle(0.0, 4, quiet_since=3.5) == CloseSessions(((3, 3.0), (2, 2.0)))
@@ -140,7 +140,7 @@ def test_sessions_with_large_results_are_evicted_beyond_byte_limit() -> None:
 
 
 def test_earlier_version_decodes_secret_session_as_plain_session() -> None:
-    """X6: it passes over the last field, of the entry and in a snapshot."""
+    """X6: it ignores the last field, both in the entry and in a snapshot."""
     payload = encode_session_order(NewSecretSession(A, 7, 2**52 - 1))
     assert decode_session_order(payload) == NewSession(A, 7)
     assert decode_secret_session(payload).secret == 2**52 - 1
@@ -220,7 +220,7 @@ def a_table() -> SessionTable:
 
 
 def test_restored_session_table_equals_original() -> None:
-    """X1: whatever is asked of either, the answers are alike."""
+    """X1: both tables give the same results for every call."""
     table, restored = a_table(), SessionTable()
     restored.open(3, NewSession(C, 1), 0.0)
     restored.restore(table.export())

@@ -79,7 +79,7 @@ def test_member_entry_exposes_id_address_and_incarnation() -> None:
 
 
 def test_entry_string_shows_unknown_kind_number() -> None:
-    """Whoever halts because of it says which it was."""
+    """A member that halts on such an entry must name its kind."""
     entry = msgspec.structs.replace(noop(3, Ballot(2, B)), kind=77)
     assert str(entry).endswith("of the unknown kind 77")
 

@@ -14,7 +14,7 @@ def text(data):
 
 
 class Drawing:
-    """Draws calls, with revisions and leases that may be there."""
+    """A generator of random calls, with revisions and leases that may exist."""
 
     def __init__(self, chance):
         self.chance = chance
@@ -102,7 +102,7 @@ class Drawing:
         }
 
     def call(self):
-        """A path, and what is sent there."""
+        """Return a random path and request body."""
         chance = self.chance
         draw = chance.random()
         if draw < 0.2:
@@ -127,16 +127,16 @@ class Drawing:
 
 
 def is_deadly(transaction):
-    """Whether etcd 3.4 ends itself: it removes everything from a key on, and then takes over what a
-    key had before."""
+    """Return whether the call crashes etcd 3.4: an open-ended delete, followed by a put that reuses
+    a key's previous data."""
     return '"range_end": "AA=="' in (told := json.dumps(transaction)) and '"ignore_' in told
 
 
 def plain(answer):
-    """An answer without what differs between any two clusters."""
+    """Return a response without the fields that differ between clusters."""
     if isinstance(answer, dict):
         if "grantedTTL" in answer and "keys" in answer:
-            answer = {**answer, "keys": sorted(answer["keys"])}  # etcd tells them in any order
+            answer = {**answer, "keys": sorted(answer["keys"])}  # etcd returns them in any order
         unlike = {*UNLIKE, "TTL"} if "grantedTTL" in answer else UNLIKE  # seconds that are left
         return {name: plain(held) for name, held in answer.items() if name not in unlike}
     return [plain(each) for each in answer] if isinstance(answer, list) else answer

@@ -15,7 +15,7 @@ from tests.participant.helpers import Ports, run
 CLIENTS = 16
 CHANGES = 960
 MOST = 9.0
-"""Times the processor time; usually it is 4 to 6."""
+"""The maximum ratio of CPU times; usually it is 4 to 6."""
 
 
 def test_grpc_put_costs_a_bounded_multiple_of_in_process_submit(tmp_path):

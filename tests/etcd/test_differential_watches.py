@@ -38,7 +38,7 @@ WATCHES = [
 
 
 async def events(documents, count):
-    """So many events, and that a watch was created before them."""
+    """Read a watch's creation response and the given number of events."""
     assert (await anext(documents))["created"]
     found = []
     while len(found) < count:

@@ -32,7 +32,7 @@ FAILING = [
 
 
 async def failures(address):
-    """How each call ends that cannot succeed."""
+    """Return the status of each call that must fail."""
     found = []
     async with channel_to(address) as channel:
         for call, asked in FAILING:
@@ -153,7 +153,7 @@ def test_without_a_majority_only_streams_that_require_a_leader_end(tmp_path):
 
 @asynccontextmanager
 async def secured(directory, names):
-    """A front with TLS, what a client with such names shows it, and the client's channel."""
+    """Provide a TLS front, client credentials with the given names, and the client's channel."""
     ports = Ports()
     address = ports.take()
     tls = write(directory / "a", ["localhost", *names_of("a")])
@@ -180,7 +180,7 @@ def test_read_certificate_allows_range_but_not_put(tmp_path):
             with pytest.raises(grpc.aio.AioRpcError, match="submit") as caught:
                 await caller(channel, PUT)(messages.PutRequest(key=b"a"))
             assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
-            # Who speaks both, as browsers and curl do, gets the gateway.
+            # A client that offers both protocols, as browsers and curl do, gets the gateway.
             context = client.client_context()._current()
             context.check_hostname = False
             context.set_alpn_protocols(["h2", "http/1.1"])

@@ -27,7 +27,7 @@ ASKED = [(":method", "POST"), (":scheme", "http"), (":authority", "here"), (":pa
 
 
 class Echo:
-    """Sends back what it is sent, when it has it all."""
+    """A handler that echoes the request body once it is complete."""
 
     def __init__(self, connection, stream, tasks):
         self.stream = stream
@@ -98,7 +98,7 @@ class Client:
 
 @asynccontextmanager
 async def talking(seed):
-    """A client of a server that echoes, and what answers its requests."""
+    """Provide a client connected to an echo server, and the server's handler."""
     requests, tasks = [], []
 
     def accept(connection, stream):

@@ -28,12 +28,12 @@ class Program:
             stderr=subprocess.STDOUT,
             text=True,
             env={**os.environ, "PYTHONPATH": str(ROOT / "src")},
-            # A shell that runs the tests in the background has them, and theirs, ignore Ctrl-C.
+            # Background jobs of a shell, and their children, ignore SIGINT.
             preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
         )
 
     def line(self) -> str:
-        """The next line it says, on either output; empty at the end."""
+        """Return the next line of stdout or stderr, or "" at the end."""
         assert self.process.stdout is not None
         return self.process.stdout.readline().rstrip("\n")
 
@@ -89,7 +89,7 @@ class Programs:
 
 
 class Client:
-    """Asks a program that serves HTTP, as its users do."""
+    """An HTTP client for an example program."""
 
     def __init__(self, port: int) -> None:
         self._port = port

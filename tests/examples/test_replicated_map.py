@@ -33,7 +33,7 @@ def test_replicated_map_survives_loss_of_one_of_three_nodes(transport: str, tmp_
         assert "value" in third.until("strings: {")
         first.kill()
         while addresses[0] in second.until("is up"):
-            pass  # said before the others had another master
+            pass  # printed before the others elected a new master
         again = start(0)
         again.until("is up")
         for node in (again, second, third):

@@ -20,12 +20,12 @@ from tests.searches import IS_FULL
 sys.path.append(str(Path(__file__).resolve().parents[2] / "examples"))
 
 NAMES = ("turns", "map", "store", *(("counters", "flags") if IS_FULL else ()))
-"""The last two come with web frameworks, which take each of many processes a second."""
+"""The last two import web frameworks, which costs a second in each of many processes."""
 
 
 class Together:
-    """Small states in one, because each examination starts processes and takes seconds. A
-    change names the state that it is for."""
+    """Several small states combined, because each check starts processes and takes seconds. Each
+    change names its state."""
 
     def __init__(self) -> None:
         from leader_cron import Turns

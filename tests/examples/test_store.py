@@ -31,7 +31,7 @@ class Member:
         self.events: list[str] = []
 
     async def line(self) -> str:
-        """The next line that is no event; empty at the end."""
+        """Return the next line that is not an event, or "" at the end."""
         assert self.process.stdout is not None
         while True:
             line = (await self.process.stdout.readline()).decode().rstrip("\n")
@@ -48,7 +48,7 @@ class Member:
         return (await self(f"status {field}")).removeprefix(f"{field}=")
 
     async def end(self) -> tuple[int, str]:
-        """Close its input; returns the exit status and what it said on standard error."""
+        """Close stdin; return the exit status and stderr."""
         _, complaint = await self.process.communicate(b"")
         assert self.process.returncode is not None
         return self.process.returncode, complaint.decode()
@@ -116,7 +116,7 @@ async def three(shop: Shop) -> tuple[Member, Member, Member]:
 
 
 async def until(ask: Callable[[], Awaitable[str]], wanted: str) -> None:
-    """Ask again until the answer is as wanted; the test's own limit ends it."""
+    """Repeat a command until it gives the expected response or the test times out."""
     while await ask() != wanted:  # noqa: ASYNC110 - what happens in another process
         await asyncio.sleep(0.02)
 
@@ -189,7 +189,8 @@ def test_killed_member_has_all_data_after_restart(tmp_path: Path) -> None:
             a.process.kill()
             await a.process.wait()
             assert (await b("set k 2")).startswith("done at ")
-            a = await shop.start("a", "--found")  # as before: it founds no second cluster
+            # same arguments: it must not bootstrap a second cluster
+            a = await shop.start("a", "--found")
             assert (await a.line()).startswith("a listens on ")
             assert await a("get k") == "k = 2"
 

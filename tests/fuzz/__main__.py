@@ -19,7 +19,7 @@ from tests.fuzz.mutating import mutated
 from tests.fuzz.targets import TARGETS
 
 ROOM_BYTES = 256 * 1024 * 1024
-"""Above what the process has when it begins."""
+"""In addition to the process's initial memory."""
 
 
 def resident_bytes() -> int:
@@ -29,7 +29,7 @@ def resident_bytes() -> int:
 
 
 async def fuzz(name: str, inputs: int, seed: int) -> None:
-    """Feed one target; tell how quick it was and what memory it kept."""
+    """Fuzz one target, and print its speed and retained memory."""
     random = Random(seed)
     async with TARGETS[name]() as target:
         for sample in target.samples:

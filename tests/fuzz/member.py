@@ -19,7 +19,7 @@ from tests.fuzz.__main__ import resident_bytes
 
 
 class Echo:
-    """Answers with what it is given."""
+    """A state that returns its input."""
 
     def apply(self, change: object, context: object) -> object:
         return change
@@ -35,8 +35,7 @@ class Echo:
 
 
 class Held:
-    """For how long the event loop was held up at most, in seconds of the processor: so it does not
-    matter what else the machine does."""
+    """Measures the longest event loop stall in CPU seconds, independently of the machine's load."""
 
     longest = 0.0
 

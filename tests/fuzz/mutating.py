@@ -7,7 +7,7 @@ from random import Random
 
 MOST_EDITS = 4
 MOST_BYTES = 4_000
-"""An input grows no longer by edits."""
+"""The maximum size of a mutated input."""
 
 HARD = (
     b"\x00",
@@ -34,7 +34,7 @@ HARD = (
     b"Content-Length: 99999999999999999999\r\n",
     b"Transfer-Encoding: chunked\r\n",
 )
-"""What readers like to stumble over."""
+"""Values that often break parsers."""
 
 
 def mutated(samples: Sequence[bytes], random: Random) -> bytes:

@@ -64,7 +64,7 @@ Feed = Callable[[bytes], Coroutine[None, None, None]]
 
 
 class Target(NamedTuple):
-    """Who reads, and what it reads gladly."""
+    """A parser under test, and valid sample inputs."""
 
     feed: Feed
     samples: Sequence[bytes]
@@ -80,7 +80,7 @@ def golden(path: str) -> list[bytes]:
 
 
 def pour(connection: Any, data: bytes) -> None:
-    """What the event loop does with what a socket has received."""
+    """Feed received bytes to a protocol, as the event loop does."""
     while data:
         room = connection.get_buffer(-1)
         size = min(len(room), len(data))
@@ -126,7 +126,7 @@ async def control() -> AsyncIterator[Target]:
 
 @asynccontextmanager
 async def handshake() -> AsyncIterator[Target]:
-    """What a stranger says to a listener with TLS."""
+    """Fuzz the TLS handshake of a listener."""
     with TemporaryDirectory() as directory:
         tls = write(Path(directory), names_of("a"))
         dialing, accepting = tls.client_context(), tls.server_context()
@@ -145,7 +145,7 @@ async def handshake() -> AsyncIterator[Target]:
 
 
 class Deaf:
-    """The transport of a connection that leads nowhere."""
+    """A connection transport that discards all writes."""
 
     def __init__(self) -> None:
         self.closed = False
@@ -187,7 +187,7 @@ def packed(contents: Iterable[tuple[int, bytes]]) -> bytes:
 
 
 def sealed(data: bytes) -> bytes:
-    """The stream of what was ``packed``, and was damaged since, with good checksums."""
+    """Turn mutated ``packed`` frames into a stream with valid checksums."""
     stream = [preamble()]
     while data:
         end = 3 + int.from_bytes(data[1:3], "big")
@@ -214,7 +214,7 @@ def endpoint() -> Endpoint:
 
 @asynccontextmanager
 async def accepted() -> AsyncIterator[Target]:
-    """What a peer says that has dialed us."""
+    """Fuzz the input of an incoming connection."""
     shared = endpoint()
 
     async def feed(data: bytes) -> None:
@@ -234,7 +234,7 @@ async def accepted() -> AsyncIterator[Target]:
 
 @asynccontextmanager
 async def dialed() -> AsyncIterator[Target]:
-    """What a peer answers that we have dialed."""
+    """Fuzz the responses on an outgoing connection."""
     shared = endpoint()
 
     async def feed(data: bytes) -> None:
@@ -309,7 +309,7 @@ class Memory(RealFiles):
 
 @asynccontextmanager
 async def snapshot() -> AsyncIterator[Target]:
-    """A snapshot file; its head is damaged behind its checksum, too."""
+    """Fuzz a snapshot file, including corrupt headers with valid checksums."""
     files = Memory()
 
     def read(data: bytes) -> None:
@@ -342,7 +342,7 @@ async def snapshot() -> AsyncIterator[Target]:
 
 @asynccontextmanager
 async def served() -> AsyncIterator[Feed]:
-    """A listener for clients; gives what a connection of its does with all it receives."""
+    """Provide a function that feeds bytes to a connection of a client listener."""
     from starlette.applications import Starlette
 
     from clusterconsensus.transport.asgi.client_api import client_routes
@@ -388,7 +388,7 @@ CALLS = (
 
 @asynccontextmanager
 async def http() -> AsyncIterator[Target]:
-    """What a client sends over HTTP."""
+    """Fuzz a client's HTTP requests."""
     async with served() as feed:
         yield Target(feed, [request(verb, body) for verb, body in CALLS])
 
@@ -407,7 +407,7 @@ async def calls() -> AsyncIterator[Target]:
 
 @asynccontextmanager
 async def named() -> AsyncIterator[Target]:
-    """What members send as JSON; the first byte chooses the path."""
+    """Fuzz members' JSON messages; the first byte selects the path."""
     from clusterconsensus.transport.http.bodies import SEVERAL, Reader
     from tests.http.test_bodies import golden
 
@@ -432,7 +432,7 @@ class EndedError(Exception):
 
 
 class Context:
-    """What gRPC shows of a call on which a few things are said."""
+    """A fake gRPC call context that delivers a few messages."""
 
     def __init__(self, *said: bytes) -> None:
         self.said = list(said)
@@ -462,7 +462,7 @@ class Context:
 
 @asynccontextmanager
 async def parcels() -> AsyncIterator[Target]:
-    """What a peer says over gRPC; damaged behind its checksum, too."""
+    """Fuzz a peer's gRPC batches, including corrupt ones with valid checksums."""
     from clusterconsensus.transport.grpc import members_pb2 as pb
     from clusterconsensus.transport.grpc.batches import Packer, wrap_batch
     from clusterconsensus.transport.grpc.incoming import IncomingCalls
@@ -487,7 +487,7 @@ async def parcels() -> AsyncIterator[Target]:
 
 @asynccontextmanager
 async def requests() -> AsyncIterator[Target]:
-    """What a client asks over gRPC; the first byte chooses the call."""
+    """Fuzz a client's gRPC requests; the first byte selects the call."""
     from clusterconsensus.transport.grpc import clients_pb2 as pb
     from clusterconsensus.transport.grpc.client_service import METHODS, ClientService
 

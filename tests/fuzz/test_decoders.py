@@ -15,7 +15,7 @@ from tests.fuzz.targets import TARGETS
 from tests.searches import how_many
 
 ROOM_BYTES = 1024 * 1024
-"""What an input of at most ``MOST_BYTES`` may take for a moment."""
+"""The peak allowance for an input of at most ``MOST_BYTES``."""
 
 
 @pytest.mark.search

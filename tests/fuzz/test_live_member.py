@@ -44,17 +44,17 @@ INPUTS = 60
 HEARTBEAT_SECONDS = 0.1
 ELECTION_SECONDS = 1.0
 KEPT_BYTES = 16 * 1024 * 1024
-"""What a round may add to the memory of the one before."""
+"""The allowed memory growth per round."""
 
 SPEAKER = Header(VERSION, "another", "x", "d1", "127.0.0.1:9", "nobody", "")
-"""Messages are decoded, and then belong to nobody here: so none of them changes the cluster, or
-makes the member call an address that a fault has made up."""
+"""Messages are decoded and then dropped as misaddressed, so none changes the cluster or makes the
+member connect to a mutated address."""
 
 Send = Callable[[bytes], Awaitable[None]]
 
 
 def over(address: str) -> Send:
-    """Say something on a connection of its own, and hear what comes."""
+    """Send data on a new connection and read the response."""
 
     async def send(data: bytes) -> None:
         reader, writer = await asyncio.open_connection(*parse_address(address))
@@ -76,13 +76,13 @@ def local(verb: str, body: bytes) -> bytes:
 
 
 def requests() -> list[bytes]:
-    """Calls that change neither who belongs to the cluster nor who leads."""
+    """Return calls that change neither the membership nor the master."""
     return [local(verb, body) for verb, body in CALLS if verb in ("submit", "read", "status")]
 
 
 @asynccontextmanager
 async def tcp(address: str) -> AsyncIterator[list[tuple[Send, list[bytes]]]]:
-    """Streams as they are, and messages behind a good beginning."""
+    """Send raw streams, and messages after a valid handshake."""
     send = over(address)
     begin = preamble() + encode_control(Hello("127.0.0.1:9", 7))
     begin += encode_control(Open(1, "shop", "x", "127.0.0.1:9"))
@@ -96,7 +96,7 @@ async def tcp(address: str) -> AsyncIterator[list[tuple[Send, list[bytes]]]]:
 
 @asynccontextmanager
 async def http(address: str) -> AsyncIterator[list[tuple[Send, list[bytes]]]]:
-    """Calls, and messages with a good beginning."""
+    """Send calls, and messages with a valid prefix."""
     send = over(address)
     head = msgspec.json.encode(msgspec.structs.asdict(SPEAKER))[:-1] + b',"message":'
     messages = [
@@ -115,7 +115,7 @@ async def http(address: str) -> AsyncIterator[list[tuple[Send, list[bytes]]]]:
 
 @asynccontextmanager
 async def over_grpc(address: str) -> AsyncIterator[list[tuple[Send, list[bytes]]]]:
-    """Calls, and parcels behind a good hello."""
+    """Send calls, and batches after a valid hello."""
     header = pb.Header(version=1, source_id="x", source_address="127.0.0.1:9", to_id="nobody")
     hello = wrap_batch(pb.Content(hello=pb.Hello(run=7)).SerializeToString())
     messages = [
@@ -161,7 +161,7 @@ LARGE = (
     local("submit", b'{"changes": ' + b"[" * 1_000_000 + b"}"),
     local("submit", b'{"changes": ["' + b'[\\"' * 1_000_000),
 )
-"""What is long rather than wrong."""
+"""Inputs that are large rather than malformed."""
 
 
 Report = Callable[[], Awaitable[dict[str, Any]]]
@@ -169,7 +169,8 @@ Report = Callable[[], Awaitable[dict[str, Any]]]
 
 @asynccontextmanager
 async def running(kind: str, address: str, directory: Path) -> AsyncIterator[Report]:
-    """A member in a process of its own, which must end well; gives what asks how it is."""
+    """Run a member in a subprocess that must exit cleanly; yield a function that queries its
+    health."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "tests.fuzz.member", kind, address, str(directory)),
         stdin=asyncio.subprocess.PIPE,
@@ -240,7 +241,7 @@ ANSWERS = {
 
 @pytest.mark.parametrize("kind", ANSWERS)
 def test_running_member_survives_fuzzed_responses(kind: str, tmp_path: Path) -> None:
-    """Programs that are no members, at the addresses of members that are to be taken in."""
+    """Fake servers listen at the addresses of members that are being added."""
 
     async def main() -> None:
         random = Random(kind)

@@ -21,7 +21,7 @@ QUICK = Settings(heartbeat_seconds=0.05, election_timeout_seconds=0.5)
 
 
 class Accounts:
-    """Amounts by name; nobody has less than nothing."""
+    """Account balances by name, which must not become negative."""
 
     def __init__(self) -> None:
         self.amounts: dict[str, int] = {}
@@ -44,7 +44,7 @@ class Accounts:
 
 
 def client_stub(channel: grpc.aio.Channel) -> Any:
-    """``Clients``, as a channel reaches them."""
+    """Return a stub of the ``Clients`` service on a channel."""
     return ClientsStub(channel)  # type: ignore[no-untyped-call]  # generated without types
 
 

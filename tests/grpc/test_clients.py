@@ -18,7 +18,7 @@ ALONE = '\nassert not any(name.startswith("clusterconsensus") for name in sys.mo
 
 
 async def call(*arguments: str, directory: Path) -> str:
-    """Run Python in a directory, and return what it says."""
+    """Run Python in a directory and return its output."""
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         *arguments,
@@ -48,7 +48,7 @@ def test_documented_client_works_with_only_the_proto_file(tmp_path: Path) -> Non
                 "--grpc_python_out=.",
             ]
             await call(*generate, "clients.proto", directory=client)
-            # A follower first, which relays what it is asked.
+            # Start with a follower, which relays requests.
             addresses = ",".join(members[name].member.address for name in "bca")
             assert (await call("till.py", addresses, directory=client)).splitlines() == [
                 "5: ann has 5",

@@ -45,7 +45,7 @@ async def attached(own: Member) -> AsyncIterator[tuple[GrpcTransport, Recorder]]
 
 
 class RawCall:
-    """A hand-made call that says whatever a test wants it to."""
+    """A raw gRPC call that sends arbitrary messages."""
 
     def __init__(self, call: Any) -> None:
         self.call = call
@@ -58,7 +58,7 @@ class RawCall:
         return pb.Notice.FromString(await self.call.read())
 
     async def end(self) -> tuple[str, str]:
-        """How the other side ends the call; gRPC tells only who has read what came before."""
+        """Return the call's final status, which gRPC reports only after all messages are read."""
         with suppress(grpc.RpcError):
             while await self.call.read() is not grpc.aio.EOF:
                 pass

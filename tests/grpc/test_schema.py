@@ -75,7 +75,7 @@ def test_golden_batch_is_decoded() -> None:
 def test_extreme_integer_values_round_trip() -> None:
     for message in (
         Probe(Ballot(2**64 - 1, Incarnation("a@d1")), 0),
-        Submit(-(2**63), Group(1, 1, 1, 1, b"")),  # what is relayed for a client counts downwards
+        Submit(-(2**63), Group(1, 1, 1, 1, b"")),  # relayed client requests are numbered downwards
         SubmitReply(-1, Refusal.NONE),
     ):
         assert message_from_proto(message_to_proto(message)) == message
@@ -92,8 +92,8 @@ def test_protobuf_numbers_match_protocol_tags_and_enums() -> None:
 
 
 def test_generated_code_is_up_to_date(tmp_path: Path) -> None:
-    """``make protocol`` makes it anew. Another version of the generator may write other text, but
-    the same description."""
+    """``make protocol`` regenerates it. Another generator version may produce different text, but
+    the same descriptor."""
     outputs = [f"--{kind}_out={tmp_path}" for kind in ("python", "pyi", "grpc_python")]
     files = sorted((SOURCE / "clusterconsensus" / "transport" / "grpc").glob("*.proto"))
     assert [file.name for file in files] == ["clients.proto", "members.proto"]
@@ -111,7 +111,7 @@ def test_generated_code_is_up_to_date(tmp_path: Path) -> None:
 
 
 def version_of(files: dict[str, Path]) -> str:
-    """The generator's, as it stands in the code for gRPC."""
+    """Return the generator version recorded in the generated gRPC code."""
     (text,) = (file.read_text() for name, file in files.items() if "members_pb2_grpc" in name)
     found = re.search(r"GRPC_GENERATED_VERSION = '(.*)'", text)
     assert found is not None
@@ -119,7 +119,7 @@ def version_of(files: dict[str, Path]) -> str:
 
 
 def description(code: str) -> bytes:
-    """The serialized description of a file, in the code made from it."""
+    """Return the serialized file descriptor in generated code."""
     found = re.search(r"AddSerializedFile\((b'.*')\)$", code, re.MULTILINE)
     assert found is not None
     content: bytes = ast.literal_eval(found[1])

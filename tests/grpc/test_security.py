@@ -79,7 +79,7 @@ def test_member_joins_over_tls_with_only_an_address(tmp_path: Path) -> None:
 def test_unauthorized_request_is_denied_without_reading_body(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Megabytes of a client that may only read, on each method that it may not use."""
+    """A read-only client sends megabytes to each method that it may not use."""
     a, read = member("a"), []
 
     async def received(stream: Any) -> None:

@@ -32,7 +32,7 @@ PORT = 7001
 
 @cache
 def missing(*programs: str) -> str:
-    """Why there can be no hosts here; empty where there can."""
+    """Return why test hosts are unavailable on this machine, or "" if they are available."""
     if sys.platform != "linux" or os.geteuid():
         return "network namespaces need Linux and root"
     absent = [program for program in programs if not shutil.which(program)]
@@ -60,7 +60,7 @@ class Hosts:
         self._spaces: dict[str, int] = {}
         """The process that holds each host's namespace; the switch has the name ""."""
         self._deaf: dict[str, set[str]] = {name: set() for name in names}
-        """For each host those that it does not hear."""
+        """For each host, the hosts whose packets it does not receive."""
         self._lost_percent = 0
 
     def __enter__(self) -> Hosts:
@@ -108,11 +108,11 @@ class Hosts:
         return f"{NETWORK}.{self._numbers[name]}:{port}"
 
     def inside(self, name: str) -> list[str]:
-        """What to write before a command, so that it runs on a host. It stays the same process."""
+        """Return the command prefix that runs a command on a host, without an extra process."""
         return ["nsenter", "--net", "--target", str(self._spaces[name])]
 
     def linked(self, name: str) -> str:
-        """A host and all others that it hears and that hear it."""
+        """Return a host and all hosts connected to it in both directions."""
         return "".join(
             other
             for other in self.names
@@ -139,12 +139,12 @@ class Hosts:
         self._lose()
 
     def lose(self, percent: int) -> None:
-        """Lose so many of a hundred packets, at random."""
+        """Drop this percentage of packets at random."""
         self._lost_percent = percent
         self._lose()
 
     def heal(self) -> None:
-        """Lose nothing and cut nothing any more."""
+        """End all packet loss and partitions."""
         for deaf in self._deaf.values():
             deaf.clear()
         self.lose(0)
@@ -163,7 +163,7 @@ class Hosts:
             self._do(name, ["nft", "-f", "-"], "\n".join(orders))
 
     def delay(self, name: str, seconds: float, jitter_seconds: float) -> None:
-        """Hold back what goes to a host and what comes from it. Once for each host."""
+        """Delay a host's traffic in both directions. Call at most once per host."""
         number = self._numbers[name]
         near, far, side = f"near{number}", f"far{number}", f"side{number}"
         self._ip(
@@ -188,7 +188,7 @@ class Hosts:
         self._keep_running("wirefilter", "-v", f"{hub}:tap://{far}", "-d", wait)
 
     def _keep_running(self, *command: str) -> None:
-        """Run something beside the switch until the hosts are gone, or this process."""
+        """Run a command in the switch's namespace until the hosts close or this process exits."""
         process = subprocess.Popen(
             [*self.inside(""), "setpriv", "--pdeathsig", "KILL", *command],
             stdin=subprocess.PIPE,

@@ -50,8 +50,8 @@ class Spread(Group):
         return self.hosts.inside(name)
 
     async def steady(self) -> str:
-        """Wait until a member has led for a while all that it can talk with, these are a majority,
-        and all of them have got changes acknowledged meanwhile; returns its name."""
+        """Wait for a stable master and return its name. The members that it reaches must be a
+        majority, follow it, and have had changes acknowledged meanwhile."""
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(0.1)
@@ -78,8 +78,8 @@ class Spread(Group):
 def live(
     base: Path, names: str, *stories: Callable[[Spread, Hosts], Awaitable[None]], slow: str = ""
 ) -> None:
-    """Form a cluster, let stories happen to it, heal it after each, and check what is left; all of
-    it with a slow way to some hosts."""
+    """Form a cluster with latency to some hosts, run each fault scenario and heal it, then check
+    the final state."""
 
     async def main(hosts: Hosts) -> None:
         group = Spread(base, hosts)
@@ -109,7 +109,7 @@ def others(group: Spread, *names: str) -> str:
 
 def test_master_stabilizes_under_partial_and_one_way_partitions(tmp_path: Path) -> None:
     async def chain(group: Spread, hosts: Hosts) -> None:
-        """E12, chained: whoever does not hear the master would like to lead."""
+        """E12, chain topology: members that cannot reach the master try to get elected."""
         master = await group.master()
         middle, end = tuple(others(group, master))
         hosts.cut(master, end)
@@ -121,20 +121,20 @@ def test_master_stabilizes_under_partial_and_one_way_partitions(tmp_path: Path) 
         """Links that work in one direction."""
         master = await group.master()
         for name in others(group, master):
-            hosts.cut_one_way(master, name)  # it hears them, and they do not hear it
+            hosts.cut_one_way(master, name)  # it receives, but its packets are dropped
         assert await group.steady() != master
         hosts.heal()
         master = await group.steady()
         for name in others(group, master):
-            hosts.cut_one_way(name, master)  # they hear it, and it does not hear them
+            hosts.cut_one_way(name, master)  # it sends, but receives nothing
         assert await group.steady() != master
 
     live(tmp_path, "abc", chain, one_way)
 
 
 def test_only_member_connected_to_majority_becomes_master(tmp_path: Path) -> None:
-    """E12, quorum loss and constrained election: everybody reaches the one in the middle and nobody
-    else, first while the old master does too, then while the one in the middle is behind."""
+    """E12, quorum loss and constrained election: each member reaches only the central one, first
+    including the old master, then while the central one lags."""
 
     async def story(group: Spread, hosts: Hosts) -> None:
         middle = others(group, await group.master())[0]

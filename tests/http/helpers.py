@@ -18,10 +18,8 @@ from clusterconsensus.transport.asgi.listener import Listener
 
 
 class Scripted:
-    """A desk that answers as it was told, in order, and keeps what it was asked.
-
-    An exception is raised; a function is called with the call.
-    """
+    """A client handler that records calls and returns scripted responses in order. An exception is
+    raised; a function is called with the call."""
 
     def __init__(self, *answers: Any) -> None:
         self.answers = list(answers)
@@ -40,7 +38,7 @@ class Scripted:
 
 @asynccontextmanager
 async def served(desk: Scripted, limit: int = 10_000, **options: Any) -> AsyncIterator[str]:
-    """Serve a desk as the cluster ``shop``, which takes bodies up to a limit; gives the address."""
+    """Serve a handler as the cluster ``shop``, with a body size limit; yield the address."""
     app = Starlette(routes=client_routes({"shop": desk}.get, max_body_bytes=limit))
     async with listening(app, **options) as listener:
         yield listener.address
@@ -58,7 +56,7 @@ async def listening(app: Any, **options: Any) -> AsyncIterator[Listener]:
 
 
 class Raw:
-    """A connection on which a test says what it likes."""
+    """A raw connection that sends arbitrary bytes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -73,7 +71,7 @@ class Raw:
         return (await self.reader.readuntil(b"\r\n\r\n")).decode()
 
     async def rest(self) -> bytes:
-        """What comes until the connection ends."""
+        """Read until the connection closes."""
         with suppress(ConnectionError):
             return await self.reader.read()
         return b""

@@ -194,7 +194,7 @@ def test_retry_resolves_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_refused_retry_keeps_outcome_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever is asked the second time does nothing; the first one may have."""
+    """The second member refuses the request, but the first may have applied it."""
     monkeypatch.setattr(failover, "PAUSE_SECONDS", 100.0)  # after the first round no time is left
 
     async def main() -> None:
@@ -261,7 +261,7 @@ def test_sessionless_submit_is_not_retried_if_possibly_applied(
 
 
 def ended() -> SessionExpiredError:
-    """What a member says that knows no such session, and has done nothing."""
+    """Return the error of a member that rejected a request for an unknown session."""
     return SessionExpiredError("it has ended", refusal=NotAppliedError("it has ended"))
 
 
@@ -356,7 +356,7 @@ def test_a_client_that_closes_ends_its_session() -> None:
 
 
 def test_client_acknowledges_only_resolved_request_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """But never of a number that it may still ask for."""
+    """It never acknowledges a request number that it may still retry."""
     monkeypatch.setattr(failover, "PAUSE_SECONDS", 100.0)  # after the first round no time is left
 
     async def main() -> None:

@@ -31,7 +31,7 @@ except ModuleNotFoundError as error:
     print(error)
 for name in extra - {"aiohttp"}:
     del sys.modules[name]
-import clusterconsensus.admin  # it needs aiohttp, which is slow to import, when somebody looks
+import clusterconsensus.admin  # it imports aiohttp, which is slow, on first access
 """
 
 

@@ -184,7 +184,7 @@ def test_client_that_does_not_read_response_is_disconnected(
 def test_client_that_does_not_read_buffered_response_is_disconnected(
     is_encrypted: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The application has long ended then, and with TLS nothing tells it of what waits."""
+    """The application has long finished by then, and TLS hides the buffered data from it."""
     monkeypatch.setattr(connection, "UNREAD_SECONDS", 0.1)
     tls = write(tmp_path / "a", names_of("a")) if is_encrypted else None
 
@@ -268,7 +268,7 @@ def test_full_listener_keeps_active_clients_and_returns_503(
             early = [await stack.enter_async_context(raw(held.address)) for _ in range(7)]
             for client in early:
                 assert "200 OK" in await asks(client)
-            for _ in range(20):  # more than there are places, one after the other
+            for _ in range(20):  # more than the connection limit, sequentially
                 newest = await stack.enter_async_context(raw(held.address))
                 assert "503 Service Unavailable" in await asks(newest)
                 newest.writer.write_eof()
@@ -307,7 +307,7 @@ def test_max_connections_limits_client_count() -> None:
 
 
 def test_hundreds_of_clients_stay_connected() -> None:
-    """Each of them asks, and asks again on the same connection when all others have come."""
+    """Each client sends a request, and reuses its connection after all others have connected."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(before[1], 20_000), before[1]))
 

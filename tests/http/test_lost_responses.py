@@ -18,8 +18,8 @@ from tests.participant.helpers import cluster, error_of, run, until
 
 
 class Line:
-    """Carries what clients ask and members answer; ``lost`` is a word in a request whose answer
-    never arrives."""
+    """A proxy between clients and members. It drops the response to a request that contains
+    ``lost``."""
 
     def __init__(self, address: str, lost: bytes) -> None:
         self._to = parse_address(address)
@@ -90,7 +90,7 @@ def test_a_change_is_not_applied_again_in_a_later_session(tmp_path: Path) -> Non
             assert await client.submit(["x", 1]) == 1
             slow = asyncio.create_task(client.submit(["slow", 1], timeout=1.0))
             await until(lambda: items.get("slow"))
-            await held["a"].open_session("till")  # somebody else under the same name
+            await held["a"].open_session("till")  # another client with the same name
             assert await client.submit(["x", 1]) == 2
             error = await error_of(slow)
             assert isinstance(error, OutcomeUnknownError)

@@ -17,7 +17,7 @@ from tests.transport.helpers import member, run, until
 
 
 class Server(uvicorn.Server):
-    """uvicorn as it is, but for the signals, which belong to the tests."""
+    """A uvicorn server that installs no signal handlers."""
 
     def capture_signals(self) -> nullcontext[None]:  # type: ignore[override]
         return nullcontext()

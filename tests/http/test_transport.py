@@ -50,7 +50,7 @@ class TestHttp(TransportSuite):
 
 
 class Https(TestHttp):
-    """The certificates are made before: another process would not know their authority."""
+    """Certificates are created in advance, because another process would not know their CA."""
 
     authenticates = True
     certificates: dict[str, Tls]
@@ -93,7 +93,7 @@ def sealed(message: Message, source: Member, to: Member) -> bytes:
 
 
 class Answering(Recorder):
-    """Answers each message with what it was told to."""
+    """A receiver that replies to each message with a preset response."""
 
     def __init__(self, transport: Transport, own: Member, *answers: Message) -> None:
         super().__init__()
@@ -104,7 +104,7 @@ class Answering(Recorder):
         asyncio.get_running_loop().call_soon(self.answer)
 
     def has(self, count: int) -> bool:
-        """Whether so many messages have arrived."""
+        """Return whether the given number of messages has arrived."""
         return len(self.messages) == count
 
     def answer(self) -> None:

@@ -86,7 +86,7 @@ def python(names: Iterable[str] = ()) -> Iterator[str]:
 
 
 def public(module: str) -> Iterator[tuple[str, Any]]:
-    """What a module has for others."""
+    """Return a module's public names."""
     held = import_module(module)
     if hasattr(held, "__all__"):
         yield from ((name, getattr(held, name)) for name in held.__all__)
@@ -97,13 +97,13 @@ def public(module: str) -> Iterator[tuple[str, Any]]:
 
 
 def is_told(base: type) -> bool:
-    """Whether it matters to users that a class is one of these, too."""
+    """Return whether a base class is part of the public interface."""
     is_general = base in (object, Exception, BaseException)
     return base.__module__ in ("builtins", "typing") and not is_general
 
 
 def attributes(kind: type, known: list[type]) -> set[str]:
-    """The public ones that none of the known bases has."""
+    """Return the public attributes that no known base class has."""
     if issubclass(kind, Enum):
         return set(kind.__members__)
     found: set[str] = set()
@@ -120,7 +120,7 @@ def attributes(kind: type, known: list[type]) -> set[str]:
 
 
 def arguments(held: Any) -> str:
-    """Those of a call, without ``self`` and without what a name marks as private."""
+    """Return a callable's parameters, without ``self`` and private ones."""
     if not callable(held) or (inspect.isclass(held) and not has_arguments(held)):
         return ""
     return str(
@@ -135,7 +135,7 @@ def arguments(held: Any) -> str:
 
 
 def has_arguments(kind: type) -> bool:
-    """Whether it tells what it is made of, and users make any."""
+    """Return whether a class has a constructor signature that users call."""
     is_general = getattr(kind, "_is_protocol", False) or issubclass(kind, Enum)
     return not is_general and (inspect.isfunction(kind.__init__) or hasattr(kind, "__match_args__"))
 
@@ -163,7 +163,7 @@ def command_line(parser: argparse.ArgumentParser | None = None) -> Iterator[str]
 
 
 def routes() -> Iterator[str]:
-    """Paths, the calls among them with what they take, and the same by gRPC."""
+    """List the HTTP routes, the calls with their fields, and the gRPC equivalents."""
     for route in Admin(participant()).app.routes:
         yield from (f"{method} {route.path}" for method in sorted(route.methods - {"HEAD"}))
     for verb, call in ENDPOINTS.items():

@@ -30,7 +30,7 @@ def test_released_interface_is_still_available() -> None:
 
 
 def broken(released: list[str], offered: list[str]) -> list[str]:
-    """What users of the release would miss, or have to do otherwise."""
+    """List the incompatibilities with the released interface."""
     was, now = split(released), split(offered)
     now = inherited(now) | now
     faults = [f"{name}: gone" for name in was if name not in now]
@@ -39,7 +39,7 @@ def broken(released: list[str], offered: list[str]) -> list[str]:
         if arguments and forwarded and arguments[-1] == "**options":
             arguments = [*arguments[:-1], *forwarded]
         faults += [f"{name}: {fault}" for fault in misfits(arguments, now[name])]
-    # Users have classes of their own in the place of a protocol: these lack whatever is new in it.
+    # Users implement protocols themselves, so a new protocol member breaks their classes.
     protocols = {name.removesuffix(" is Protocol") for name in was if name.endswith(" is Protocol")}
     faults += [
         f"{name}: new in a protocol"
@@ -50,7 +50,7 @@ def broken(released: list[str], offered: list[str]) -> list[str]:
 
 
 def inherited(names: dict[str, list[str] | None]) -> dict[str, list[str] | None]:
-    """What each class has from another one that is offered."""
+    """Return the members that each class inherits from another public class."""
     found: dict[str, list[str] | None] = {}
     for kind, is_one, base in (name.partition(" is ") for name in names):
         if is_one:
@@ -93,12 +93,12 @@ def misfits(was: list[str] | None, now: list[str] | None) -> list[str]:
 
 
 def placed(arguments: dict[str, str]) -> list[str]:
-    """Those that may be given without their names."""
+    """Return the parameters that may be positional."""
     return [*takewhile("*".__ne__, filter("/".__ne__, arguments))]
 
 
 def unnamed(arguments: dict[str, str]) -> set[str]:
-    """Those that can be given only without their names."""
+    """Return the positional-only parameters."""
     return set(takewhile("/".__ne__, arguments)) if "/" in arguments else set()
 
 

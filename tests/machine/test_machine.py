@@ -170,7 +170,7 @@ class Hall(Machine):
 
 
 def restarted(machine):
-    """The same state as a member has it that read it from a snapshot."""
+    """Return the state after a round trip through a snapshot."""
     after = type(machine)()
     after.install(io.BytesIO(machine.snapshot()))
     return after

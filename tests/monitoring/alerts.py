@@ -30,7 +30,7 @@ class Rule(NamedTuple):
     seconds: float
 
     def about(self, samples: Iterable[Sample]) -> set[str]:
-        """Of which followers, members or clusters it is true."""
+        """Return the followers, members or clusters for which the condition holds."""
         found: set[str] = set()
         for part in self.expression.split(" or "):
             matched = COMPARISON.fullmatch(part)
@@ -52,7 +52,7 @@ class Rule(NamedTuple):
 
 
 def rules() -> list[Rule]:
-    """All rules about what is now."""
+    """Return all rules that use only current values."""
     return [
         Rule(name, expression, float(number or 0) * (60 if unit == "m" else 1))
         for name, expression, number, unit in RULE.findall(FILE.read_text("utf-8"))
@@ -61,16 +61,16 @@ def rules() -> list[Rule]:
 
 
 class Alerts:
-    """Which alerts a Prometheus would have sent that scraped as often as this is told."""
+    """A model of Prometheus alerting, fed with scrapes by the test."""
 
     def __init__(self) -> None:
         self.pending: dict[tuple[str, str], float] = {}
-        """What is true now, of whom, and since when."""
+        """The active conditions, with their subjects and start times."""
         self.sent: set[tuple[str, str]] = set()
-        """What was true for long enough."""
+        """The alerts that have fired."""
 
     def take(self, now: float, scrapes: Iterable[str]) -> None:
-        """Look at what ``/metrics`` of all members answered."""
+        """Evaluate one scrape of all members' ``/metrics``."""
         samples = [
             sample
             for scrape in scrapes

@@ -89,7 +89,7 @@ def test_unsampled_request_creates_no_span(tmp_path: Path, monkeypatch: pytest.M
     asked: list[str] = []
 
     class Sampler(StaticSampler):
-        """Drops everything, and keeps what it was asked for."""
+        """A sampler that records and drops every span."""
 
         def should_sample(self, *arguments: Any, **options: Any) -> SamplingResult:
             asked.append(arguments[2])

@@ -48,14 +48,14 @@ FAST = Settings(
     read_timeout_seconds=PATIENCE,
     segment_bytes=256 * KIB,
 )
-"""For tests of fail-over: a master is soon missed."""
+"""For failover tests: the loss of a master is detected quickly."""
 
 STEADY = msgspec.structs.replace(FAST, election_timeout_seconds=3.0)
 """For tests in which the master should stay, however busy the machine is."""
 
 
 def run(main: Coroutine[None, None, T]) -> T:
-    """``asyncio.run`` with an end, which also demands that nothing is left running."""
+    """Run a coroutine with a timeout, and assert that nothing is left running."""
 
     async def checked() -> T:
         async with asyncio.timeout(PATIENCE + 10):
@@ -78,7 +78,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 def flip(path: str, offset: int) -> None:
-    """Turn one bit of a file over."""
+    """Flip one bit of a file."""
     with open(path, "r+b") as file:
         file.seek(offset)
         byte = file.read(1)[0]
@@ -96,7 +96,7 @@ async def error_of(call: Awaitable[object]) -> BaseException:
 
 
 class Ports:
-    """Ports of this host that nobody else gets while the test runs."""
+    """Local ports that are reserved for the duration of the test."""
 
     def __init__(self) -> None:
         self._sockets: list[socket.socket] = []
@@ -178,7 +178,7 @@ class Cuts:
 
 
 class CuttableTransport:
-    """TCP, but for what is cut: that is lost in silence, and the connections stay."""
+    """A TCP transport that silently drops messages on cut links, keeping connections open."""
 
     def __init__(self, cuts: Cuts, name: str, inner: Transport) -> None:
         self._cuts = cuts
@@ -257,7 +257,7 @@ class FaultyFiles(RealFiles):
 
 
 class Told(EventHandler):
-    """A handler that keeps what it is told."""
+    """An event handler that records its events."""
 
     def __init__(self) -> None:
         self.masterships: list[str] = []
@@ -289,13 +289,13 @@ class Cluster:
         return self.running[name]
 
     def member(self, name: str) -> Member:
-        """A member's id and address, which stay."""
+        """Return a member's id and its stable address."""
         if name not in self._addresses:
             self._addresses[name] = self.ports.take()
         return Member(name, self._addresses[name])
 
     def settle_at(self, name: str, address: str) -> None:
-        """Have a member live at an address that is taken already, by one of another cluster."""
+        """Give a member an address that a member of another cluster already uses."""
         self._addresses[name] = address
 
     def directory(self, name: str) -> str:
@@ -342,18 +342,18 @@ class Cluster:
         )
 
     async def start(self, name: str, **options: Any) -> Participant[Book]:
-        """Start a member, new or again."""
+        """Start or restart a member."""
         participant = self.make(name, **options)
         await participant.start()
         self.running[name] = participant
         return participant
 
     async def stop(self, name: str) -> None:
-        """Stop a member in good order."""
+        """Stop a member cleanly."""
         await self.running.pop(name).aclose()
 
     async def form(self, names: str, **options: Any) -> None:
-        """Start members; the first founds the cluster and adds the others."""
+        """Start members; the first bootstraps the cluster and adds the others."""
         for name in names:
             await self.start(name, **options)
         first = self[names[0]]
@@ -367,7 +367,7 @@ class Cluster:
             await participant.aclose()
 
     def master(self) -> Participant[Book] | None:
-        """Who leads, if exactly one member says so."""
+        """Return the master, if exactly one member reports that role."""
         masters = [held for held in self.running.values() if held.is_master]
         return masters[0] if len(masters) == 1 else None
 

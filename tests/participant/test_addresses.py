@@ -121,14 +121,15 @@ def test_member_recognizes_itself_under_different_host_name(tmp_path: Path) -> N
 
 
 async def failure_to_join(b: Participant[Book], address: str) -> str:
-    """Why a member does not come in by way of an address."""
+    """Return why joining via an address fails."""
     error = await error_of(b.join(address, timeout=1.5))
     assert isinstance(error, ConsensusError)
     return str(error)
 
 
 async def until_told(b: Participant[Book], address: str, reason: str) -> None:
-    """Until the reason is this: up to the next dial, 2 seconds at most, it is that of the last."""
+    """Wait for the expected reason. The previous one remains until the next dial, at most 2
+    seconds."""
     found = ""
     for _ in range(4):
         found = await failure_to_join(b, address)
@@ -138,7 +139,8 @@ async def until_told(b: Participant[Book], address: str, reason: str) -> None:
 
 
 def test_join_error_distinguishes_causes_of_connection_failure(tmp_path: Path) -> None:
-    """Nobody, another cluster's name, another protocol, one that is elsewhere."""
+    """The cases: no listener, another cluster name, another protocol, a wrong advertised
+    address."""
 
     async def main() -> None:
         with closing(Ports()) as ports:

@@ -77,7 +77,7 @@ def test_cluster_forms_when_last_listed_member_starts(
 
 
 def obstacle(participant: Participant[Book]) -> str:
-    """Why a member is of no cluster, as whoever waits for a master is told."""
+    """Return why a member has no cluster yet, as reported to callers that wait for a master."""
     driver = participant._driver
     assert driver is not None
     return driver.roster.obstacle
@@ -113,7 +113,7 @@ def test_different_member_lists_prevent_bootstrap(tmp_path: Path, members: Membe
 
 
 def test_member_list_difference_is_described_briefly() -> None:
-    """And not all of both, however long they are."""
+    """The message must not print both lists in full."""
     ours = tuple(Member(name, f"{name}:1") for name in "abc")
     theirs = (Member("a", "a:1"), Member("b", "b:2"), Member("d\x1b[31m", "d:1"))
     assert difference(theirs, ours) == (
@@ -125,7 +125,7 @@ def test_member_list_difference_is_described_briefly() -> None:
 
 
 def test_missing_member_is_reported_with_reason(tmp_path: Path, members: Members) -> None:
-    """Nobody is there, one listens elsewhere than the list says, one has another cluster's name."""
+    """The cases: not running, listening at an unlisted address, and another cluster name."""
 
     async def main() -> None:
         with closing(Ports()) as ports:
@@ -155,7 +155,7 @@ def test_address_of_wrong_member_is_reported(tmp_path: Path, members: Members) -
 
 
 def test_member_started_with_duplicate_name_is_reported(tmp_path: Path, members: Members) -> None:
-    """By a command line that was copied: what should be b listens there, and calls itself a."""
+    """A copied command line starts a process named a at b's address."""
 
     async def main() -> None:
         copied = TcpTransport(members["b"])
@@ -190,7 +190,7 @@ def test_bootstrap_resumes_after_crash(tmp_path: Path, members: Members) -> None
 def test_losing_bootstrapping_member_early_requires_empty_directories(
     tmp_path: Path, members: Members
 ) -> None:
-    """It had told b of the cluster, and nothing else: nobody can go on with it."""
+    """It had sent b only the cluster id, so no member can complete the bootstrap."""
 
     async def main() -> None:
         async with make(tmp_path, "b", members):
@@ -211,7 +211,7 @@ def test_losing_bootstrapping_member_early_requires_empty_directories(
 
 
 def test_surviving_member_prevents_second_bootstrap(tmp_path: Path, members: Members) -> None:
-    """Of a cluster of three two have lost their disks: nobody may found another."""
+    """Two of three members have lost their disks, and must not bootstrap another cluster."""
 
     async def main() -> None:
         async with AsyncExitStack() as stack:
@@ -364,7 +364,7 @@ def test_bootstrap_proceeds_after_search_for_existing_cluster_times_out(
 def test_second_process_with_copied_directory_is_reported(
     tmp_path: Path, members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Somebody has copied a directory, and started the copy at another address."""
+    """A copy of a directory is started at another address."""
     monkeypatch.setattr(quorum_monitor, "SILENT_SECONDS", 0.3)
 
     async def main() -> None:

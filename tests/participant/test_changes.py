@@ -58,7 +58,7 @@ def test_submit_on_any_member_returns_result(tmp_path: Path) -> None:
 
 
 class Slow(Book):
-    """It takes its time for each change."""
+    """A state that applies each change slowly."""
 
     def apply(self, change: Any, context: Context) -> Any:
         time.sleep(0.01)
@@ -66,7 +66,7 @@ class Slow(Book):
 
 
 def test_slowly_applied_changes_are_not_resent(tmp_path: Path) -> None:
-    """All of them take several times ``retry_seconds``; but there are answers all the time."""
+    """Together they take several times ``retry_seconds``, but responses keep arriving."""
 
     async def main() -> None:
         size = 100 * KIB
@@ -88,7 +88,7 @@ def test_slowly_applied_changes_are_not_resent(tmp_path: Path) -> None:
 
 
 def test_concurrent_submits_are_each_applied_once(tmp_path: Path) -> None:
-    """Each change has one place and one result."""
+    """Each change has one log position and one result."""
 
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -216,7 +216,7 @@ class Key(msgspec.Struct, frozen=True):
 
 
 def test_undecodable_change_is_rejected_before_replication(tmp_path: Path) -> None:
-    """In the log it would stop every member for good."""
+    """In the log it would stop every member permanently."""
 
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
@@ -411,7 +411,7 @@ def test_a_change_waits_for_a_master(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("batch", [False, True])
 def test_retry_resolves_unknown_outcome_without_applying_twice(tmp_path: Path, batch: bool) -> None:
-    """C-59: the answer is lost; asking again does not apply it again."""
+    """C-59: the response is lost, and a retry does not apply the change again."""
 
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -480,7 +480,7 @@ def test_retry_resolves_outcome_after_failover(tmp_path: Path) -> None:
 
 
 def test_retry_on_closed_participant_keeps_outcome_unknown(tmp_path: Path) -> None:
-    """What was sent before may have been applied: that it is not sent again says nothing (X4)."""
+    """The first attempt may have been applied, even if the retry is never sent (X4)."""
 
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -495,7 +495,7 @@ def test_retry_on_closed_participant_keeps_outcome_unknown(tmp_path: Path) -> No
             assert again.outcome is Outcome.UNKNOWN
             assert isinstance(again.__cause__, ParticipantClosedError)
             assert "closed" in str(again)
-            assert await error_of(b.retry(again)) is again  # nobody can be asked any more
+            assert await error_of(b.retry(again)) is again  # no member is reachable any more
 
     run(main())
 

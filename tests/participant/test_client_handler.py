@@ -16,7 +16,7 @@ from tests.participant.helpers import Book, cluster, error_of, run
 
 
 class Asked(Book):
-    """A book that can be asked from outside."""
+    """A ``Book`` that external clients can query."""
 
     def query(self, question: Any) -> Any:
         if question == "everything":

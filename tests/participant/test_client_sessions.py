@@ -62,7 +62,7 @@ def test_request_repeated_after_failover_is_applied_once(tmp_path: Path) -> None
 
 
 def test_repeated_request_is_never_reported_as_not_applied(tmp_path: Path) -> None:
-    """Who is asked again has no master, so this call does nothing; the one before did."""
+    """The retry reaches a member without a master, but the first attempt was applied."""
 
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=STEADY) as held:
@@ -87,7 +87,7 @@ def test_repeated_request_is_never_reported_as_not_applied(tmp_path: Path) -> No
 
 
 def test_completed_client_requests_free_pending_bytes(tmp_path: Path) -> None:
-    """What is carried for them is limited, and what they submit in all is not."""
+    """The limit applies to pending bytes, not to the total submitted."""
 
     async def main() -> None:
         small = msgspec.structs.replace(STEADY, max_change_bytes=4 * KIB, max_pending_bytes=4 * KIB)
@@ -102,8 +102,7 @@ def test_completed_client_requests_free_pending_bytes(tmp_path: Path) -> None:
 
 
 def test_session_cannot_be_used_by_different_client_identity(tmp_path: Path) -> None:
-    """X6: whoever a certificate proves to be somebody else cannot go on in it, nor end it, nor open
-    one in its place."""
+    """X6: a client with another certificate cannot use, close or replace the session."""
 
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
@@ -157,8 +156,8 @@ def test_closed_session_is_removed_and_rejects_submits(tmp_path: Path) -> None:
 
 
 def test_session_from_before_restore_is_rejected_by_new_cluster(tmp_path: Path) -> None:
-    """X6: one that was restored from a backup with the session in it does not know its number, and
-    gives it to nobody else."""
+    """X6: a cluster restored from a backup that contains the session neither accepts nor reuses its
+    number."""
 
     async def main() -> None:
         async with cluster(tmp_path) as held:

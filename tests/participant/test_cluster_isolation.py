@@ -30,7 +30,7 @@ from tests.participant.helpers import (
 NAMES = "abc"
 
 PATIENT = msgspec.structs.replace(STEADY, election_timeout_seconds=30.0, retry_seconds=10.0)
-"""Whoever loses its master under these does not get another one before the test has failed."""
+"""With these settings, a lost master is not replaced before the test fails."""
 
 
 @asynccontextmanager
@@ -92,7 +92,7 @@ def test_member_removal_or_failure_does_not_affect_another_cluster(tmp_path: Pat
             await shop["a"].remove_participant("c")
             await until(lambda: shop["c"].status().role == "removed")
             await works(bank)
-            # An exception where none can be: in the middle of taking a message.
+            # Inject an unexpected exception while a message is being received.
             driver = shop["b"]._driver
             assert driver is not None
             driver.replica.acceptor.end_of_turn = None  # type: ignore[method-assign,assignment]

@@ -68,7 +68,7 @@ def test_corrupt_journal_is_repaired_from_other_members(tmp_path: Path) -> None:
 
 
 def used_bytes(path: str) -> int:
-    """Where the zeros begin that a segment ends with."""
+    """Return the offset of a segment's trailing zeros."""
     return len(Path(path).read_bytes().rstrip(b"\0"))
 
 

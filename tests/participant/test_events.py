@@ -45,7 +45,7 @@ class Reader:
 
 
 async def reader_of(participant: Participant[Book], *, commits: bool = False) -> Reader:
-    """A reader that reads already."""
+    """Return a reader that has already started."""
     reader = Reader(participant, commits=commits)
     await asyncio.sleep(0)
     return reader
@@ -93,7 +93,7 @@ def test_handler_on_every_member_receives_every_commit(tmp_path: Path) -> None:
 
 
 def test_result_of_wrong_type_stops_no_member(tmp_path: Path) -> None:
-    """The change was applied; only its result cannot be told."""
+    """The change was applied; only its result cannot be reported."""
 
     async def main() -> None:
         async with cluster(tmp_path) as held:
@@ -244,7 +244,7 @@ def test_slow_reader_loses_oldest_events(tmp_path: Path) -> None:
 
 
 class Fragile(EventHandler):
-    """Cannot bear one kind of news."""
+    """An event handler that raises on one event type."""
 
     def __init__(self, bears: str) -> None:
         self.cannot_bear = bears

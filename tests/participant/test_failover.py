@@ -104,7 +104,7 @@ def test_even_split_elects_no_master(tmp_path: Path) -> None:
 
 
 def test_voter_that_receives_nothing_does_not_disrupt_cluster(tmp_path: Path) -> None:
-    """C-55: probes raise nothing, and a master that is heard is kept."""
+    """C-55: probes do not raise ballots, and followers keep an active master."""
 
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -120,7 +120,7 @@ def test_voter_that_receives_nothing_does_not_disrupt_cluster(tmp_path: Path) ->
                 await asyncio.sleep(FAST.heartbeat_seconds / 2)
             for name, before in zip(others, promised, strict=True):
                 found = held[name].status().promised
-                # On a slow machine the others may have elected anew, between themselves.
+                # On a slow machine the others may have held another election.
                 assert found == before or member_id_of(found.owner) in others
             held.cuts.heal()
             assert await held[deaf].submit(["x", 1]) == 40
@@ -216,7 +216,7 @@ def test_election_without_majority_times_out(tmp_path: Path) -> None:
 
 
 def test_handler_is_always_notified_of_lost_mastership(tmp_path: Path) -> None:
-    """By a cut, by another's higher ballot, by closing."""
+    """The causes: a partition, a higher ballot, and closing."""
 
     async def main() -> None:
         async with cluster(tmp_path, settings=FAST) as held:

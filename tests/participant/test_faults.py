@@ -198,7 +198,7 @@ def test_sync_failure_on_one_member_does_not_stop_cluster(tmp_path: Path, place:
 
 
 def test_a_master_whose_disk_hangs_is_replaced(tmp_path: Path) -> None:
-    """C-26, E9: its heartbeats do not wait for the disk, its mastership does."""
+    """C-26, E9: heartbeats do not wait for the disk, but leadership depends on it."""
 
     async def main() -> None:
         settings = msgspec.structs.replace(FAST, disk_timeout_seconds=0.3)
@@ -226,7 +226,7 @@ def test_a_master_whose_disk_hangs_is_replaced(tmp_path: Path) -> None:
 
 
 class Odd(Book):
-    """Computes something else than the others do."""
+    """A state whose results differ from those of the other members."""
 
     def apply(self, change: Any, context: Context) -> Any:
         result = super().apply(change, context)

@@ -43,7 +43,7 @@ def test_lease_read_on_master_sends_no_messages(tmp_path: Path) -> None:
             before = sent(held, "a")
             for _ in range(100):
                 assert await held["a"].read(lambda book: book.items["x"], consistency="lease") == 7
-            # Not one turn of the loop has passed, so not even a heartbeat.
+            # No event loop iteration has passed, so no heartbeat was sent.
             assert sent(held, "a") == before
             assert await held["b"].read(lambda book: book.items["x"], consistency="lease") == 7
 
@@ -146,7 +146,7 @@ def test_local_read_respects_max_staleness(tmp_path: Path) -> None:
             seen = await held["b"].read(
                 lambda book: book.items["x"], consistency="local", max_staleness_seconds=60.0
             )
-            assert seen == 1  # nothing was proven here before, so the master was asked
+            assert seen == 1  # no earlier confirmation exists, so the master was queried
             age = held["b"].status().staleness_seconds
             assert age is not None
             assert 0 <= age < 60

@@ -60,7 +60,7 @@ def test_invalid_cluster_or_member_name_is_rejected(name: str) -> None:
 
 
 def test_participant_defines_its_own_aenter_for_type_inference() -> None:
-    """Some take ``Self`` for the class in which it stands."""
+    """Some type checkers resolve ``Self`` to the class that defines the method."""
     assert "__aenter__" in vars(Participant)
 
 
@@ -413,7 +413,7 @@ def test_failed_start_releases_resources_and_cannot_be_repeated(tmp_path: Path) 
 
 
 class SlowLock(RealFiles):
-    """Takes its time with the lock."""
+    """Files whose lock is slow to acquire."""
 
     def __init__(self) -> None:
         self.asked = threading.Event()
@@ -540,7 +540,7 @@ def test_reserved_test_port_can_be_bound_repeatedly() -> None:
 
 
 def test_restarted_member_contacts_its_peers_first(tmp_path: Path) -> None:
-    """Whoever tried to reach it while it was away may wait for a while before trying again."""
+    """Peers that failed to reach it may still be in their reconnect backoff."""
 
     class Deaf(TcpTransport):
         """Delivers nothing, and keeps what is sent."""

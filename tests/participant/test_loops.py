@@ -77,7 +77,7 @@ def test_call_from_new_loop_raises_while_original_loop_is_stopped(tmp_path: Path
     with asyncio.Runner() as runner:
         runner.run(a.start())
         runner.run(a.init_master())
-        a.events()  # the loop stands still, and is the one
+        a.events()  # the right loop, although it is not running
         for call in CALLS:
             with pytest.raises(WrongLoopError, match="had no effect"):
                 asyncio.run(call(a))

@@ -98,7 +98,7 @@ def test_a_member_is_added_under_constant_load(tmp_path: Path) -> None:
 
 
 def test_add_stays_pending_until_unreachable_member_starts(tmp_path: Path) -> None:
-    """It harms nobody, and the member may come later."""
+    """The pending request is harmless, and the member may start later."""
 
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
@@ -163,7 +163,7 @@ def test_a_member_of_another_cluster_is_refused(tmp_path: Path) -> None:
 
 
 def test_foreign_cluster_at_a_members_address_is_ignored(tmp_path: Path) -> None:
-    """C-45: it founded a cluster of the same name, and answers at a member's address."""
+    """C-45: a cluster with the same name responds at a member's address."""
 
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -215,7 +215,7 @@ def test_adding_existing_stopped_member_succeeds(tmp_path: Path) -> None:
 
 
 def test_wiped_member_does_not_count_toward_majority(tmp_path: Path) -> None:
-    """C-42, I2, W6: it counts for nothing, however often it asks."""
+    """C-42, I2, W6: it never counts, however many requests it sends."""
 
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -445,7 +445,7 @@ def test_non_electable_member_learns_of_removal_after_restart(tmp_path: Path) ->
                 await held.stop(name)
                 await held["b"].remove_participant(name)
             flip(f"{held.directory('e')}/journal-00000001.log", 10_000)
-            # Whoever leads from now on has removed nobody, and so tells nobody of its own accord.
+            # Later masters did not remove these members, so they send no removal notices.
             await held["a"].transfer_master("a" if held["b"].is_master else "b")
             for name in "cde":
                 participant = await held.start(name)
@@ -648,7 +648,7 @@ def test_master_emits_catch_up_progress_of_new_member(tmp_path: Path) -> None:
                 await held["a"].submit(["x", 1])
             events = held["a"].events()
             await held.start("c")
-            held.cuts.cut("c", "a")  # it is taken in by nobody, and caught up with nothing
+            held.cuts.cut("c", "a")  # it is not added and receives no entries
             adding = asyncio.ensure_future(held["b"].add_participant(held.member("c")))
             await asyncio.sleep(0)
             held.cuts.heal()

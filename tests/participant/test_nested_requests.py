@@ -20,7 +20,7 @@ from tests.grpc.helpers import client_stub
 from tests.participant.helpers import FAST, Book, Ports, run
 
 Submit = Callable[[str], Awaitable[str]]
-"""Sends a change as JSON; returns what became of it."""
+"""Sends a change as JSON and returns its outcome."""
 
 
 @asynccontextmanager
@@ -53,7 +53,7 @@ async def over_grpc(address: str) -> AsyncIterator[Submit]:
 
 
 async def check(member: Participant[Book], submit: Submit) -> None:
-    """Nesting up to the limit is taken, and whatever is beyond refused."""
+    """Check that nesting is accepted up to the limit and rejected beyond it."""
     assert (await submit('"x"')).startswith("200")
     for levels in (MAX_NESTING + 1, 500, *range(940, 1_001, 5), 1_500, 10_000, 100_000):
         answer = await submit("[" * levels + "]" * levels)

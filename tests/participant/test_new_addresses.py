@@ -14,7 +14,7 @@ from tests.participant.test_bootstrap import make
 
 
 def addresses(participant: Participant[Book]) -> dict[str, str]:
-    """Where the committed configuration has everybody."""
+    """Return each member's address in the committed configuration."""
     status = participant.status()
     return {seat.id: seat.address for seat in status.members if status.configuration_committed}
 
@@ -31,7 +31,7 @@ async def start(
 
 @pytest.mark.parametrize("rotated", [False, True])
 def test_cluster_recovers_when_all_addresses_change(tmp_path: Path, rotated: bool) -> None:
-    """Or each where another one was."""
+    """This includes members that swap addresses."""
 
     async def main() -> None:
         with closing(Ports()) as ports:
@@ -60,7 +60,7 @@ def test_cluster_recovers_when_all_addresses_change(tmp_path: Path, rotated: boo
 @pytest.mark.parametrize("listed", [True, False])
 @pytest.mark.parametrize("mover", "ac")
 def test_member_restarted_at_new_address_rejoins(tmp_path: Path, mover: str, listed: bool) -> None:
-    """Only its own list says so; the others run on, with an older list or none."""
+    """Only its own list has the new address; the others keep an older list or none."""
 
     async def main() -> None:
         with closing(Ports()) as ports:
@@ -85,7 +85,7 @@ def test_member_restarted_at_new_address_rejoins(tmp_path: Path, mover: str, lis
 
 
 def test_member_with_empty_log_rejoins_from_new_address(tmp_path: Path) -> None:
-    """It knows its cluster, and no member of it but by its list."""
+    """It knows its cluster id, but knows the members only from its list."""
 
     async def main() -> None:
         with closing(Ports()) as ports:
@@ -108,7 +108,7 @@ def test_member_with_empty_log_rejoins_from_new_address(tmp_path: Path) -> None:
 
 
 def test_outdated_member_list_does_not_move_reachable_member(tmp_path: Path) -> None:
-    """Whoever runs, and whatever was restarted."""
+    """This holds whichever members are running or were restarted."""
 
     async def main() -> None:
         with closing(Ports()) as ports:

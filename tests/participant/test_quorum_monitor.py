@@ -33,7 +33,7 @@ from tests.participant.helpers import (
 
 @pytest.fixture(autouse=True)
 def soon():
-    """Tell early what takes seconds otherwise."""
+    """Shorten the delays before warnings are logged."""
     quick = {
         "LOOK_SECONDS": 0.05,
         "SILENT_SECONDS": 0.3,
@@ -281,7 +281,8 @@ def test_status_names_full_disk_or_changed_address_as_obstacle(tmp_path, log):
 
 
 def test_listed_members_in_separate_clusters_report_conflict(tmp_path):
-    """As where a backup was restored on every host. Who comes in after all is no rival any more."""
+    """As after restoring a backup on every host. A member that joins later stops being a
+    conflict."""
 
     def member(name, members):
         return Participant(
@@ -313,7 +314,7 @@ def test_listed_members_in_separate_clusters_report_conflict(tmp_path):
 
 
 def test_a_master_that_is_lost_and_heard_again_is_named_once(tmp_path, log):
-    """As by a member that others do not let in: it cannot reach the master, which reaches it."""
+    """This happens to a member that others reject: the master reaches it, but not the reverse."""
 
     async def main():
         async with cluster(tmp_path, "ac", settings=STEADY) as held:

@@ -122,7 +122,7 @@ def test_local_read_requires_prior_contact_with_master(tmp_path: Path) -> None:
 
 
 def test_read_on_lagging_member_waits_for_catch_up(tmp_path: Path) -> None:
-    """L3: what the follower lacks is what it waits for."""
+    """L3: the read waits for the entries that the follower lacks."""
 
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:

@@ -30,7 +30,7 @@ class Tags(Book):
 
 
 def test_members_agree_on_results_that_are_sets(tmp_path: Path) -> None:
-    """R9; also while a member is dead that the master has never heard."""
+    """R9; this holds even with a dead member that has never contacted the master."""
     assert len({tuple(Tags(name).tags()) for name in "abc"}) == 3, "nothing would be tested"
 
     async def main() -> None:
@@ -56,7 +56,7 @@ def test_members_agree_on_results_that_are_sets(tmp_path: Path) -> None:
 
 
 class Deep(Book):
-    """Returns as many lists in each other as it is told."""
+    """A state that returns lists nested to the requested depth."""
 
     def apply(self, change: Any, context: Context) -> Any:
         levels = super().apply(["levels", change], context) and change

@@ -44,7 +44,7 @@ def size_of(path: str) -> int:
 
 
 async def write(held: Cluster, by: str, count: int, size: int = 2_000) -> None:
-    """So many changes, one entry each; the text makes the journal long and the state not."""
+    """Submit changes, one entry each, with padding that grows the journal but not the state."""
     for number in range(count):
         await held[by].submit("y" * size if size else ["x", number])
 
@@ -233,7 +233,7 @@ class Text(Book):
 
 
 class PiecesOfText(Book):
-    """Nothing is wrong with it as long as it is empty."""
+    """A state whose snapshot yields invalid chunks unless it is empty."""
 
     def snapshot(self) -> Any:
         return (repr(item) for item in self.items.copy().items())

@@ -172,7 +172,7 @@ def test_no_handover_on_close_if_disabled(tmp_path: Path) -> None:
 
 
 def test_transfer_returns_only_after_new_master_is_elected(tmp_path: Path) -> None:
-    """Also where the master chooses to whom, and another member asks."""
+    """This holds even if another member makes the request and the master picks the target."""
 
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:

@@ -36,7 +36,7 @@ Changes = list[tuple[Any, ...]]
 
 
 class RefusedError(AssertionError):
-    """A member did not do what it was asked to."""
+    """A member refused a command."""
 
 
 class Child:
@@ -72,7 +72,7 @@ class Child:
                 answer.set_exception(ConnectionError(f"{self.name} is gone"))
 
     async def begin(self) -> None:
-        """Wait until it takes part.
+        """Wait until the member has started.
 
         Raises:
             ConnectionError: the process has ended before.
@@ -87,7 +87,7 @@ class Child:
             raise ConnectionError(f"{self.name} has ended before it took part")
 
     async def ask(self, do: str, **content: str) -> dict[str, Any]:
-        """Have a command obeyed.
+        """Send a command and return its result.
 
         Raises:
             ConnectionError: the process has ended.
@@ -111,7 +111,8 @@ class Child:
         return self._process.returncode is not None
 
     def resident_bytes(self) -> int:
-        """The memory that this process has, 0 where it is gone or the system does not tell."""
+        """Return the process's resident memory, or 0 if it has exited or the value is
+        unavailable."""
         try:
             pages = Path(f"/proc/{self._process.pid}/statm").read_text().split()[1]
         except OSError:
@@ -124,13 +125,13 @@ class Child:
             self._process.send_signal(number)
 
     async def kill(self) -> None:
-        """``kill -9``, and read what it had said until then."""
+        """Send SIGKILL and read the remaining output."""
         self.signal(signal.SIGKILL)
         await self._process.wait()
         await self._reading
 
     async def leave(self) -> int:
-        """Let it end in good order; returns its exit status."""
+        """Stop the process cleanly and return its exit status."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         status = await self._process.wait()
@@ -155,7 +156,7 @@ class Group:
     """
 
     pause_seconds = 0.02 if IS_FULL else 0.1
-    """See ``Order``: who searches gives the members more to do."""
+    """See ``Order``. Searches put more load on the members."""
 
     def __init__(
         self,
@@ -186,8 +187,7 @@ class Group:
         self.options = options or {}
 
     def take_address(self, name: str) -> str:
-        """Where a member will listen: a port that stays bound, without listening, so that nobody
-        else gets it."""
+        """Reserve an address for a member by keeping its port bound without listening."""
         held = socket.socket()
         held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         held.bind(("127.0.0.1", 0))
@@ -195,15 +195,15 @@ class Group:
         return f"127.0.0.1:{held.getsockname()[1]}"
 
     def directory(self, name: str) -> Path:
-        """Where a member keeps what it must not forget."""
+        """Return a member's data directory."""
         return self.base / name
 
     def launcher(self, name: str) -> list[str]:
-        """What stands before the command of a member's process."""
+        """Return the command prefix for a member's process."""
         return []
 
     async def start(self, name: str) -> Child:
-        """Start a member, new or again."""
+        """Start or restart a member."""
         self._lives[name] += 1
         order = Order(
             id=name,
@@ -241,13 +241,13 @@ class Group:
         return (self.base / f"{name}.log").open("ab")
 
     def logs(self) -> str:
-        """What the members complained about."""
+        """Return the members' log output."""
         return "\n".join(
             f"{name}: {(self.base / f'{name}.log').read_text()}" for name in self.names
         )
 
     async def form(self) -> None:
-        """Start all members; the first founds the cluster and adds the others."""
+        """Start all members; the first bootstraps the cluster and adds the others."""
         await asyncio.gather(*(self.start(name) for name in self.names))
         first = self.running[self.names[0]]
         await first.ask("found")
@@ -268,8 +268,8 @@ class Group:
             await child.ask("write")
 
     async def master(self, *names: str) -> str:
-        """Whom one of these members knows as the master; waits until that is one of the running
-        members that says so itself."""
+        """Wait until one of these members names a running master that confirms its role; return
+        it."""
         while True:
             for name in names or tuple(self.running):
                 said = (await self.running[name].ask("status"))["master"]
@@ -287,7 +287,7 @@ class Group:
         )
 
     def operations(self) -> list[Operation]:
-        """What the clients of all members' lives have written down so far."""
+        """Return the operations recorded so far by the clients of all incarnations."""
         return gathered(self.base.glob("*.operations"))
 
     async def histories(self) -> list[Changes]:
@@ -310,7 +310,7 @@ class Group:
         return histories
 
     async def finish(self) -> list[Changes]:
-        """The same, and let all members leave in good order."""
+        """Collect the histories and stop all members cleanly."""
         histories = await self.histories()
         children = [self.running.pop(name) for name in tuple(self.running)]
         assert [await child.leave() for child in children] == [0] * len(children)
@@ -336,8 +336,8 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 def check(group: Group, histories: list[Changes]) -> None:
-    """No acknowledged change is lost or misplaced, none is applied twice, all members are equal;
-    and what the clients of the map were told makes sense in some order (I-16)."""
+    """Check that no acknowledged change is lost, misplaced or applied twice, that all members are
+    equal, and that the map's history is linearizable (I-16)."""
     history = histories[0]
     assert all(other == history for other in histories)
     assert len(set(history)) == len(history), "a change was applied twice"

@@ -100,7 +100,7 @@ class Clients:
         self._stop = False
 
     def start(self, count: int = 2) -> None:
-        """Let these many clients begin."""
+        """Start the given number of clients."""
         self._stop = False
         if self._file < 0:
             self._file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -110,7 +110,7 @@ class Clients:
         ]
 
     async def stop(self) -> None:
-        """Let each client finish what it is at."""
+        """Let each client finish its current call."""
         self._stop = True
         await asyncio.gather(*self._tasks)
 
@@ -153,7 +153,7 @@ class Clients:
         )
 
     async def _submit(self, call: list[Any]) -> Any:
-        """Submit, and ask once more inside the session if the outcome is unknown."""
+        """Submit, and retry once in the same session if the outcome is unknown."""
         try:
             return await self._participant.submit(call, timeout=PATIENCE_SECONDS)
         except SessionExpiredError:

@@ -60,11 +60,11 @@ COMPACTING = msgspec.structs.replace(
 )
 
 AGAIN_SECONDS = 0.02
-"""Before a change is submitted again."""
+"""The delay before a change is submitted again."""
 
 
 class Order(msgspec.Struct, kw_only=True):
-    """What a process is told on its command line."""
+    """The command line options of a member process."""
 
     id: str
     address: str
@@ -72,21 +72,21 @@ class Order(msgspec.Struct, kw_only=True):
     members: dict[str, str] | None = None
     """The list of members that it is given, if it is given one."""
     life: int
-    """Which start of this member it is."""
+    """The number of this incarnation."""
     parent: int
     lanes: int = 3
     clients: str = ""
-    """Where its clients write down what they do and are told; the name of a file."""
+    """The file in which clients record their calls and results."""
     pause_seconds: float
     """Between two changes of one lane, and about as long between two calls of a client."""
     reads_locally: bool = False
     """See ``Clients``."""
     compacts: bool = False
-    """Whether snapshots are taken often, and little of the log is kept behind them."""
+    """Whether to take snapshots often and compact the log aggressively."""
     transport: str = "tcp"
     """The name of its transport."""
     options: dict[str, Any] = {}
-    """What else the transport is made with; ``tls`` is a directory with the three files."""
+    """Additional transport options; ``tls`` is a directory with the three files."""
 
 
 class Command(msgspec.Struct, kw_only=True):
@@ -122,7 +122,7 @@ class History:
 
 
 def say(**content: object) -> None:
-    """Print a line at once, whole."""
+    """Print a line immediately, in one write."""
     os.write(1, msgspec.json.encode(content) + b"\n")
 
 
@@ -149,7 +149,7 @@ class Writer:
         self._tasks = [asyncio.ensure_future(self._write(lane)) for lane in self._lanes]
 
     async def stop(self) -> None:
-        """Let every lane finish what it is at."""
+        """Let every lane finish its current change."""
         self._stop = True
         await asyncio.gather(*self._tasks)
 
@@ -162,7 +162,7 @@ class Writer:
             await asyncio.sleep(self._pause_seconds)
 
     async def _submit(self, change: list[Any]) -> int:
-        """Insist until there is an outcome. A place of 0: it can no longer be told."""
+        """Retry until there is an outcome. Position 0 means that it can no longer be determined."""
         unknown: OutcomeUnknownError | None = None
         while True:
             try:
@@ -181,7 +181,7 @@ class Writer:
 
 
 def transport_of(order: Order) -> Transport:
-    """The transport that a member is told to use."""
+    """Create the member's configured transport."""
     options = dict(order.options)
     if "tls" in options:
         place = Path(options["tls"])

@@ -49,7 +49,7 @@ def gathered(paths: Iterable[Path]) -> list[Operation]:
 
 
 def placed(operations: Sequence[Operation], history: Sequence[tuple[Any, ...]]) -> None:
-    """Give each change the place that the members' common history has for it.
+    """Assign each change its position in the members' common history.
 
     Raises:
         AssertionError: a change that was acknowledged is not in it, or one is of which a client was
@@ -88,7 +88,7 @@ def with_a_stale_read(operations: Sequence[Operation]) -> list[Operation] | None
 
 
 def outcomes(operations: Iterable[Operation]) -> dict[str, int]:
-    """How many operations of each kind ended in which way, for people."""
+    """Summarize the operations by kind and outcome."""
     found: dict[str, int] = {}
     for operation in operations:
         outcome = "no answer" if operation.returned_step == NEVER else operation.outcome

@@ -39,8 +39,8 @@ def command(*arguments: str, **options: Any) -> subprocess.CompletedProcess[str]
 
 
 class Served:
-    """The members of a store, each a process. Use it in a ``with``: it starts them all, and in the
-    end those that run must end in good order.
+    """A store with one process per member. Entering the context starts all members; on exit, the
+    running ones must stop cleanly.
 
     Arguments:
         base: Where their directories lie.
@@ -96,7 +96,7 @@ class Served:
         self.ports.close()
 
     def start(self, *names: str) -> None:
-        """Start members, new or again, and wait until each takes part."""
+        """Start or restart members, and wait until each is running."""
         told = {"NOTIFY_SOCKET": str(self._manager.getsockname())}
         for name in names:
             self.processes[name] = self._launch(name, {}, told)
@@ -104,8 +104,8 @@ class Served:
             assert self._manager.recv(1000).startswith(b"READY=1\n")
 
     def start_stranger(self, name: str, **options: object) -> None:
-        """Start a process with a member's name, and other options. It is known as ``other NAME``,
-        and is to be killed before the end."""
+        """Start a second process with a member's name and other options, as ``other NAME``. The
+        test must kill it."""
         self.processes[f"other {name}"] = self._launch(name, options, {})
 
     def _launch(
@@ -126,7 +126,7 @@ class Served:
         )
 
     def stop(self, *names: str) -> None:
-        """End members in good order, all at once."""
+        """Stop members cleanly, all at once."""
         ending = [self.processes.pop(name) for name in names]
         for process in ending:
             process.send_signal(signal.SIGTERM)
@@ -144,8 +144,8 @@ class Served:
     # -- what they tell
 
     def command(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run a command that asks these members, in this process: some are asked again and again,
-        and another process would take half a second each time."""
+        """Run a command against these members in this process, which saves half a second per call
+        when polling."""
         out, errors = (io.TextIOWrapper(io.BytesIO(), "utf-8") for _ in range(2))
         with (
             patch.dict(os.environ, self.environment),
@@ -163,7 +163,7 @@ class Served:
         return subprocess.CompletedProcess(arguments, status, *told)
 
     def watch(self, name: str) -> Iterator[ClusterView]:
-        """What the page at a member's listener shows, after each thing that it is told."""
+        """Yield the view of a member's admin page after each event."""
         watched = ClusterView()
         url = f"http://{self.clients[name]}/watch"
         with urllib.request.urlopen(url, timeout=PATIENCE) as stream:
@@ -186,7 +186,7 @@ class Served:
         raise AssertionError(f"the stream of {name} has ended")
 
     def metrics(self) -> list[str]:
-        """What ``/metrics`` of each member answers, as far as there is one."""
+        """Return the ``/metrics`` response of each available member."""
         found = []
         for name, address in self.clients.items():
             where = self._options.get(name, {}).get("probes", address)

@@ -42,7 +42,7 @@ def run(
     before: Sequence[str] = (),
     **options: object,
 ) -> list[str]:
-    """Run a program to its end; returns the lines it printed. It may complain of nothing."""
+    """Run a program, which must report no errors, and return its output lines."""
     found = subprocess.run(
         [*before, sys.executable, "-W", "error", "-c", beginning + program, *map(str, words)],
         capture_output=True,

@@ -38,7 +38,7 @@ from tests.processes.soak_faults import DEEDS, FULL, TROUBLES, TroubledGroup
 NAMES = "abcde"
 ROUND_SECONDS = 60.0
 STEP_SECONDS = 1.5 * PATIENCE
-"""What a step, a judgement and the forming of the cluster may take."""
+"""The timeout of a step, a check or the bootstrap."""
 LEAST_STEPS = 3
 MAX_CHANGES = 20_000_000
 MAX_RESIDENT_BYTES = 256 * 1024 * 1024
@@ -47,7 +47,7 @@ CardT = TypeVar("CardT")
 
 
 class Deck(Generic[CardT]):
-    """Gives one after the other in random order, and begins again when all were given."""
+    """Deals items in random order, and reshuffles when all are used."""
 
     def __init__(self, chance: random.Random, cards: tuple[CardT, ...]) -> None:
         self._rng = chance
@@ -66,7 +66,7 @@ class Soak:
         self.group = TroubledGroup(base, NAMES, seed, disks, transport)
         self.chance = random.Random(seed)
         self.at = "form"
-        """What is being done, and to whom."""
+        """The current actions and their target members."""
         self.done: Counter[str] = Counter()
         self.steps = 0
         self.changes = 0
@@ -77,7 +77,7 @@ class Soak:
         self._deeds = Deck(self.chance, DEEDS)
 
     async def run(self, seconds: float) -> None:
-        """Form a cluster, trouble it for so long, and judge it.
+        """Form a cluster, inject faults for the given time, and check it.
 
         Raises:
             AssertionError: something is wrong.
@@ -102,7 +102,7 @@ class Soak:
             await group.close()
 
     async def round(self, ends: float) -> None:
-        """Steps until a time, and a judgement."""
+        """Run steps until a deadline, then check the history."""
         group = self.group
         while time.monotonic() < ends or self.steps < LEAST_STEPS:
             async with asyncio.timeout(STEP_SECONDS):
@@ -121,7 +121,7 @@ class Soak:
         )
 
     async def step(self) -> None:
-        """One member is in trouble, something is done to another one, and all go on."""
+        """Inject a fault into one member, act on another, and wait for progress."""
         group = self.group
         trouble, deed = self._troubles.draw(), self._deeds.draw()
         name = self.chance.choice(NAMES)
@@ -142,7 +142,7 @@ class Soak:
         self.steps += 1
 
     async def all_vote(self) -> None:
-        """Wait until nobody is recovering."""
+        """Wait until no member is recovering."""
         while True:
             found = [await child.ask("status") for child in self.group.running.values()]
             if not any(status["recovering"] for status in found):
@@ -150,7 +150,7 @@ class Soak:
             await asyncio.sleep(0.02)
 
     async def forget(self) -> None:
-        """What was judged is not needed any more, neither here nor in the members."""
+        """Discard the checked history, here and in the members."""
         self.at = "forget"
         group = self.group
         await group.insist("forget")
@@ -174,7 +174,7 @@ class Soak:
         assert self.max_resident_bytes < MAX_RESIDENT_BYTES, f"{self.max_resident_bytes:,} bytes"
 
     async def tell_of_trouble(self) -> None:
-        """What was being done, what the members complain about, and what each says of itself."""
+        """Report the current actions, and the members' logs and statuses."""
         print(self.group.logs()[-20_000:], file=sys.stderr)
         print(f"step {self.steps + 1}, while: {self.at}; {self.group.refusal}", file=sys.stderr)
         children = tuple(self.group.running.values())
@@ -184,7 +184,7 @@ class Soak:
             print(child.name, status, file=sys.stderr)
 
     async def status(self, child: Child) -> object:
-        """What a member says of itself, as far as it does."""
+        """Return a member's status, if available."""
         try:
             async with asyncio.timeout(3.0):
                 return await child.ask("status")

@@ -17,11 +17,11 @@ from tests.processes.children import Group, RefusedError
 from tests.processes.disks import Disks
 
 PAUSE_SECONDS = 0.05
-"""Before a member is asked again."""
+"""The delay between requests to a member."""
 
 
 class TroubledGroup(Group):
-    """A group that knows who is in trouble.
+    """A group that tracks which members have injected faults.
 
     Arguments:
         disks: What the members' directories lie on; None for the one disk that ``base`` is on.
@@ -37,22 +37,22 @@ class TroubledGroup(Group):
         self.disks = disks
         self.troubled: set[str] = set()
         self.refusal = ""
-        """Why something was not done at the first attempt, the last time."""
+        """The reason for the latest failed attempt."""
 
     def directory(self, name: str) -> Path:
         place = self.base if self.disks is None else self.disks.place(name)
         return place / f"{name}.member"
 
     def well(self, but: str = "") -> tuple[str, ...]:
-        """Who runs and is not in trouble."""
+        """Return the running members without an injected fault."""
         return tuple(name for name in self.running if name != but and name not in self.troubled)
 
     async def go_on(self, but: str = "") -> None:
-        """Wait until everybody who is well has had more changes acknowledged."""
+        """Wait until every healthy member has had more changes acknowledged."""
         await self.progress(*self.well(but))
 
     async def insist(self, do: str, name: str = "") -> None:
-        """Have something done (to a member) by whoever is well, however often that takes."""
+        """Retry a command on healthy members until it succeeds."""
         while True:
             via = self.running[self.chance.choice(self.well(name))]
             try:
@@ -64,11 +64,11 @@ class TroubledGroup(Group):
                 return
 
     async def leave(self, name: str) -> None:
-        """Stop a member in good order, while it writes."""
+        """Stop a member cleanly while it writes."""
         assert await self.running.pop(name).leave() == 0
 
     async def begin_anew(self, name: str, do: str) -> None:
-        """Start a member with an empty directory and have it taken in."""
+        """Start a member on an empty directory and admit it to the cluster."""
         await self.kill(name)
         shutil.rmtree(self.directory(name))
         await self.start(name)
@@ -107,7 +107,7 @@ async def frozen(group: TroubledGroup, name: str) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def without_space(group: TroubledGroup, name: str) -> AsyncIterator[None]:
-    """The disk is full: the member must say so, and say when it no longer is."""
+    """Fill the disk; the member must report both the condition and its end."""
     disks = _disks(group)
     try:
         disks.fill(name)
@@ -122,7 +122,7 @@ async def without_space(group: TroubledGroup, name: str) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def started_without_space(group: TroubledGroup, name: str) -> AsyncIterator[None]:
-    """The member stops, in good order or not, and starts again while its disk is full."""
+    """Stop or kill the member, and restart it while its disk is full."""
     async with without_space(group, name):
         if group.chance.random() < 0.5:
             await group.kill(name)
@@ -139,7 +139,7 @@ def _disks(group: TroubledGroup) -> Disks:
 
 
 async def _said(group: TroubledGroup, name: str, what: str) -> object:
-    """What a member says of itself, a moment later."""
+    """Return a member's status after a short delay."""
     await asyncio.sleep(PAUSE_SECONDS)
     return (await group.running[name].ask("status"))[what]
 
@@ -173,7 +173,7 @@ async def remove_and_add(group: TroubledGroup, name: str) -> None:
 
 
 async def remove_while_away(group: TroubledGroup, name: str) -> None:
-    """It comes back with what it had, and must find out."""
+    """Remove a stopped member, which must detect its removal after a restart."""
     await group.kill(name)
     await group.insist("remove", name)
     await group.start(name)
@@ -195,7 +195,7 @@ async def flip_a_snapshot(group: TroubledGroup, name: str) -> None:
 
 
 async def _flip(group: TroubledGroup, name: str, pattern: str) -> None:
-    """Damage a file of a member that is down, but the one in use, and start it again."""
+    """Corrupt a stopped member's file, other than the active one, and restart it."""
     await group.kill(name)
     files = sorted(group.directory(name).glob(pattern))[:-1]
     if files:
@@ -218,7 +218,7 @@ TROUBLES: tuple[Trouble, ...] = (
 )
 
 FULL = (without_space, started_without_space)
-"""Troubles that need disks of their own."""
+"""Faults that need a separate disk per member."""
 
 DEEDS: tuple[Deed, ...] = (
     let_it_write,

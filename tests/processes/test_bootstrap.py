@@ -34,8 +34,8 @@ async def form_in_trouble(group: Group) -> None:
 
 
 def test_cluster_forms_from_member_list_despite_kills_and_disk_loss(tmp_path: Path) -> None:
-    """They form a cluster, whatever happens meanwhile. One that loses its disk founds nothing, and
-    acknowledges nothing. Then all come back at other addresses."""
+    """The cluster forms despite the kills. A member that loses its disk neither bootstraps nor
+    acknowledges. Finally all restart at new addresses."""
     seed = random.randrange(1, 1_000_000)
 
     async def main() -> None:

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 AGAIN_SECONDS = 0.5
-"""Between two questions, because each costs all members something."""
+"""The polling interval; each query puts load on all members."""
 SCRAPE_SECONDS = 1.0
 TOLD_OF_REMOVAL_SECONDS = 10.0
 """For how long a master still sends to a disk that was replaced (M8)."""
@@ -39,12 +39,12 @@ def is_well(watched: ClusterView) -> bool:
 
 
 def says(text: str) -> Callable[[ClusterView], bool]:
-    """Whether something of that kind is found."""
+    """Return whether there is a finding of that kind."""
     return lambda watched: any(text in finding["text"] for finding in watched.findings)
 
 
 def statuses(served: Served) -> Iterator[tuple[int, dict[str, Any]]]:
-    """What the command says again and again, with its exit status."""
+    """Run the command repeatedly, yielding its output and exit status."""
     deadline = time.monotonic() + PATIENCE
     while time.monotonic() < deadline:
         told = served.command("status", "--output", "json")
@@ -54,8 +54,8 @@ def statuses(served: Served) -> Iterator[tuple[int, dict[str, Any]]]:
 
 
 def status_until(served: Served, text: str, code: int = 1) -> dict[str, Any]:
-    """What the command says as soon as there is a finding of that kind, or none for an empty text;
-    and how it ends then."""
+    """Poll until there is a finding of that kind (none, for ""); return the output and exit
+    status."""
     for ended, said in statuses(served):
         found = [finding["text"] for finding in said["findings"]]
         if any(text in each for each in found) if text else not found:
@@ -84,7 +84,8 @@ def test_status_reports_duplicate_foreign_and_missing_members(tmp_path: Path) ->
 
 
 def start_the_master_twice(served: Served, place: Path, *, has_a_copy: bool = False) -> None:
-    """As a container is, on an empty disk or on a copy. It is told so, and the master stays."""
+    """Start a duplicate on an empty or copied disk. It must report the conflict, and the master
+    must stay."""
     before = served.until("a", is_well).master
     assert before is not None
     name, client = before["member"]["id"], served.ports.take()
@@ -133,7 +134,7 @@ def test_disk_too_full_for_snapshots_alerts_while_writes_continue(tmp_path: Path
 
 
 def test_expiring_certificate_appears_in_status_and_alerts(tmp_path: Path) -> None:
-    """Nobody reaches the listener of a member whose certificate has ended, so the others tell."""
+    """A member with an expired certificate is unreachable, so the others report it."""
 
     def write(name: str, days: float, names: Sequence[str] = ()) -> dict[str, object]:
         place = tmp_path / f"{name}.tls"
@@ -170,7 +171,7 @@ def test_expiring_certificate_appears_in_status_and_alerts(tmp_path: Path) -> No
 
 
 class Scraper:
-    """A Prometheus that is in a hurry."""
+    """A model of Prometheus with shortened intervals."""
 
     def __init__(self, served: Served) -> None:
         self.alerts = Alerts()
@@ -178,7 +179,7 @@ class Scraper:
         self._due = 0.0
 
     def look(self) -> Alerts:
-        """The alerts, anew if it is time."""
+        """Scrape if it is due, and return the alerts."""
         now = time.monotonic()
         if now >= self._due:
             self.alerts.take(now, self._served.metrics())
@@ -207,7 +208,7 @@ def test_restart_raises_no_alert_but_dead_member_does_until_replaced(tmp_path: P
         served.until("a", says("c has not answered the master"))
         served.start("c")
         assert served.command("member", "replace", "c", served.addresses["c"]).returncode == 0
-        # Nobody takes it for the one that had the old disk, which is silent for ever.
+        # It must not be confused with its old incarnation, which never responds again.
         scraper = Scraper(served)
         ends = time.monotonic() + 1.2 * TOLD_OF_REMOVAL_SECONDS
         for watched in served.watch("a"):
@@ -220,7 +221,8 @@ def test_restart_raises_no_alert_but_dead_member_does_until_replaced(tmp_path: P
 
 
 def test_status_suggests_master_elect_if_only_priority_zero_members_remain(tmp_path: Path) -> None:
-    """The one that did has lost its disk. It is asked first, and knows no more than its list."""
+    """The electable member has lost its disk. It is queried first, and knows only its member
+    list."""
     with Served(tmp_path, "abc") as served:
         served.until("a", is_well)
         if not served.command("master", "show").stdout.startswith("a "):
@@ -249,7 +251,7 @@ def test_status_suggests_master_elect_if_only_priority_zero_members_remain(tmp_p
 
 
 def test_status_shows_frozen_member_as_unreachable(tmp_path: Path) -> None:
-    """They take connections, and say nothing."""
+    """Frozen members accept connections but never respond."""
     with Served(tmp_path, "abc") as served:
         served.until("a", is_well)
         assert served.command("kv", "put", "color", "red").returncode == 0

@@ -14,7 +14,7 @@ from tests.storage.test_system import has_namespaces
 
 
 def test_relative_data_directory_survives_chdir(tmp_path: Path) -> None:
-    """A daemon goes to ``/``; what is called as before there is somebody else's."""
+    """A daemon changes to ``/``, where the same relative path names another directory."""
     for name in ("home", "other"):
         (tmp_path / name / "data").mkdir(parents=True)
     program = """
@@ -65,7 +65,7 @@ asyncio.run(main())
 
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="needs another user")
 def test_member_starts_under_execute_only_parent_directory() -> None:
-    """As of a service whose data directory alone is its own."""
+    """As for a service that owns only its data directory."""
     program = """
 import encodings.idna  # the other user may not read where Python is
 async def main():

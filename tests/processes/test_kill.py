@@ -41,7 +41,8 @@ def run(
     seconds: float = PATIENCE,
     **more: Any,
 ) -> None:
-    """Form a group, let a story happen to it, and check what is left. ``more`` is for ``Group``."""
+    """Form a group, run a fault scenario, and check the final state. ``more`` is passed to
+    ``Group``."""
 
     async def main() -> None:
         group = Group(base, names, SEED, **more)
@@ -109,7 +110,7 @@ async def kill_while_it_starts(group: Group) -> None:
 
 
 async def stop_master(group: Group) -> None:
-    """A master that stands still is replaced, and does no harm when it goes on (C-23)."""
+    """Freeze the master, which must be replaced and do no harm when resumed (C-23)."""
     name = await group.master()
     others = [other for other in group.names if other != name]
     stopped = group.running[name]
@@ -123,7 +124,7 @@ async def stop_master(group: Group) -> None:
 
 
 async def stop_and_kill(group: Group) -> None:
-    """The new master dies while the old one stands still."""
+    """Kill the new master while the old one is frozen."""
     name = await group.master()
     others = [other for other in group.names if other != name]
     stopped = group.running[name]
@@ -150,7 +151,7 @@ DEEDS = [
     kill_master,
     kill_follower,
 ]
-"""Done in this order, and then in any. Other tests here do the like of all but the first three."""
+"""Run in this order, then randomly. Other tests here cover all but the first three."""
 
 CYCLES = how_many(3, 20, "CLUSTERCONSENSUS_KILL_CYCLES")
 
@@ -169,7 +170,7 @@ def test_no_acknowledged_write_is_lost_when_members_are_killed(tmp_path: Path) -
 
 
 def test_single_member_loses_no_writes_when_killed(tmp_path: Path) -> None:
-    """C-4. And were there a stale read in its history, it would be rejected."""
+    """C-4. The checker must also reject the history if a stale read is inserted."""
 
     async def story(group: Group) -> None:
         for _ in range(2):
@@ -186,7 +187,7 @@ def test_single_member_loses_no_writes_when_killed(tmp_path: Path) -> None:
 
 
 def test_member_process_exits_cleanly_when_stdin_closes(tmp_path: Path) -> None:
-    """Here: when its standard input closes; and it leaves in good order."""
+    """The process must exit cleanly."""
 
     async def main() -> None:
         group = Group(tmp_path, "a", SEED)
@@ -203,7 +204,7 @@ def test_member_process_exits_cleanly_when_stdin_closes(tmp_path: Path) -> None:
 
 
 def test_linearizability_check_detects_stale_reads(tmp_path: Path) -> None:
-    """They serve the copy that they have as if it had been proven current (L1)."""
+    """The members serve local reads as if they were linearizable (L1)."""
 
     async def main() -> None:
         group = Group(tmp_path, "abc", SEED, reads_locally=True)

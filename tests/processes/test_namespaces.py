@@ -62,7 +62,7 @@ def test_directory_lock_held_in_another_container_is_respected(
         with pytest.raises(DirectoryInUseError, match="process 1 of another container"):
             open_directory(RealFiles(), path, "shop", "a", "")
     assert RealFiles().lock_holder(f"{path}/lock") == ""
-    # Its id stands there still, and is somebody's: that of the first process, or of this one.
+    # The stale pid now belongs to another process: process 1, or this one.
     Path(path, "lock").write_text(f"{os.getpid()}\n")
     main(recover)
     assert "nothing can be recovered: it has never belonged to a cluster" in capsys.readouterr().err

@@ -28,13 +28,13 @@ Move = Callable[[Group], Awaitable[None]]
 
 
 async def all_at_once(group: Group) -> None:
-    """Nobody is left who knows where the others are now."""
+    """Move all members at once, so that none knows the others' new addresses."""
     await group.kill(*group.names)
     await group.restart(*group.names)
 
 
 async def one_at_a_time(group: Group) -> None:
-    """The new list has addresses at which nobody is yet; the others have the old list."""
+    """Move one member at a time, while the others still have the old list and addresses."""
     for name in group.chance.sample(group.names, len(group.names)):
         await group.kill(name)
         await group.restart(name)

@@ -90,7 +90,7 @@ class Mixed(Group):
         return child
 
     async def upgrade(self, name: str) -> None:
-        """Stop a member in good order and start it with the code of this version."""
+        """Stop a member cleanly and restart it with this version."""
         await self.running.pop(name).leave()
         self.sources[name] = SOURCE
         await self.start(name)
@@ -99,7 +99,7 @@ class Mixed(Group):
         await self.running[by].ask("add", id=name, address=self.addresses[name])
 
     async def count(self, name: str) -> int:
-        """One more change through a member; how many there are now."""
+        """Submit one change through a member and return the new count."""
         return int((await self.running[name].ask("submit"))["count"])
 
     async def seen(self, name: str) -> int:
@@ -110,14 +110,14 @@ class Mixed(Group):
         return int((await self.running[name].ask("status"))["level"])
 
     async def is_upgraded(self) -> None:
-        """Wait until the master has heard of every member that it runs this version."""
+        """Wait until the master knows that every member runs this version."""
         while True:
             if await self.level(await self.master()) == FEATURE_LEVEL:
                 return
             await asyncio.sleep(0.02)
 
     async def refusal(self, name: str, do: str, **content: object) -> str:
-        """What a member answers to what it does not do."""
+        """Return a member's error for a command that it refuses."""
         try:
             await self.running[name].ask(do, **content)
         except AssertionError as error:
@@ -206,8 +206,8 @@ def test_mixed_version_cluster_adds_members_and_fails_over(
 def test_released_and_current_version_apply_entries_identically(
     tmp_path: Path, released: Path
 ) -> None:
-    """The released version founds; it is upgraded; then one of its members is taken in again, and
-    applies entries that name a level which it does not know."""
+    """The released version bootstraps and is upgraded. A released member is then added, and applies
+    entries with a feature level unknown to it."""
 
     async def story(group: Mixed) -> None:
         group.sources.update(dict.fromkeys("abd", released))
@@ -251,7 +251,7 @@ def test_client_sessions_survive_upgrade(tmp_path: Path, released: Path) -> None
             return int((await group.running[name].ask("open", client=client))["session"])
 
         async def repeat(session: int, request: int) -> set[int]:
-            """What a request gives that is repeated at every member."""
+            """Repeat a request at every member and return the results."""
             ask = {"session": session, "request": request}
             return {(await group.running[name].ask("repeat", **ask))["count"] for name in "ab"}
 
@@ -279,8 +279,8 @@ def test_client_sessions_survive_upgrade(tmp_path: Path, released: Path) -> None
 
 
 def test_data_written_by_released_version_is_readable(tmp_path: Path, released: Path) -> None:
-    """Off line, and by a member of this version: also what is nested too deeply. There it is
-    accepted, and more of it ends a member for good. Here it is refused."""
+    """Offline tools and members read it, including too deeply nested changes. The release accepted
+    those, and deeper ones stopped it permanently; this version rejects new ones."""
 
     async def write(group: Mixed) -> None:
         group.sources["a"] = released
@@ -314,7 +314,7 @@ def test_data_written_by_released_version_is_readable(tmp_path: Path, released: 
         "cluster_id": "c",
         "disk_id": "d",
     }
-    copy = shutil.copytree(directory, tmp_path / "copy")  # what a cluster was made of is given up
+    copy = shutil.copytree(directory, tmp_path / "copy")  # recovery retires its source directory
     made = recover(files, str(copy), str(tmp_path / "n"), **new)
     assert made.last_seq == report.last_seq + 2
     assert inspect(made.directory, files).verdict == WHOLE

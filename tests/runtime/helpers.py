@@ -37,12 +37,12 @@ CODEC = MsgpackCodec()
 
 
 def run(main: Coroutine[None, None, T]) -> T:
-    """``asyncio.run`` with an end."""
+    """Run a coroutine with a timeout."""
     return asyncio.run(asyncio.wait_for(main, 60))
 
 
 class Recorder:
-    """A state that keeps every change with its context; a change says what becomes of it."""
+    """A state that records every change with its context; each change selects its own outcome."""
 
     def __init__(self) -> None:
         self.applied: list[Any] = []
@@ -67,7 +67,7 @@ class Recorder:
 
 
 class Heard:
-    """A listener that keeps what it hears."""
+    """A listener that records its calls."""
 
     def __init__(self) -> None:
         self.groups: list[tuple[int, int, int, int, list[bytes | None]]] = []
@@ -87,7 +87,7 @@ class Heard:
 
 
 class Still:
-    """A clock that moves only when told to."""
+    """A clock that the test advances manually."""
 
     def __init__(self, now: float = 1_000.0) -> None:
         self.now = now
@@ -184,7 +184,7 @@ class Bench:
 
     @property
     def asked(self) -> list[tuple[Incarnation, int]]:
-        """Who was asked for a session, with which nonce."""
+        """Return the destination and nonce of each session request."""
         kinds = OpenSessionLocal | OpenSession
         return [(to, asked.nonce) for to, asked in self.host.asked if isinstance(asked, kinds)]
 
@@ -204,7 +204,7 @@ class Bench:
         return self.submits.submit(data, len(data), timeout)
 
     def flush(self) -> list[Group]:
-        """End a turn; what left in it."""
+        """End a driver iteration and return the messages sent."""
         before = len(self.sent)
         self.submits.flush()
         return [group for _, _, group in self.sent[before:]]
@@ -214,7 +214,7 @@ class Bench:
         return [(group.first, group.count) for _, _, group in self.sent]
 
     def later(self, seconds: float) -> list[Group]:
-        """Let time pass, with all the ticks that are asked for meanwhile; what left in it."""
+        """Advance time, running all due ticks, and return the messages sent."""
         before = len(self.sent)
         end = self.host.now + seconds
         while (deadline := self.submits.deadline) <= end:
@@ -255,5 +255,5 @@ def unknown(bench: Bench, count: int = 1) -> list[int]:
 
 
 async def quiet(*futures: asyncio.Future[bytes]) -> None:
-    """Look at every error, so that none is complained about."""
+    """Retrieve every exception, so that asyncio logs no warning."""
     await asyncio.gather(*futures, return_exceptions=True)

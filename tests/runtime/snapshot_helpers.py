@@ -32,7 +32,7 @@ class HandWorker:
         self.called.set()
 
     def step(self) -> None:
-        """Run the oldest call, and tell what came of it."""
+        """Run the oldest call and deliver its outcome."""
         function, done = self.jobs.pop(0)
         result, trouble = None, None
         try:
@@ -42,7 +42,7 @@ class HandWorker:
         done(result, trouble)
 
     def steps(self) -> int:
-        """Run all calls, and those that they lead to; how many."""
+        """Run all calls, including new ones, and return their number."""
         count = 0
         while self.jobs:
             self.step()
@@ -55,7 +55,7 @@ class HandWorker:
 
 
 class QuickWorker(HandWorker):
-    """A worker that does at once what it is called for."""
+    """A worker that runs each call immediately."""
 
     def call(
         self, function: Callable[[], Any], done: Callable[[Any, Exception | None], None]

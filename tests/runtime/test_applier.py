@@ -44,7 +44,7 @@ from tests.searches import how_many
 
 
 def results(found: list[bytes | None]) -> list[Any]:
-    """Decoded outcomes; the kind of the error where one stands."""
+    """Decode outcomes, replacing each error by its type."""
     unpacked: list[Any] = []
     for outcome in found:
         if outcome is None or outcome == outcomes.STALE:
@@ -264,7 +264,7 @@ def test_changes_and_results_are_collected_only_when_asked_for() -> None:
 
 
 class Slow(Recorder):
-    """A state whose ``apply`` takes time on a clock that stands otherwise."""
+    """A state whose ``apply`` advances a manual clock."""
 
     def __init__(self, clock: Still, seconds: float) -> None:
         super().__init__()
@@ -460,7 +460,7 @@ def test_run_reads_no_entries_if_all_are_applied() -> None:
 
 
 def install(member: Member, taken: Capture) -> None:
-    """Let a member begin anew with what another one captured."""
+    """Install one member's snapshot into another."""
     member.applier.begin_install()
     installed = member.applier.install(
         taken.seq,
@@ -585,7 +585,7 @@ def test_installing_snapshot_older_than_applied_state_fails() -> None:
 
 
 class BadSnapshots(Recorder):
-    """A state whose snapshots are not worth much."""
+    """A state that produces invalid snapshots."""
 
     def __init__(self, taken: Any, installed: BaseException | None = None) -> None:
         super().__init__()

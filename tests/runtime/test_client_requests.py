@@ -163,13 +163,13 @@ def test_refused_request_is_resent_after_short_delay() -> None:
 def test_iteration_cost_is_independent_of_pending_request_count() -> None:
     async def main() -> None:
         def seconds(waiting: int) -> float:
-            """Processor time of 500 turns, each with an answer and a new request."""
+            """Return the CPU time of 500 iterations, each with a response and a new request."""
             carrier = Carrier(settings=Settings())
             relays = carrier.requests
             for number in range(waiting):
                 relays.submit(number, 1, b"", 0, None)
             relays.flush()
-            gc.disable()  # it would look at all that wait
+            gc.disable()  # it would scan all pending requests
             begin = time.process_time()
             for number in range(500):
                 relays.on_outcome(number, 1, b"\0")

@@ -135,7 +135,7 @@ def test_identity_messages_are_admitted_across_clusters() -> None:
 
 
 def test_identify_is_admitted_even_with_wrong_destination_id() -> None:
-    """So that the asker can say who it found instead of hearing nothing."""
+    """The sender can then report which member it reached instead of timing out."""
     own = gate()
     assert own.admit(sent(Identify(1), to_id="z", to_disk="")) is not None
     assert own.admit(sent(Identity(1, "c1"), to_id="z", to_disk="")) is None

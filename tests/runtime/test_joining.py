@@ -46,7 +46,7 @@ class Newcomer:
         self.sent = self.host.contacted
 
     def flush(self, seat: Seat | None) -> None:
-        """A turn in which this member sees this seat for itself."""
+        """Run an iteration in which this member has the given configuration entry."""
         self.seat = seat
         self.joins.flush()
 

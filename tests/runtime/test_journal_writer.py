@@ -115,7 +115,7 @@ def test_failed_write_poisons_the_writer(way: str, tmp_path: Path) -> None:
         file.close()
         bench.write(2)
         await until(lambda: bool(bench.host.failures))
-        # The preparation of the next file may find the same, if nobody stops the writer.
+        # Preparing the next file may hit the same error unless the writer is stopped.
         for error in bench.host.failures:
             assert isinstance(error, StoragePoisonedError)
             assert "offset" in str(error)
@@ -128,7 +128,7 @@ def test_failed_write_poisons_the_writer(way: str, tmp_path: Path) -> None:
 def test_entries_stay_in_order_after_full_disk(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On a file system that writes everything to a new place, a write into made space may fail."""
+    """On a copy-on-write file system, a write into preallocated space may fail."""
     monkeypatch.setattr(journal_writer, "DISK_FULL_PAUSE_SECONDS", 0.01)
 
     async def main() -> None:
@@ -168,7 +168,7 @@ def test_close_waits_for_running_call_and_drops_queued_writes(way: str, tmp_path
         assert not closing.done()
         gate.set()
         await closing
-        assert not seen  # nothing is told after `stop`
+        assert not seen  # nothing is reported after `stop`
         assert bench.durable == [1]
 
     run(main())

@@ -11,7 +11,7 @@ LIMIT = 10.0
 
 
 class Counting:
-    """A clock that goes on by a second whenever somebody looks at it."""
+    """A clock that advances by a second on each read."""
 
     def __init__(self) -> None:
         self.looks = 0
@@ -22,7 +22,7 @@ class Counting:
 
 
 async def looks(polling: BusyPolling, clock: Counting) -> int:
-    """How often the loop looks for the answer to a question, if none comes."""
+    """Return how often the loop polls for a response that never arrives."""
     before = clock.looks
     polling.expect(clock())
     for _ in range(30):
@@ -81,7 +81,7 @@ def test_zero_limit_disables_polling() -> None:
 
 
 def test_polling_stops_if_clock_does_not_advance() -> None:
-    """There the clock stands still as long as the loop has something to do."""
+    """A simulated clock does not advance while the loop is busy."""
 
     async def main() -> None:
         seen: list[float] = []

@@ -40,7 +40,7 @@ CLOSED = ParticipantClosedError("closed")
 
 
 class Ticking(FakeHost):
-    """Its clock has moved at every look, as a real one has."""
+    """Its clock advances on each read, like a real one."""
 
     def clock(self) -> float:
         self.now += 1e-6

@@ -19,7 +19,7 @@ from tests.runtime.snapshot_helpers import QuickWorker, head_of, store_in
 
 
 class FakeJournal:
-    """A journal of slices; ``damage`` is raised behind the first one."""
+    """A journal of slices that raises ``damage`` after the first one."""
 
     def __init__(self, *slices: int) -> None:
         self.slices = slices

@@ -27,7 +27,7 @@ def start(request: pytest.FixtureRequest) -> Start:
 
 
 class Waiters:
-    """Tasks that wait for the same."""
+    """Tasks that wait for the same future."""
 
     def __init__(self, start: Start, count: int) -> None:
         self.shared = SharedFuture(asyncio.get_running_loop())

@@ -83,7 +83,7 @@ class Stand:
         self.troubled.set()
 
     def apply(self, up_to: int, size: int = 1) -> None:
-        """Apply entries up to a sequence, of so many bytes each, about, one slice each."""
+        """Apply entries of about the given size up to a sequence, one per slice."""
         for seq in range(self.applier.applied + 1, up_to + 1):
             entry = session(1) if seq == 1 else changes(seq, group(1, seq, request("x" * size)))
             self.member.feed(entry)
@@ -95,7 +95,7 @@ class Stand:
         return head.checksum, sessions, CODEC.decode_change(state.read())
 
     def now(self) -> tuple[Any, list[bytes], Any]:
-        """The same of the member as it is."""
+        """Return the member's current checksum, sessions and content."""
         return self.applier.checksum, self.applier.sessions.export(), list(self.state.applied)
 
 
@@ -235,7 +235,7 @@ def test_snapshot_request_before_first_entry_fails(tmp_path: Path) -> None:
 
 
 class Failing(Recorder):
-    """A state whose snapshot is what a test says."""
+    """A state whose snapshot the test supplies."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -281,7 +281,7 @@ def test_failed_snapshot_is_reported_and_retried(
         assert names(tmp_path) == []
         state.answer = None
         stand.hand.called.clear()
-        await stand.hand.called.wait()  # nobody asks: its own timer does
+        await stand.hand.called.wait()  # triggered by the timer, not by a request
         stand.hand.steps()
         assert stand.taken == [(2, 0)]
 
@@ -330,7 +330,7 @@ def test_snapshot_retries_back_off(tmp_path: Path, monkeypatch: pytest.MonkeyPat
                 tried.append((second, len(stand.troubles)))
         assert tried == [(0, 1), (100, 2), (300, 3), (600, 4), (900, 5)]
         with pytest.raises(SnapshotError, match="raised ValueError"):
-            await stand.snapshots.request()  # who asks is not made to wait
+            await stand.snapshots.request()  # an explicit request is not delayed
         stand.snapshots.stop()
 
     run(main())
@@ -473,7 +473,7 @@ def test_close_finishes_snapshot_in_progress_without_throttling(tmp_path: Path) 
 
 
 def test_stop_discards_snapshot_in_progress(tmp_path: Path) -> None:
-    """A member that differs from the majority must not begin with that again."""
+    """A diverged member must not restart from its diverged state."""
 
     async def main() -> None:
         state = Failing()

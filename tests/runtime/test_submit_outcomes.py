@@ -185,7 +185,7 @@ def test_a_retry_without_an_answer_may_be_retried() -> None:
 
 @pytest.mark.parametrize("end", ["nobody leads", "refused", "closed"])
 def test_failed_retry_keeps_outcome_unknown(end: str) -> None:
-    """The first sending may have come through, whatever becomes of the second."""
+    """The first attempt may have been applied, whatever happens to the retry."""
 
     async def main() -> None:
         bench = Bench().serve(B)

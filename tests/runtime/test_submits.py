@@ -276,7 +276,8 @@ def test_submit_known_to_be_unapplied_is_resent_in_new_session() -> None:
         bench.submits.on_session(bench.submits.nonce, 8)
         (again,) = bench.flush()
         assert (again.session, again.first) == (8, 1)
-        bench.submits.on_installed()  # in what the snapshot covers it may have been executed
+        # it may have been executed in an entry that the snapshot covers
+        bench.submits.on_installed()
         bench.submits.on_session_ended()
         assert isinstance(failure(unharmed), SessionExpiredError)
         bench.submits.on_session(bench.submits.nonce, 9)
@@ -566,7 +567,7 @@ def test_random_schedules_apply_changes_at_most_once_with_correct_outcomes(seed:
         applied = world.machine.recorder.applied
         assert len(applied) == len(set(applied)), "nothing was applied twice"
         assert len(applied) > 50
-        # Whatever still lingers on the way arrives after all.
+        # Deliver the messages that are still in flight.
         for group in world.log:
             world.append(0, group)
         late = set(world.machine.recorder.applied)
@@ -584,7 +585,7 @@ def test_random_schedules_apply_changes_at_most_once_with_correct_outcomes(seed:
 
 
 def test_submit_with_earlier_deadline_wakes_driver() -> None:
-    """Without a master nothing leaves the queue; the timer must hear of an earlier deadline."""
+    """Without a master nothing leaves the queue, so an earlier deadline must reset the timer."""
 
     async def main() -> None:
         host = FakeHost()
@@ -613,7 +614,7 @@ def answer(bench: Bench, place: int = 0) -> None:
 
 
 def grown() -> tuple[Bench, list[asyncio.Future[bytes]]]:
-    """Large changes for a master that has answered quickly, 8 of them under way."""
+    """Submit large changes to a fast master until 8 are in flight."""
     bench = Bench(window_bytes=8 * MIB).serve(B)
     futures = [bench.submit(bytes(MIB), 600.0) for _ in range(60)]
     sizes = [len(bench.flush())]
@@ -629,7 +630,7 @@ def test_slow_large_changes_are_sent_only_once() -> None:
     async def main() -> None:
         bench, futures = grown()
         for done in range(15, 60):
-            bench.later(0.6)  # of 8 that are under way, the last one waits for 4.8 s
+            bench.later(0.6)  # the last of 8 in flight waits for 4.8 s
             answer(bench, done)
             bench.flush()
         assert [group.first for _, _, group in bench.sent] == list(range(1, 61))

@@ -76,7 +76,7 @@ class Stand:
         return wanted.result()
 
     def keep(self, snapshot: SnapshotId, offset: int, chunk: bytes) -> events.Event:
-        """Store a chunk; what was reported."""
+        """Store a chunk and return the reported event."""
         self.transfers.keep_chunk(effects.StoreChunk(snapshot, offset, chunk))
         self.worker.steps()
         return self.host.asked.pop()[1]
@@ -91,7 +91,7 @@ class Stand:
 
 
 def copy(source: Stand, target: Stand, snapshot: SnapshotId, max_bytes: int) -> events.Event:
-    """Let a snapshot travel; what was reported last."""
+    """Transfer a snapshot and return the last reported event."""
     offset = 0
     while True:
         told = target.keep(snapshot, offset, source.chunk(snapshot, offset, max_bytes))

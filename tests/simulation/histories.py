@@ -26,7 +26,7 @@ CONTEXT = Context(1, 0, 0.0, 1)
 
 
 class Kind(NamedTuple):
-    """What a random history is about."""
+    """The type of state that a random history exercises."""
 
     model: Model
     new_state: Callable[[], Any]
@@ -118,7 +118,7 @@ def executed(
 
 
 def corrupt(random: Random, operations: list[Operation]) -> None:
-    """Tell clients something that may be wrong."""
+    """Alter the history so that clients may see a wrong result."""
     ended = [operation for operation in operations if operation.outcome == "ok"]
     if not ended:
         return
@@ -138,8 +138,8 @@ def corrupt(random: Random, operations: list[Operation]) -> None:
 
 
 def explained(new_state: Callable[[], Any], operations: Iterable[Operation]) -> bool:
-    """The same question by brute force: every order, with every subset of the unknown, against the
-    state machines and not the models, with no keys and no shortcuts."""
+    """Decide linearizability by brute force: try every order and every subset of unknown outcomes
+    on the real state machines, without partitioning by key."""
 
     def search(snapshot: bytes, left: list[Operation]) -> bool:
         if all(operation.outcome != "ok" for operation in left):
@@ -162,7 +162,7 @@ def explained(new_state: Callable[[], Any], operations: Iterable[Operation]) -> 
 
 
 def assert_proves_itself(verdict: Verdict, operations: Iterable[Operation], model: Model) -> None:
-    """The order of a good verdict is what it claims to be."""
+    """Assert that a successful verdict's order is a valid linearization."""
     states: dict[Any, Any] = {}
     latest: dict[Any, int] = {}
     for operation in verdict.prefix:

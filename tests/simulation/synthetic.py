@@ -22,7 +22,7 @@ class Play:
         self.down: set[str] = set()
 
     def send(self, at: float, kind: str, source: str, target: str, text: str = "") -> float:
-        """Send it now, and say when it arrives."""
+        """Send a message now and return its arrival time."""
         self.settle(at)
         number = self.recorder.sent(at, kind, source, target, text)
         arrives = at + 0.005 + self.chance.random() * 0.006

@@ -71,7 +71,7 @@ class Trial:
         return number
 
     async def insist(self, call: Any) -> Any:
-        """Ask one member after the other until one knows."""
+        """Try one member after another until the outcome is known."""
         while True:
             machine = self.chance.choice(list(self.cluster.machines.values()))
             try:

@@ -33,14 +33,14 @@ async def work(machine: Machine, count: int) -> None:
 
 
 def overwrite(machine: Machine, offset: int, length: int) -> None:
-    """A block of the first segment turns into something else while nobody looks."""
+    """Silently corrupt a block of the first segment."""
     path = segment_path(DIRECTORY, 1)
     machine.disk.overwrite(path, HEADER_BYTES + offset, b"\x5a" * length)
     machine.note_damage(path)
 
 
 def as_released(machine: Machine) -> None:
-    """The identity as the version before wrote it: it does not tell who was alone."""
+    """Write the identity in the previous format, which does not record a sole member."""
     held = read_identity(machine.disk, DIRECTORY)
     assert held is not None
     write_identity(machine.disk, DIRECTORY, msgspec.structs.replace(held, alone=None))

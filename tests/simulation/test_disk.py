@@ -111,7 +111,7 @@ def test_crash_during_sync_leaves_write_visible_but_not_durable() -> None:
     ):
         with pytest.raises(PowerFailure):
             operation()
-    file.close()  # what a dying process unwinds does no harm
+    file.close()  # cleanup code of a dying process has no effect
     disk.fail_next("create", BROKEN)
     disk.after_process_crash()
     assert disk.read(A) == b"new3456789"

@@ -23,7 +23,7 @@ def bound_seconds(machine: Machine) -> float | None:
 
 
 async def restart(cluster: Cluster, machine: Machine, **changes: object) -> None:
-    """In good order, with other settings."""
+    """Restart cleanly with other settings."""
     machine.close()
     assert await cluster.until(lambda: not machine.runs, 10)
     machine.settings = msgspec.structs.replace(machine.settings, **changes)

@@ -192,7 +192,7 @@ def test_nested_simulation_is_rejected() -> None:
 
 
 def ticking(loop: SimulatedLoop, told: list[float], world: World) -> None:
-    """Let a loop tell the true time at each second of its own clock."""
+    """Make a loop record the true time at each second of its own clock."""
 
     async def tick() -> None:
         while True:

@@ -73,12 +73,12 @@ def test_failover_after_process_kill_is_immediate() -> None:
         assert await add(cluster.machines["b"], 1) == 6
         return cluster.world.now - began
 
-    assert cluster.run(main()) < 0.2  # the broken connection is news (E13)
+    assert cluster.run(main()) < 0.2  # the disconnect triggers an early election (E13)
     assert cluster.ghost.sometimes["mastership"] == 2
 
 
 def test_closing_master_counts_as_leader_until_successor_is_elected() -> None:
-    """E11: asked to lead in that moment it may say that it does."""
+    """E11: an election requested at that moment may report success."""
     cluster = make()
 
     async def main() -> None:
@@ -274,7 +274,7 @@ SMALL = Settings(
 
 
 async def leave_behind(cluster: Cluster) -> Machine:
-    """A member is cut off until the others have forgotten what it lacks, and comes back."""
+    """Partition a member until the entries that it lacks are compacted, then reconnect it."""
     await cluster.found("abc")
     a, _, c = cluster.machines.values()
     for other in "ab":
@@ -372,7 +372,7 @@ def test_simulated_operator_changes_membership() -> None:
         assert operators.non_members() == [d]
         assert await operators.ask(a, Action.TRANSFER, d) == "refused"
         assert await operators.ask(a, Action.PRIORITY, b, priority=3) == "ok"
-        # What was removed comes back with an empty disk only.
+        # A removed member can rejoin only with an empty disk.
         assert await operators.ask(a, Action.ADD, d) == "refused"
         assert await operators.prepare_to_join(d)
         assert await operators.ask(a, Action.ADD, d) == "ok"
@@ -492,7 +492,7 @@ def test_durable_view_matches_journal_state() -> None:
 
 
 def test_checker_detects_disk_that_ignores_syncs() -> None:
-    """The ghost reads the platter, not what the journal says of itself."""
+    """The checker reads the disk's durable contents instead of trusting the journal."""
     cluster = make()
 
     async def main() -> None:

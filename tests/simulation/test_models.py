@@ -66,7 +66,7 @@ OUTCOMES: dict[str, set[tuple[str, bool]]] = {
 
 
 def travelled(value: Any) -> Any:
-    """What comes out of the codec."""
+    """Return a value after a round trip through the codec."""
     return CODEC.decode_change(CODEC.encode_change(value))
 
 

@@ -17,7 +17,7 @@ A, B, C = Member("a", "a"), Member("b", "b"), Member("c", "c")
 
 
 class Watched:
-    """A watcher that counts fates."""
+    """A watcher that counts message outcomes."""
 
     def __init__(self) -> None:
         self.fates: list[str] = []

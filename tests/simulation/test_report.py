@@ -28,7 +28,7 @@ PROTOCOL = Path(__file__).parents[2] / "docs" / "protocol.md"
 
 
 class Page(html.parser.HTMLParser):
-    """What a browser makes of a page: its elements, and the text of those that matter."""
+    """A parsed page: its elements, and the text of the relevant ones."""
 
     def __init__(self, text: str) -> None:
         super().__init__()

@@ -145,7 +145,7 @@ def test_closing_worker_pool_ends_every_process() -> None:
 
 
 def test_worker_exits_when_its_command_pipe_closes(states: str) -> None:
-    """In the middle of a seed too, so that nothing is left behind by who was killed."""
+    """It exits even during a seed, so that a killed parent leaves no workers."""
     options = msgspec.structs.replace(QUICK, state=f"{states}:Hangs", changes=f"{states}:nine")
     worker = worker_pool.Worker(options)
     try:
@@ -171,7 +171,7 @@ def test_custom_state_machine_is_simulated_in_workers(
 
 
 def test_no_seed_starts_after_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    looks = itertools.count(100)  # the clock goes on by a second whenever somebody looks
+    looks = itertools.count(100)  # the clock advances by a second on each read
     monkeypatch.setattr(runner, "time", SimpleNamespace(monotonic=lambda: next(looks)))
     told: list[Result] = []
     run_seeds(itertools.count(), QUICK, seconds=3, on_result=told.append)

@@ -36,12 +36,12 @@ def sound(plan: Plan) -> Result:
 
 
 def known(*first: int, of: int) -> tuple[int, ...]:
-    """Seeds that show it, and then all: when anything is drawn anew, others will."""
+    """Try the known seeds first, then all others, in case the random draws have changed."""
     return (*first, *range(of))
 
 
 def rules_broken(seeds: Iterable[int], *faults: str) -> Iterator[str]:
-    """What each seed finds, one after the other: no more is run than is looked at."""
+    """Lazily yield the violation that each seed finds."""
     for seed in seeds:
         violation = run(draw(seed, members=3, seconds=10.0, faults=faults)).violation
         if violation is not None:
@@ -153,7 +153,7 @@ def test_random_plans_have_varied_valid_settings() -> None:
     assert {plan.settings.lease_reads for plan in plans} == {False, True}
     assert all(
         plan.settings.max_clock_drift == 0.5 for plan in plans if "drift" in plan.faults
-    )  # or leases would promise what no clock keeps
+    )  # otherwise clock drift would exceed the leases' bound
     assert all(plan.settings.validate() for plan in plans)
 
 

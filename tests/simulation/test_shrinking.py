@@ -97,7 +97,7 @@ def test_zero_time_budget_leaves_plan_unshrunk(plan: Plan) -> None:
 
 
 def test_shrunk_plan_reproduces_injected_bug() -> None:
-    """Promises are not written: whoever is elected anew shows it."""
+    """Promises are not persisted, which any re-election exposes."""
     options = Options(
         members=3,
         seconds=5.0,

@@ -281,7 +281,7 @@ def test_call_detector_flags_file_io_but_not_in_memory_io(tmp_path: Path) -> Non
     assert watch.calls == []
     with open(tmp_path / "file", "w") as file:
         watch.run(file.write, "x")
-    assert [call.called for call in watch.calls] == []  # called by C alone: nobody's line
+    assert [call.called for call in watch.calls] == []  # called from C, so there is no source line
 
     def write() -> None:
         file.write("x")
@@ -488,7 +488,7 @@ def test_too_few_changes_or_hash_seeds_are_rejected() -> None:
 
 
 class Littering:
-    """A right state machine that leaves garbage in circles behind."""
+    """A correct state machine that leaves reference cycles."""
 
     def __init__(self) -> None:
         self.total = 0

@@ -51,7 +51,7 @@ def unencodable(chance: random.Random) -> list[Any]:
 
 
 class Map:
-    """A right one: names and numbers; an unknown name raises and changes nothing."""
+    """A correct map of names to numbers; an unknown name raises and changes nothing."""
 
     def __init__(self) -> None:
         self.items: dict[str, int] = {}
@@ -72,7 +72,7 @@ class Map:
 
 
 class Bank:
-    """A right one with chance of its own, replicated time, and a log line for each change."""
+    """A correct state with its own random generator, replicated time, and a log line per change."""
 
     codec = MsgpackCodec(change_type=list[str | int], result_type=list[str | float])
 
@@ -114,14 +114,14 @@ class Address(Map):
 
 
 class LocalDay(Map):
-    """``fromtimestamp`` asks no clock; it asks the time zone."""
+    """``fromtimestamp`` reads no clock, but depends on the time zone."""
 
     def apply(self, change: Any, context: Context) -> Any:
         return str(datetime.datetime.fromtimestamp(context.time))
 
 
 class HiddenClock(Map):
-    """A clock that C code calls, where no sentinel can hear it."""
+    """Reads a clock from C code, where the call detector cannot see it."""
 
     def apply(self, change: Any, context: Context) -> Any:
         reads: collections.defaultdict[str, float] = collections.defaultdict(now)
@@ -137,7 +137,7 @@ class Shared(Map):
 
 
 class SetSnapshot(Map):
-    """Equal states, snapshots of another order."""
+    """Equal states produce differently ordered snapshots."""
 
     def snapshot(self) -> bytes:
         return json.dumps([[name, self.items[name]] for name in set(self.items)]).encode()
@@ -289,7 +289,7 @@ class SnapshotCounts(Counting):
 
 
 class SnapshotTakesAway(Map):
-    """Two snapshots in a row are equal; what comes after is not."""
+    """Two consecutive snapshots are equal, but later behaviour differs."""
 
     def snapshot(self) -> bytes:
         self.items.pop("apple", None)
@@ -297,7 +297,7 @@ class SnapshotTakesAway(Map):
 
 
 class Pieces(Map):
-    """A right one that is saved piece by piece, from a copy."""
+    """A correct state that is saved in chunks, from a copy."""
 
     def snapshot(self) -> Any:
         items = self.items.copy()
@@ -312,14 +312,14 @@ class Pieces(Map):
 
 
 class LivePieces(Pieces):
-    """Its pieces are made from what ``apply`` changes meanwhile."""
+    """Builds its chunks from data that ``apply`` changes meanwhile."""
 
     def snapshot(self) -> Any:
         return (json.dumps(item).encode() + b"\n" for item in self.items.items())
 
 
 class LateCopy(Pieces):
-    """A generator: its copy is made when the first piece is wanted, and no earlier."""
+    """A generator that copies the state only when the first chunk is requested."""
 
     def snapshot(self) -> Any:
         items = self.items.copy()
@@ -328,7 +328,7 @@ class LateCopy(Pieces):
 
 
 class LiveLists(Map):
-    """Copies the map and not what lies in it: the last piece is of another time."""
+    """Makes a shallow copy, so the last chunk reflects a later state."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -348,7 +348,7 @@ class LiveLists(Map):
 
 
 class PiecesTakeAway(Pieces):
-    """Making its pieces alters the state."""
+    """Producing its chunks alters the state."""
 
     def snapshot(self) -> Any:
         items = self.items.copy()
@@ -377,7 +377,7 @@ class AsksInPieces(Map):
 
 
 class TakesBytes(Map):
-    """Written for a snapshot that is bytes."""
+    """Expects the snapshot as bytes instead of a file."""
 
     def install(self, snapshot: Any) -> None:
         self.items = json.loads(snapshot)
@@ -424,7 +424,7 @@ class Leaves(Map):
 
 
 class DiesInChild(Map):
-    """Ends the process where it is one of those that are compared."""
+    """Exits when run in a subprocess of the determinism check."""
 
     def apply(self, change: Any, context: Context) -> Any:
         if IN_CHILD:
@@ -458,7 +458,7 @@ NOT_CALLABLE = 5
 
 
 class Names(Machine):
-    """Tells a set in its own order, and is right where it does not."""
+    """Returns a set's members in iteration order, and is otherwise correct."""
 
     names: set[str] = set()  # noqa: RUF012  # each machine gets its own
 

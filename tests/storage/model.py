@@ -45,7 +45,7 @@ SMALL_BYTES = SEGMENT_BYTES
 def open_journal(
     files: Files, path: str = PATH, segment_bytes: int = SMALL_BYTES, paranoid: bool = False
 ) -> Journal:
-    """A journal whose directory nobody holds: enough where one test is alone."""
+    """Open a journal without locking its directory."""
     return Journal.open(files, path, disk_id=DISK, segment_bytes=segment_bytes, paranoid=paranoid)
 
 
@@ -55,7 +55,7 @@ def make_directory(files: Files, path: str = PATH) -> None:
 
 
 def after_power_failure(disk: Disk) -> Disk:
-    """What a power failure leaves that keeps nothing unsynced."""
+    """Return the disk after a power failure that loses all unsynced data."""
     return Disk(disk.snapshot_image())
 
 
@@ -70,5 +70,5 @@ def failing(operation: str, error: OSError) -> Callable[[str, str], None]:
 
 
 def noting(operations: list[str]) -> Callable[[str, str], None]:
-    """For ``Disk.before``: write down what is done."""
+    """For ``Disk.before``: record each operation."""
     return lambda operation, path: operations.append(operation)

@@ -101,7 +101,7 @@ def snapshot(
 def made(
     *, snapshots: tuple[int, ...] = (), last: int = 12, commit: int = 10, running: bool = False
 ) -> Disk:
-    """A member's directory: entries 1 to ``last``, known to be chosen up to ``commit``."""
+    """Create a member's directory with entries 1 to ``last``, committed up to ``commit``."""
     files = Disk()
     files.make_directory("/var")
     files.sync_directory("/")
@@ -328,7 +328,7 @@ def test_backup_with_invalid_entry_sequence_is_detected() -> None:
 
 
 def check_new(files: Disk, last: int, snapshot_seq: int, directory: str = NEW) -> Journal:
-    """A new directory is whole, and belongs to the new member alone."""
+    """Check that a new directory is intact and has only the new member."""
     report = inspect(directory, files)
     assert report.verdict == WHOLE
     assert report.identity == Identity(
@@ -492,7 +492,7 @@ def test_restore_on_full_disk_leaves_empty_directory() -> None:
 
 
 def error_of(call: Callable[[], object]) -> ConsensusError | None:
-    """What a call of ours refuses with, None if it does not."""
+    """Return the library error that a call raises, or None."""
     try:
         call()
     except ConsensusError as error:
@@ -651,7 +651,7 @@ def test_recovery_prefers_snapshot_newer_than_corrupt_entry() -> None:
 
 def test_recovery_reports_missing_committed_entries() -> None:
     files = made(snapshots=(5,), commit=12)
-    # The journal begins anew behind a snapshot that is damaged.
+    # The journal was reset after a snapshot that is now corrupt.
     snapshot(files, 20, 2)
     base = Position(ballot(2), 20)
     open_journal(files).append([Persist(3, None, None, model.entries(21, 3, 2), 22, base=base)])

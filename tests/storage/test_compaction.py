@@ -49,7 +49,7 @@ def numbers(files: Disk) -> list[int]:
 
 
 def flipped(files: Disk, path: str, offset: int) -> Disk:
-    """Another disk with one bit turned over."""
+    """Return a copy of the disk with one bit flipped."""
     image = after_power_failure(files)
     content = bytearray(image.read(path))
     content[offset] ^= 4
@@ -124,7 +124,7 @@ def test_power_failure_during_compaction_leaves_no_gap() -> None:
 
 
 def test_compaction_can_be_repeated_after_process_crash() -> None:
-    """The removals that came through, in any number; the rest is done by the next call."""
+    """However many removals completed, the next call does the rest."""
     _, journal = long_journal()
     base = journal.compact(30)
     for dies_at in range(1, 7):
@@ -213,12 +213,12 @@ def test_salvage_is_refused_if_corruption_may_hide_a_promise() -> None:
     journal.append([Persist(91, None, None, entries(4, 1), 3)])
     end = journal.statistics()["segment_used_bytes"]
     damaged = flipped(files, path, start + 20)
-    assert salvage(damaged).recovered.promised == ballot(9)  # the last trailer still tells it
+    assert salvage(damaged).recovered.promised == ballot(9)  # the last trailer still records it
     damaged = files
     for offset in (start + 20, middle - 10, end - 10):  # the promise, and both trailers
         damaged = flipped(damaged, path, offset)
     with pytest.raises(DamagedError, match=f"offset {start}"):
-        open_journal(damaged)  # the entry behind it, of a later write, is whole
+        open_journal(damaged)  # the next entry, from a later write, is intact
     assert damaged.read(path, middle, 4) != bytes(4)
     with pytest.raises(DamagedError, match="member replace ID ADDRESS"):
         salvage(damaged)

@@ -122,7 +122,7 @@ def test_corruption_error_names_file_offset_and_sequence() -> None:
 
 @pytest.mark.parametrize("lost", [1, 2, 3])
 def test_a_lost_write_is_noticed(lost: int) -> None:
-    # The disk said that it was durable, and kept the zeros.
+    # The disk reported a successful sync but kept the zeros.
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -142,7 +142,7 @@ def test_a_lost_write_is_noticed(lost: int) -> None:
 
 
 def test_a_misdirected_write_is_noticed() -> None:
-    # A good block arrives at another place, over an old one or over the padding between.
+    # A valid block is written to the wrong offset, over an old block or over padding.
     files = made()
     data = files.read(FIRST)
     for source in range(HEADER_BYTES, HEADER_BYTES + 1024, 128):
@@ -183,7 +183,7 @@ def test_stale_record_at_correct_offset_is_detected() -> None:
 
 
 def test_torn_write_missing_its_beginning_is_discarded() -> None:
-    # Three batches of one write: the first is lost, the last is whole. Nobody was told (W3).
+    # Three batches of one write: the first is lost, the last intact. None was acknowledged (W3).
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -201,14 +201,14 @@ def test_torn_write_missing_its_beginning_is_discarded() -> None:
     assert again.recovered.torn is not None
     assert again.recovered.promised == ballot(1)
     assert read_all(again) == list(entries(1, 8))
-    # Cut off for good: nothing of it is left to come back.
+    # The truncation is permanent: no discarded data can reappear.
     assert used(torn, FIRST) == start
     again.append([Persist(5, ballot(4))])
     assert open_journal(copy(torn)).recovered.promised == ballot(4)
 
 
 def test_corruption_before_torn_write_is_detected() -> None:
-    # The last write lost its trailer, yet its first record is whole and says where it began.
+    # The last write lost its trailer, but its intact first record has the start offset.
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -250,8 +250,7 @@ def test_missing_middle_segment_is_corruption() -> None:
     del missing.names[SECOND]
     with pytest.raises(DamagedError, match=r"journal-00000002\.log: is missing"):
         open_journal(missing)
-    # The first one may have been removed because a snapshot covers it: whoever knows the snapshots
-    # compares.
+    # The first one may have been compacted; the caller checks that against the snapshots.
     del files.names[FIRST]
     assert open_journal(files).recovered.base.seq > 0
 
@@ -313,7 +312,7 @@ def test_corrupt_identity_file_is_rejected() -> None:
 
 
 def test_corruption_is_detected_before_segment_with_torn_first_write() -> None:
-    """The torn write came after all before it was durable; so what is missing there was."""
+    """All data before the torn write was durable, so anything missing there is corruption."""
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -333,7 +332,7 @@ def test_corruption_is_detected_before_segment_with_torn_first_write() -> None:
 
 
 def began(encoder: Encoder, offset: int) -> None:
-    """What comes now says that its write began at an offset."""
+    """Make the following records claim that their write began at an offset."""
     encoder._group = offset
 
 
@@ -447,7 +446,8 @@ def test_bit_flip_in_compacted_journal_never_yields_wrong_data() -> None:
             assert (again.recovered.base.seq, again.recovered.last_seq) == (6, 12)
     assert found["torn"] > 100
     assert found["refused"] > 6_000
-    # Nor is the first write to the first segment that there is taken for torn, if it is the last.
+    # The first write to the oldest remaining segment is not treated as torn, even if it is the
+    # last.
     torn = changed(files, SECOND, HEADER_BYTES, bytes(4096))
     with pytest.raises(DamagedError, match="earlier segments were removed"):
         open_journal(torn)

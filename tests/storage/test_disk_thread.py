@@ -88,7 +88,8 @@ def test_write_failure_reports_its_errno(tmp_path: Path) -> None:
 def test_second_write_is_refused_while_one_is_in_flight(tmp_path: Path) -> None:
     async def main() -> None:
         disk, outcomes = started()
-        reading, writing = os.pipe()  # pwrite to a pipe fails at once, and is taken by nobody yet
+        # pwrite to a pipe fails at once; the result is not collected yet
+        reading, writing = os.pipe()
         disk.write(RealFile(writing), b"abc", 0)
         with pytest.raises(OSError, match=os.strerror(errno.EBUSY)):
             disk.write(RealFile(writing), b"abc", 0)

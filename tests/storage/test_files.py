@@ -162,7 +162,7 @@ def test_lock_error_names_holder_pid(path: str) -> None:
 
 
 def test_lock_can_be_acquired_on_full_disk(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A member whose disk is full can start: only its process's id is not told."""
+    """A member can start on a full disk; only its pid is not recorded."""
 
     def fail(*_: object) -> None:
         raise OSError(errno.ENOSPC, "no space left on device")
@@ -203,7 +203,7 @@ def test_failed_lock_attempt_closes_its_descriptors(
 
 @pytest.mark.parametrize("written", ["this process", "1\n", "9" * 40, "", "\xff someone"])
 def test_stale_lock_file_content_does_not_hold_lock(path: str, written: str) -> None:
-    """A process id is given to somebody else when its process is dead."""
+    """The pid of a dead process can be reused."""
     files = RealFiles()
     Path(path).write_text(written.replace("this process", f"{os.getpid()}\n"))
     assert files.lock_holder(path) == ""
@@ -223,7 +223,7 @@ def test_held_lock_with_invalid_content_has_unknown_holder(path: str, written: b
 
 
 def test_lock_inspection_does_not_make_acquisition_fail(path: str) -> None:
-    """To look at a lock is to share it for a moment; a member that starts just then waits."""
+    """Inspection briefly takes a shared lock; a member that starts just then waits."""
     Path(path).touch()
     with open(path, "rb") as looked_at:
         fcntl.flock(looked_at, fcntl.LOCK_SH)
@@ -234,7 +234,7 @@ def test_lock_inspection_does_not_make_acquisition_fail(path: str) -> None:
 
 
 def test_a_lock_holds_though_its_file_is_deleted(path: str) -> None:
-    """As by somebody who takes it for a stale one."""
+    """An operator may delete it, thinking that it is stale."""
     first = RealFiles().lock(path)
     os.remove(path)
     with pytest.raises(LockHeldError):
@@ -248,7 +248,7 @@ def test_a_lock_holds_though_its_file_is_deleted(path: str) -> None:
 def test_locked_directory_stays_in_use_after_rename(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever becomes of its name: the files stay together, and others' are not touched."""
+    """After a rename, the member keeps using its own files and touches no others."""
     files = RealFiles()
     directory = tmp_path / "directory"
     directory.mkdir()

@@ -198,7 +198,7 @@ def test_segment_is_prepared_in_several_steps() -> None:
 
 
 def test_segment_for_large_writes_is_reserved_in_one_step(place: tuple[Files, str]) -> None:
-    """Which takes one step, and gives a segment like any other."""
+    """The reservation takes one step and produces an ordinary segment."""
     journal = open_journal(*place, segment_bytes=4096 * KIB)
     large = [entry(seq, 1, bytes([seq]) * 600 * KIB) for seq in range(1, 11)]
     for one in large:
@@ -448,7 +448,7 @@ def test_reads_are_consistent_while_another_thread_appends(tmp_path: Path) -> No
         seq = 1
         for step in range(300):
             if step % 10 == 9:
-                seq -= 3  # cut off a little and write it anew
+                seq -= 3  # truncate a few entries and rewrite them
                 journal.append([Persist(step, ballot(step), seq, entries(seq, 3, step, 900))])
                 seq += 3
             else:

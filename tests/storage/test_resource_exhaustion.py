@@ -33,7 +33,7 @@ from tests.storage.model import (
 
 
 class Crowded(Disk):
-    """Has less than it says it has: each operation may fail, a write after any part of it."""
+    """A disk with less space than it reports: any operation may fail, and writes may be partial."""
 
     chance: Random | None = None
 
@@ -136,7 +136,7 @@ def test_descriptor_exhaustion_does_not_poison_journal() -> None:
 
 
 def test_failed_segment_removal_is_retried_at_next_compaction() -> None:
-    """To remove a file takes space, where nothing is written in its place."""
+    """Removing a file needs space on a copy-on-write file system."""
     files = Disk()
     make_directory(files)
     journal = open_journal(files)

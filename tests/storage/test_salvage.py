@@ -47,7 +47,8 @@ END = Position(LOG[-1].ballot, LOG[-1].seq)
 
 
 def made() -> tuple[Image, tuple[str, int, int], dict[str, int]]:
-    """A disk with ``UNITS``; where its last write stands; how far each segment is used."""
+    """Return a disk with ``UNITS``, the position of its last write, and each segment's used
+    size."""
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -138,7 +139,7 @@ def test_salvage_after_multiple_corruptions_keeps_promise_or_refuses() -> None:
         except DamagedError:
             counts["refused"] += 1
             continue
-        # A damaged last write looks torn (W3); this one holds no promise that is not told before.
+        # A corrupt last write looks torn (W3); this one holds no new promise.
         assert journal.recovered.promised == ballot(5) or is_last_hit
         lost = read_remains(files, PATH, DISK).log
         if lost is not None and not is_last_hit:
@@ -153,7 +154,7 @@ def test_salvage_after_multiple_corruptions_keeps_promise_or_refuses() -> None:
 def test_paranoid_salvage_refuses_corrupt_last_write() -> None:
     image, (path, _, end), _ = made()
     files = Disk(image)
-    files.flip(path, end - 10, 1)  # in its trailer, which would tell the promise
+    files.flip(path, end - 10, 1)  # in its trailer, which records the promise
     files.flip(segment_path(PATH, 1), HEADER_BYTES + 300, 1)
     with pytest.raises(DamagedError, match="paranoid"):
         Journal.salvage(
@@ -171,7 +172,7 @@ def test_salvage_succeeds_if_earlier_segment_is_missing() -> None:
         kept = second if gone == first else first
         files.flip(kept, used[kept] - 20 if is_refused else HEADER_BYTES + 500, 1)
         if is_refused:
-            # Nothing tells that there was a second segment; the torn end is cut off, as ever.
+            # Nothing shows that a second segment existed, so the torn end is truncated as usual.
             assert open_journal(files).recovered.torn is not None
         else:
             assert salvaged().matches(salvage(files))
@@ -242,7 +243,7 @@ def test_corrupt_segments_are_deleted_on_start_after_recovery() -> None:
 
 
 def test_salvage_keeps_newest_readable_configuration() -> None:
-    """M8: so that who lost its log knows whom to ask whether it was removed meanwhile."""
+    """M8: a member that lost its log needs its peers to find out whether it was removed."""
     files = Disk()
     make_directory(files)
     journal = open_journal(files)

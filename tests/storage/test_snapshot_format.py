@@ -68,7 +68,7 @@ def test_any_flipped_byte_and_any_truncation_is_found() -> None:
 
 
 def pieces_of(data: bytes) -> tuple[bytes, list[bytes]]:
-    """Cut a file into its head and its pieces."""
+    """Split a file into its header and chunks."""
     length = int.from_bytes(data[12:16], "little")
     at = 20 + length
     start, found = data[:at], []

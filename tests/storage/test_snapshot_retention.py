@@ -245,7 +245,7 @@ def check_states(files: Disk, must: set[int], may: set[int]) -> int:
 
 
 def dying_after(operations: int) -> Callable[[str, str], None]:
-    """For ``Disk.before``: the power fails before the next operation but so many."""
+    """For ``Disk.before``: fail the power after the given number of operations."""
     left = operations
 
     def before(operation: str, path: str) -> None:

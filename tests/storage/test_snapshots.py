@@ -70,7 +70,7 @@ def test_writing_snapshot_that_is_not_newer_is_refused() -> None:
 
 
 class InterruptedWritingError(Exception):
-    """Somebody wants the writing to end."""
+    """Raised to abort a write."""
 
 
 def test_pause_callback_is_called_between_chunks() -> None:
@@ -169,7 +169,7 @@ def test_snapshot_failing_read_back_check_is_discarded() -> None:
 
     def rot(operation: str, path: str) -> None:
         if operation == "datasync":
-            # The last write before the sync rots on its way.
+            # The last write before the sync is corrupted.
             content = files.content(path)
             content.cached[-1] ^= 1
 

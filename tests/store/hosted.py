@@ -28,7 +28,7 @@ for recipe in (
     BaseStore.election,
     BaseStore.queue,
 ):
-    recipe.__kwdefaults__["ttl"] = 1.0  # nobody waits long for what a killed process had
+    recipe.__kwdefaults__["ttl"] = 1.0  # a killed process's leases expire quickly
 
 
 async def change_jobs(store):

@@ -52,7 +52,7 @@ class MemoryStore(BaseStore):
 
 
 class Far(MemoryStore):
-    """The same store, to somebody whose questions take longer."""
+    """The same store, with added request latency."""
 
     def __init__(self, near):
         super().__init__()

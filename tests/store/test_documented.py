@@ -53,7 +53,7 @@ def test_documented_recipes_survive_process_kills(tmp_path, members):
         )
 
     async def goes_on(name):
-        """It does each of its works twice more."""
+        """Wait until the process has run each recipe twice more."""
         left = waits_for[name] = dict.fromkeys(RECIPES, 2)
         while left:
             line = await processes[name].stdout.readline()

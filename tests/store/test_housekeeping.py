@@ -13,7 +13,7 @@ from tests.store.test_state import Store
 
 
 class Master:
-    """A store whose housekeeping proposes what comes into the log later."""
+    """A store whose housekeeping proposals are applied with a delay."""
 
     def __init__(self, window=None):
         self.store = Store()

@@ -41,7 +41,7 @@ def test_the_first_calls_wait_until_the_cluster_has_formed(tmp_path, addresses):
                 assert await read in (None, b"1")
                 assert await b.get("x") == b"1"
             with pytest.raises((NoMasterError, OutcomeUnknownError)):
-                await a.put("x", "2")  # later a lost majority is told in time
+                await a.put("x", "2")  # so that a lost majority is reported in time later
 
     run(main())
 
@@ -106,7 +106,7 @@ def test_retry_resolves_an_unknown_outcome_embedded_and_remote(tmp_path, address
                     await store.retry(raised.value, timeout=0.3)
                 unknown.append((store, again.value))
             async with member("b"):
-                for store, error in unknown:  # all who waited for it may ask
+                for store, error in unknown:  # every waiting caller may retry
                     first, second = await asyncio.gather(store.retry(error), store.retry(error))
                     assert isinstance(first, PutResult)
                     assert first == second == await store.retry(error)

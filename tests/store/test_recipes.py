@@ -404,7 +404,7 @@ def test_locks_with_nested_names_are_independent(run):
 def test_waiters_continue_after_a_snapshot_replaces_the_history(run):
     async def main(store):
         async def snapshot():
-            """What happens to a member that lagged too far."""
+            """Install a snapshot, as a member that lagged too far does."""
             await asyncio.sleep(1)
             for number in range(5):
                 await store.put("noise", str(number))
@@ -610,7 +610,7 @@ def test_long_wait_logs_the_holder(run, caplog):
 
 
 def test_block_exited_in_another_task_releases_its_lock(run):
-    """As with generators that are left, and fixtures."""
+    """This happens with abandoned generators and with fixtures."""
 
     async def main(store):
         stack = AsyncExitStack()

@@ -29,12 +29,12 @@ def make(base: Path, name: str, address: str) -> Participant[Book]:
 
 
 def say(*words: object) -> None:
-    """Print a line at once, whole: two processes speak at the same time."""
+    """Print a line in one write, because two processes share the output."""
     os.write(1, f"{' '.join(map(str, words))}\n".encode())
 
 
 def internet_sockets() -> int:
-    """How many this process holds."""
+    """Return the number of internet sockets that this process holds."""
     count = 0
     for name in os.listdir("/proc/self/fd"):
         try:
@@ -53,7 +53,7 @@ def fork(base: Path, participant: Participant[Book], address: str) -> None:
     other.start()
     participant.add_participant(other.member)
     say("sockets", internet_sockets() > 0)
-    own = make(base, "c", "127.0.0.1:0")  # what is not started may be taken along
+    own = make(base, "c", "127.0.0.1:0")  # an unstarted object may be used after the fork
     if os.fork():
         try:
             say("parent", participant.submit(["x", 1]))

@@ -80,7 +80,7 @@ def test_submits_from_many_threads_are_batched(tmp_path: Path) -> None:
         until(lambda: participant.status().pending_changes == THREADS)
         disk.go.set()
         assert sorted(caller.outcome() for caller in callers) == list(range(2, THREADS + 2))  # type: ignore[type-var]
-        # What comes while the disk is busy with the first ones becomes one entry.
+        # Changes that arrive while the disk is busy are batched into one entry.
         assert participant.status().last_sequence - before < THREADS / 4
 
 

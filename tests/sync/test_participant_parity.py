@@ -18,7 +18,7 @@ from tests.sync.helpers import make
 
 
 def public(described: type) -> dict[str, Any]:
-    """What a class has to offer, whichever of its bases defines it."""
+    """Return a class's public members, including inherited ones."""
     parts = (vars(part) for part in reversed(described.__mro__) if part is not object)
     return {
         name: found for part in parts for name, found in part.items() if not name.startswith("_")
@@ -60,7 +60,7 @@ def test_blocking_and_async_docstrings_match(name: str) -> None:
 
 
 class Recorder:
-    """Stands in for the asynchronous twin, and for the way to it."""
+    """A fake for the async object and the bridge to it."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, dict[str, Any]]] = []

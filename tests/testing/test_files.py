@@ -55,7 +55,7 @@ class TestSimulatedDisk(FilesSuite):
 
 
 class Changed:
-    """A file that passes everything on; wrong ones change a part of that."""
+    """A delegating file wrapper; faulty subclasses override parts of it."""
 
     def __init__(self, file: WritableFile) -> None:
         self.pwrite, self.reserve = file.pwrite, file.reserve
@@ -63,7 +63,7 @@ class Changed:
 
 
 class Appending(RealFiles):
-    """Writes at the end, wherever it was told to."""
+    """Appends, ignoring the requested offset."""
 
     def create(self, path: str) -> WritableFile:
         file, end = Changed(super().create(path)), 0
@@ -122,7 +122,7 @@ class Keyed(RealFiles):
 
 
 class Marking(RealFiles):
-    """Takes a file that exists for a lock."""
+    """Treats the existence of a file as a lock."""
 
     def lock(self, path: str) -> FileLock:
         if os.path.exists(path):
@@ -144,7 +144,7 @@ class Mark:
 
 
 class Sharing(RealFiles):
-    """Gives a lock to whoever asks."""
+    """Grants the lock to every caller."""
 
     def lock(self, path: str) -> FileLock:
         self.create(path).close()
@@ -160,7 +160,7 @@ class Forgetting(RealFiles):
 
 
 class Lying(Disk):
-    """Says that it has synced a file, from the first one on."""
+    """Reports successful syncs without syncing."""
 
     def create(self, path: str) -> WritableFile:
         self.lie = True

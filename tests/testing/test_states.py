@@ -17,7 +17,7 @@ def roll(chance: random.Random) -> Any:
 
 
 class Dice:
-    """Leaves to chance what all members should agree on."""
+    """A state that uses random numbers, so members disagree."""
 
     def __init__(self) -> None:
         self.sum = 0

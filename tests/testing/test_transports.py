@@ -53,7 +53,7 @@ class TestSecuredTcp(TestTcp):
 
 
 class Hasty(TestTcp):
-    """For transports that fail: what is waited for will not happen."""
+    """Short timeouts, for transports that are expected to fail."""
 
     news_seconds = 1.0
     patience_seconds = 2.0
@@ -67,7 +67,7 @@ class Signing(TransportSuite):
 
 
 def found(suite: type[TransportSuite], check: str) -> str:
-    """What one check has to say; empty if it passes."""
+    """Return a check's failure text, or "" if it passes."""
     findings = examine(suite, only=check)
     assert all(finding.rule == check and finding.advice for finding in findings)
     return " ".join(finding.seen for finding in findings)

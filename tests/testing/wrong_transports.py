@@ -12,7 +12,7 @@ from clusterconsensus.transport.envelope import opened
 
 
 class Between:
-    """A receiver that passes on what it is told; wrong ones change a part of that."""
+    """A delegating receiver; faulty subclasses override parts of it."""
 
     def __init__(self, to: Receiver, transport: Wrapped) -> None:
         self.to = to
@@ -26,7 +26,7 @@ class Between:
 
 
 class Wrapped(TcpTransport):
-    """A right transport with a ``Between`` before each receiver."""
+    """A correct transport that wraps each receiver in a ``Between``."""
 
     between: ClassVar[type[Between]] = Between
 
@@ -35,7 +35,7 @@ class Wrapped(TcpTransport):
 
 
 class Cutting(Wrapped):
-    """Takes a read from a socket for a message."""
+    """Treats each socket read as a complete message."""
 
     class between(Between):  # noqa: N801  # an attribute of Wrapped
         def receive(self, messages: Sequence[bytes], sender: str | None = None) -> None:
@@ -51,7 +51,7 @@ class Lending(Wrapped):
 
 
 class Choking(TcpTransport):
-    """Does not get over a message that is too large."""
+    """Stops working after an oversized message."""
 
     is_choked = False
 
@@ -62,7 +62,7 @@ class Choking(TcpTransport):
 
 
 class Gossiping(Wrapped):
-    """Hands everything over to every cluster."""
+    """Delivers every message to every cluster."""
 
     class between(Between):  # noqa: N801
         def receive(self, messages: Sequence[bytes], sender: str | None = None) -> None:
@@ -71,7 +71,7 @@ class Gossiping(Wrapped):
 
 
 class Raising(TcpTransport):
-    """Lets the sender know that an address is wrong."""
+    """Raises from ``send`` for an invalid address."""
 
     def send(self, cluster: str, to: Member, parts: Sequence[bytes]) -> None:
         if ":" not in to.address:
@@ -91,7 +91,7 @@ class Blocking(TcpTransport):
 
 
 class Hoarding(TcpTransport):
-    """Keeps what a peer that it has reached may want again."""
+    """Retains all messages sent to a connected peer."""
 
     def __init__(self, address: str, **options: Any) -> None:
         super().__init__(address, **options)
@@ -113,7 +113,7 @@ class Immediate(TcpTransport):
 
 
 class Mute(Wrapped):
-    """Never tells that a connection has ended."""
+    """Never reports a disconnect."""
 
     class between(Between):  # noqa: N801
         def disconnected(self, member: Member) -> None:
@@ -173,7 +173,7 @@ class Leaking(TcpTransport):
 
 
 class Lingering(TcpTransport):
-    """Has something more to say after it was detached."""
+    """Calls the receiver after it was detached."""
 
     async def detach(self, cluster: str) -> None:
         attachment = self._attachments.get(cluster)
@@ -192,13 +192,13 @@ class Indifferent(TcpTransport):
 
 
 class Narrow(TcpTransport):
-    """Carries too little for any cluster."""
+    """Has a message size limit too small for any cluster."""
 
     max_message_bytes = 60_000
 
 
 class Credulous(Wrapped):
-    """Calls proven what a message says of itself."""
+    """Reports a message's claimed sender as authenticated."""
 
     class between(Between):  # noqa: N801
         def receive(self, messages: Sequence[bytes], sender: str | None = None) -> None:
@@ -207,8 +207,7 @@ class Credulous(Wrapped):
 
 
 class Signing(TcpTransport):
-    """Puts the id that it was made for behind each message. Nobody here lies about that, so it
-    stands for a proof."""
+    """Appends its own id to each message, which stands in for authentication."""
 
     def __init__(self, address: str, member_id: str) -> None:
         super().__init__(address)

@@ -14,12 +14,12 @@ from clusterconsensus.transport.tls import MEMBER_NAME, Tls, names_in
 
 @cache
 def authority(name: str = "ours") -> Issued:
-    """An authority; the same for the same name."""
+    """Return the CA with this name, creating it on first use."""
     return make_authority(name, days=400)
 
 
 def names_of(*members: str) -> list[str]:
-    """What a certificate for these members has in it."""
+    """Return the names in a certificate for these members."""
     return [MEMBER_NAME.replace("{id}", member) for member in members]
 
 
@@ -31,8 +31,8 @@ def write(
     believes: Sequence[str] = ("ours",),
     days: float = 1,
 ) -> Tls:
-    """Write a certificate, its key and the authorities that are believed; files that are there are
-    replaced, as whoever rotates them should do it: by a rename."""
+    """Write a certificate, its key and the trusted CAs. Replace existing files by renaming, as a
+    rotation should."""
     issued = issue(authority(signed_by), names[0][:64], names, days=days, listens=True)
     files = {
         "certificate.pem": issued.certificate_pem(),
@@ -54,7 +54,7 @@ def write(
 def handshake(
     dialing: ssl.SSLContext, accepting: ssl.SSLContext, host: str | None = None
 ) -> list[frozenset[str]]:
-    """Let two contexts meet in memory; returns the names that each side has seen.
+    """Perform a TLS handshake in memory; return the names that each side saw.
 
     Raises:
         ssl.SSLError: one of them does not believe the other.

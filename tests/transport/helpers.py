@@ -48,8 +48,7 @@ class Recorder:
 
 
 def run(main: Coroutine[None, None, T]) -> T:
-    """``asyncio.run`` that also demands that nothing is left running, or left to the collector
-    (whose complaints are errors in these tests)."""
+    """Run a coroutine, and assert that nothing is left running or unclosed."""
 
     async def checked() -> T:
         result = await main
@@ -71,7 +70,7 @@ async def until(condition: Callable[[], object], seconds: float = 20.0) -> None:
 
 
 def free_port() -> int:
-    """A port that nobody listens on now."""
+    """Return a port that is currently free."""
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
         port: int = sock.getsockname()[1]
@@ -118,7 +117,7 @@ async def attached(
 
 
 class RawPeer:
-    """A hand-made peer that says whatever a test wants it to."""
+    """A raw peer that sends arbitrary bytes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -128,7 +127,7 @@ class RawPeer:
         self.writer.write(data)
 
     def greet(self, *, cluster: str = "shop", channel: int = 1, run: int = 7) -> None:
-        """Say what a well-behaved dialer says first."""
+        """Send a valid handshake."""
         opening = encode_control(Open(channel, cluster, "raw", "127.0.0.1:9"))
         self.write(preamble() + encode_control(Hello("127.0.0.1:9", run)) + opening)
 
@@ -137,7 +136,7 @@ class RawPeer:
         self.write(encode_frame(channel, (content,)))
 
     async def answer(self) -> bytes:
-        """All that comes back until the other side closes."""
+        """Read until the other side closes."""
         try:
             return await asyncio.wait_for(self.reader.read(), 20)
         except ConnectionError:

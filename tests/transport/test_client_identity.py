@@ -20,7 +20,7 @@ from tests.transport.helpers import Recorder, member, run
 
 
 class Doorman:
-    """A desk that answers with the name of who asks."""
+    """A client handler that returns the caller's name."""
 
     async def answer(self, call: Call, caller: str = "") -> object:
         return caller

@@ -121,8 +121,8 @@ def test_connection_reset_is_reported_only_to_affected_clusters() -> None:
 def test_peer_is_lost_only_when_its_last_connection_closes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Neither when its process dials again, nor when another one that has its name comes or goes:
-    the member itself may lead."""
+    """Neither a reconnect nor a duplicate process counts as a loss: the real member may be
+    master."""
     monkeypatch.setattr(incoming, "LINGER_SECONDS", 0.01)
 
     async def main() -> None:
@@ -187,7 +187,7 @@ def test_handshake_timeout_does_not_report_peer_lost(monkeypatch: pytest.MonkeyP
 
     async def main() -> None:
         a = member("a")
-        with socket.socket() as mute:  # the system connects, nobody ever answers
+        with socket.socket() as mute:  # the kernel accepts, but no response follows
             mute.bind(("127.0.0.1", 0))
             mute.listen()
             b = Member("b", f"127.0.0.1:{mute.getsockname()[1]}")

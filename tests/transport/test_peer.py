@@ -18,7 +18,7 @@ A = Member("a", "10.0.0.1:1")
 
 
 class Line(Connection):
-    """A connection that writes down what is said on it, and ends when it is told to."""
+    """A fake connection that records writes and closes on request."""
 
     def __init__(self, peer: Peer) -> None:
         self.peer = peer

@@ -33,7 +33,7 @@ def test_ca_is_rotated_while_members_run(
             heard = len(at_a.messages)
 
             def have_spoken() -> bool:
-                # What is sent before the end of the former process is known may get lost.
+                # Messages sent before the old process's exit is detected may be lost.
                 left.send("shop", b, [sealed(1, a)])
                 right.send("shop", a, [sealed(1, b)])
                 return bool(at_b.messages) and len(at_a.messages) > heard
@@ -57,7 +57,7 @@ def test_running_member_ignores_invalid_replacement_certificate(
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Connections made afterwards, by either side, show the former one."""
+    """New connections in both directions present the previous certificate."""
     a, b = member("a"), member("b")
 
     async def main() -> None:

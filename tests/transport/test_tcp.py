@@ -115,7 +115,7 @@ def test_many_clusters_share_one_connection_each_way() -> None:
         for transport in (left, right):
             assert transport.statistics()["dials"] == 1
             assert transport.statistics()["now_accepted"] == 1
-        # One cluster leaves on one side: its other member hears of it, no other cluster does.
+        # One cluster detaches on one side: only that cluster's peer is notified.
         await left.detach(names[0])
         await until(lambda: at_b[names[0]].lost)
         assert set(at_b[names[0]].lost) == {a}
@@ -157,8 +157,8 @@ def test_simultaneous_messages_of_many_clusters_share_one_write() -> None:
         asked, answered = writes()
         await ask_all()
         assert writes()[0] == asked + 1
-        assert writes()[1] <= answered + 2  # one for each read of the questions
-        # A cluster that speaks alone waits for nobody.
+        assert writes()[1] <= answered + 2  # one per read of the requests
+        # A cluster that is the only sender is not delayed.
         for count in range(2, 6):
             left.send(names[-1], b, [names[-1].encode()])
             assert writes()[0] == asked + count

@@ -136,7 +136,7 @@ def test_impostor_stays_refused_after_cluster_is_attached(tmp_path: Path) -> Non
 
 
 def test_join_by_address_rejects_admin_client_certificate(tmp_path: Path) -> None:
-    """As for whoever wants to join (I1); what a client has is not enough."""
+    """A joining member (I1) must not accept a client certificate."""
 
     async def main() -> None:
         a, b = member("a"), member("b")
@@ -158,7 +158,7 @@ def test_join_by_address_rejects_admin_client_certificate(tmp_path: Path) -> Non
 def test_nothing_is_sent_to_peer_with_wrong_certificate(
     signed_by: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Neither to another member of the authority, nor to one of another authority."""
+    """This covers another member's certificate from the same CA, and one from another CA."""
 
     async def main() -> None:
         a, b = member("a"), member("b")
@@ -191,8 +191,8 @@ def test_nothing_is_sent_to_peer_with_wrong_certificate(
 
 
 def test_certificate_is_checked_per_member_on_shared_connection(tmp_path: Path) -> None:
-    """One connection, two clusters: what is for a member that is not there is not sent, even when
-    the other side says that it takes it."""
+    """Two clusters share a connection. Messages for an unauthenticated member are not sent, even if
+    the peer would accept them."""
 
     async def main() -> None:
         a, b = member("a"), member("b")
@@ -399,7 +399,7 @@ def test_tls_handshake_timeout_does_not_report_peer_lost(
 
 
 def test_certificates_are_replaced_without_a_restart(tmp_path: Path) -> None:
-    """Every new connection uses the new files; the old authority is believed no more."""
+    """Every new connection uses the new files, and the old CA is no longer trusted."""
 
     async def main() -> None:
         a, b = member("a"), member("b")

@@ -86,13 +86,13 @@ def test_replaced_files_are_reloaded_and_old_ca_is_distrusted(tmp_path: Path) ->
     both = ("ours", "theirs")
     write(tmp_path / "new", names_of("c"), signed_by="theirs", believes=both)
     with pytest.raises(ssl.SSLError, match="certificate verify failed"):
-        handshake(dialing, accepting)  # ``old`` does not believe the new authority yet
+        handshake(dialing, accepting)  # ``old`` does not trust the new CA yet
     write(tmp_path / "old", names_of("a"), believes=both)
     assert handshake(dialing, accepting) == [frozenset(names_of("c")), frozenset(names_of("a"))]
 
     write(tmp_path / "new", names_of("c"), signed_by="theirs", believes=("theirs",))
     with pytest.raises(ssl.SSLError, match="certificate verify failed"):
-        handshake(dialing, accepting)  # the old authority is believed no more
+        handshake(dialing, accepting)  # the old CA is no longer trusted
     write(tmp_path / "old", names_of("d"), signed_by="theirs", believes=("theirs",))
     assert handshake(dialing, accepting) == [frozenset(names_of("c")), frozenset(names_of("d"))]
     assert new.pem() is not pem
@@ -100,7 +100,7 @@ def test_replaced_files_are_reloaded_and_old_ca_is_distrusted(tmp_path: Path) ->
 
 
 def test_tls_session_resumption_is_disabled(tmp_path: Path) -> None:
-    """Who resumes a session shows no certificate again."""
+    """A peer that resumes a session does not present its certificate again."""
     assert write(tmp_path, names_of("a")).server_context().num_tickets == 0
 
 
@@ -165,7 +165,7 @@ def test_plain_text_on_other_addresses_requires_flag(address: str, tmp_path: Pat
 def test_relative_certificate_paths_survive_chdir(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A daemon changes it, and is to see renewed certificates all the same."""
+    """A daemon changes its working directory and must still see renewed certificates."""
     write(tmp_path, names_of("a"))
     monkeypatch.chdir(tmp_path)
     tls = Tls(certificate="certificate.pem", key="key.pem", authority="authority.pem")
@@ -384,7 +384,7 @@ def test_a_new_certificate_without_its_intermediate_is_not_used(
 def test_invalid_replacement_is_used_if_previous_certificate_expired(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also when the former one ends later."""
+    """This holds even if the previous certificate expires later."""
     tls = write(tmp_path, names_of("a"), days=0).for_members(lambda: ["a"])
     former = tls.pem()
     write(tmp_path, names_of("b"))
