@@ -152,3 +152,14 @@ def test_only_local_reads_succeed_at_a_partitioned_member():
             await client._channel.call(bounded, client._channel.deadline(0.1))
 
     simulate(main)
+
+
+def test_a_closing_client_ends_a_session_that_can_be_closed():
+    async def main(rig):
+        _, client = await rig.cluster("a"), await rig.client()
+        await client.put("k", "v")
+        sent = client.sent.total()
+        await client.aclose()
+        assert client.sent.total() == sent + 1
+
+    simulate(main)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from clusterconsensus.store import LeaseNotFoundError
+from clusterconsensus.store import LeaseNotFoundError, Transaction
 from clusterconsensus.store.atomic.layout import QueueKeys
 from clusterconsensus.store.atomic.operations import (
     RESULT_TYPES,
@@ -139,6 +139,8 @@ async def test_one_attempt_finds_the_entry_behind_many_dead_letters(cluster):
         await do(store, Claim(b"q", 1, id, 1))
     await queue.put("good")
     await asyncio.sleep(5)
+    if cluster.level == 4:
+        assert (await store.change(Claim(b"q", 1, 99, 60))).more
     async with queue.take(timeout=0) as entry:
         assert entry.value == b"good"
     assert await queue.dead() == [b"failed"] * 9
@@ -161,7 +163,7 @@ async def test_slow_claim_notices_what_happened_after_its_read(cluster, meanwhil
     await do(other, QueuePut(b"q", b"v"))
 
     async def change_late(change, **options):
-        if not isinstance(change, GrantLease):
+        if isinstance(change, Transaction):
             del slow.change
             name = (await do(other, Claim(b"q", 5, 2, 60))).name
             verdict = {"done": Verdict.DONE, "failed": Verdict.FAILED, "delayed": Verdict.UNSEEN}

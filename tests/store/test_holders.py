@@ -72,3 +72,10 @@ async def test_owner_record_is_corrected_after_a_long_wait_and_removed(cluster, 
     await first
     assert len(cluster.changes) == changes
     assert not (await store.range()).kvs
+
+
+@at_levels(4)
+async def test_lock_object_forgets_the_tasks_that_have_released_it(cluster):
+    lock = cluster.process().lock("x")
+    await asyncio.gather(hold(lock, 0), hold(lock, 0))
+    assert not lock._holders._owned

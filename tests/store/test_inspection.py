@@ -204,3 +204,12 @@ async def test_queue_metrics_have_a_bounded_number_of_labels(cluster):
     assert (len(dead), sum(dead.values())) == (MAX_NAMED + 1, MAX_SCANNED)
     assert queues.is_truncated
     assert Queues.read(inspector(cluster), False).by_label("dead") == {OTHER: MAX_SCANNED}
+
+
+@at_levels(4)
+async def test_writer_ahead_of_readers_is_the_only_holder(cluster):
+    store = cluster.process()
+    tasks = [await started(hold(make("f"))) for make in (store.write_lock, store.read_lock)]
+    [row] = await listed(cluster, "locks")
+    assert (row.holder_count, row.waiter_count) == (1, 1)
+    await stop(*tasks)

@@ -107,3 +107,13 @@ def test_delayed_checkpoint_does_not_make_a_lease_younger():
     for age_ms in (5000, 2000):
         cluster.apply(CheckpointLeases(((1, 1, 0, age_ms),)))
     assert cluster.leases[1].age_ms == 5000
+
+
+def test_burst_of_expiries_is_proposed_in_parts():
+    cluster = Cluster(1)
+    for id in range(1, 301):
+        cluster.apply(GrantLease(id, 10))
+    cluster.proposals(0)
+    cluster.now = 10
+    _, expiry = cluster.members[0]
+    assert [len(expiry.expired()) for _ in range(2)] == [256, 44]

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import aclosing
 
 import pytest
+from msgspec.structs import replace
 
 from clusterconsensus.errors import DeniedError
 from clusterconsensus.store import CompactedError, LeaseLostError, StoreState, WaitTimeoutError
@@ -198,6 +199,32 @@ async def test_tick_has_the_token_of_its_runners_current_key(cluster):
     before_next_transaction(store, lambda: store.delete(key()))
     async with asyncio.timeout(8), schedule.claim() as tick:
         assert tick.token == (await store.entry(key())).create_revision
+
+
+@at_levels(3, 4)
+async def test_claim_of_an_idle_consumer_does_not_count_as_a_renewal(cluster):
+    store = cluster.process()
+    await store.queue("q").put("v", delay=5)
+    began = store.now()
+    async with store.queue("q", ttl=100).take():
+        [lease] = store.leases.values()
+        assert store.now() + lease.seconds_left < began + 100
+
+
+@at_levels(4)
+async def test_runner_does_not_claim_a_tick_whose_record_has_changed(cluster):
+    store, taken = cluster.process(), []
+    schedule = store.schedule("s", every=5)
+    await hold(schedule.claim(), 0)
+
+    async def claim_first():
+        record, _, _ = await schedule._claimer._read(None)
+        taken.append(record.next)
+        await schedule._claimer._write(replace(record, tick=record.next))
+
+    before_next_transaction(store, claim_first)
+    async with schedule.claim() as tick:
+        assert tick.time.timestamp() > taken[0]
 
 
 # -- barriers
