@@ -342,7 +342,7 @@ class SnapshotFile:
         fixed = self._take(_PREAMBLE.size, "is not a snapshot: it is too short")
         magic, version, length, crc = _PREAMBLE.unpack(fixed)
         if magic != MAGIC:
-            raise DamagedError(f"{self._path}: is not a snapshot: wrong magic number")
+            raise DamagedError(f"{self._path}: is not a snapshot: {_describe_foreign(fixed)}")
         if length > LARGEST_HEAD_BYTES:
             raise self._damaged(0, "the header is corrupt")
         content = self._take(length, "the file ends in the middle of its header")
@@ -462,3 +462,12 @@ def load_file(files: Files, path: str) -> tuple[SnapshotHead, list[bytes], State
             return file.head, sessions, StateReader(path, first, items)
         sessions.append(content)
     return file.head, sessions, StateReader(path, None, items)
+
+
+def _describe_foreign(preamble: bytes) -> str:
+    """Explain why a file with these first bytes cannot be read as a snapshot."""
+    if preamble[16:20] == b"\xed\xda\x0c\xed":  # the magic number of a bbolt database
+        return "it is in etcd's format; restore it with etcd, then use 'etcdctl make-mirror'"
+    if preamble.startswith((b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ")):  # gzip, zstd, xz
+        return "it is compressed; decompress it first"
+    return "wrong magic number"

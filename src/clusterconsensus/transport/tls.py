@@ -387,6 +387,8 @@ def reason_of(error: ssl.SSLError) -> str:
     """Return a human-readable reason for a failed TLS handshake."""
     if error.reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST"):
         return "the peer uses plain text"
+    if error.reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
+        return "the peer sent no certificate"
     return str(error)
 
 

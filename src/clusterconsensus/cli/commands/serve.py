@@ -5,6 +5,8 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import difflib
+import itertools
 import logging
 import math
 import os
@@ -12,13 +14,16 @@ import signal
 import socket
 import sys
 from contextlib import AbstractAsyncContextManager
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from clusterconsensus.cli.exit_deadline import ExitDeadline
 from clusterconsensus.errors import ConsensusError, SettingsError
+from clusterconsensus.paths import expand_home
 from clusterconsensus.settings import Settings
+from clusterconsensus.storage.identity import IDENTITY
 from clusterconsensus.store import Store
 from clusterconsensus.store.housekeeping import HistoryRetention
 from clusterconsensus.transport.tcp import TcpTransport
@@ -38,9 +43,12 @@ def run(options: argparse.Namespace) -> int:
     logging.basicConfig(
         level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", stream=sys.stderr
     )
+    logging.getLogger("uvicorn").setLevel(logging.WARNING)
     from clusterconsensus.admin import Admin
 
     try:
+        _check_ports(options)
+        _check_directory(Path(expand_home(options.directory)))
         tls = _tls(options)
         settings = _settings(options.set)
         own = options.members.get(options.name)
@@ -86,6 +94,25 @@ def run(options: argparse.Namespace) -> int:
     finally:
         deadline.cancel()
     return 0
+
+
+def _check_ports(options: argparse.Namespace) -> None:
+    """Raise ``SettingsError`` if two listeners have the same address."""
+    peer = "listen" if options.listen else "members"
+    listeners = {peer: options.listen or options.members.get(options.name)}
+    listeners |= {name: getattr(options, name) for name in ("client", "etcd", "probes")}
+    for (first, address), (second, other) in itertools.combinations(listeners.items(), 2):
+        if address and address == other and not address.endswith(":0"):
+            raise SettingsError(f"--{first} and --{second} both use {address}; each needs a port")
+
+
+def _check_directory(directory: Path) -> None:
+    """Refuse to start an empty store on etcd's data, which clients would see as data loss."""
+    if os.path.exists(directory / "member/snap/db") and not os.path.exists(directory / IDENTITY):
+        raise SettingsError(
+            f"{directory} contains etcd's data, which a store cannot read: use another "
+            "--directory, and copy the keys with 'etcdctl make-mirror'"
+        )
 
 
 def _etcd(
@@ -147,9 +174,9 @@ def _settings(given: list[tuple[str, str]]) -> Settings:
     """
     unknown = [name for name, _ in given if name not in Settings.__struct_fields__]
     if unknown:
-        raise SettingsError(
-            f"there is no setting {unknown[0]!r}; docs/settings.md lists all settings"
-        )
+        similar = difflib.get_close_matches(unknown[0], Settings.__struct_fields__, n=1)
+        hint = f"did you mean {similar[0]}?" if similar else "docs/settings.md lists all settings"
+        raise SettingsError(f"there is no setting {unknown[0]!r}; {hint}")
     for name, value in given:
         try:
             msgspec.convert({name: value}, Settings, strict=False)
@@ -176,13 +203,14 @@ async def _serve(
         loop.add_signal_handler(number, stop)
     async with admin, contextlib.AsyncExitStack() as fronts:
         await store.start()
-        await fronts.enter_async_context(front)
+        etcd = await fronts.enter_async_context(front)
         member = store.participant.member
         _log.info(
-            "member %s started: peer address %s, client address %s",
+            "member %s started: peer address %s, client address %s%s",
             member.id,
             member.address,
             admin.address,
+            "" if etcd is None else f", etcd address {etcd.address}",
         )
         notify_service_manager(f"READY=1\nSTATUS=member {member.id} is running")
         closed = asyncio.ensure_future(store.participant.wait_closed())

@@ -26,6 +26,7 @@ from clusterconsensus.transport.address import (
     format_address,
     listen,
     parse_address,
+    reason_to_fail,
     within_file_limit,
 )
 from clusterconsensus.transport.asgi.admission import Admission
@@ -33,7 +34,7 @@ from clusterconsensus.transport.asgi.connection import HttpConnection
 from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.forking import drop_at_fork
 from clusterconsensus.transport.http.paths import UNIX_PREFIX
-from clusterconsensus.transport.tls import CONNECTION_SECONDS, Tls
+from clusterconsensus.transport.tls import CONNECTION_SECONDS, Tls, reason_of
 
 try:
     from uvicorn.config import Config
@@ -241,8 +242,14 @@ class Listener:
             )
         except OSError as error:
             accepted.close()
+            if isinstance(error, ssl.SSLError):
+                reason = f"the TLS handshake failed: {reason_of(error)}"
+            else:
+                reason = reason_to_fail(error)
             advice = self._handshake_advice(error)
-            self._admission.log.warn(host, "greet", f"failed to connect: {error!r}{advice}")
+            self._admission.log.warn(
+                host, "greet", f"failed to connect to {self.address}: {reason}{advice}"
+            )
 
     def _handshake_advice(self, error: OSError) -> str:
         """Return a remedy to append to the log line of a failed handshake, or ""."""
