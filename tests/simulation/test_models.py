@@ -137,11 +137,11 @@ def test_only_map_model_partitions_operations_by_key() -> None:
 @pytest.mark.parametrize("name", PAIRS)
 def test_unknown_calls_are_refused(name: str) -> None:
     model, new_state, _ = PAIRS[name]
-    with pytest.raises(ValueError, match="has no"):
+    with pytest.raises(ValueError, match=r"unknown \w+ call"):
         model.step(model.initial(), ("dance",))
     state = new_state()
     assert isinstance(state, State)
     before = state.snapshot()
-    with pytest.raises(ValueError, match="has no"):
+    with pytest.raises(ValueError, match=r"unknown \w+ call"):
         state.apply(["dance"], CONTEXT)
     assert state.snapshot() == before
