@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import shlex
 from collections.abc import Iterator
 from functools import partial
@@ -93,7 +94,7 @@ def test_most_severe_failure_determines_exit_code(
     assert run("--seeds", "3", "--keep-going") == status
     text = capsys.readouterr().out
     count = sum(kind is not None for kind in kinds)
-    assert f"3 seeds in 0.0 s: {count} failures" in text
+    assert re.search(rf"3 seeds in [\d.]+ s: {count} failures", text)
     assert text.count("; replay: clusterconsensus simulate --seed ") == count
     first = kinds.index({1: "safety", 3: "liveness", 4: "crash"}[status])
     assert f"\nseed {first}: " in text.split("failures\n")[1]

@@ -182,6 +182,24 @@ def unknown_outcome_and_a_later_session() -> None:
     cluster.run(main(), until=LIMIT_SECONDS)
 
 
+def sequence_as_session_number() -> None:
+    """Check that no log sequence identifies a session: a restored cluster reuses them (X6)."""
+    cluster = _cluster()
+
+    async def guess(participant: Participant[Any]) -> None:
+        await participant.open_session("shop")
+        for seq in range(1, participant.status().last_sequence + 1):
+            with suppress(SessionExpiredError):
+                await participant.submit_in_session(seq, 1, [["add", 1]])
+                raise DrillError(f"X6: sequence {seq} was accepted as a session number")
+
+    async def main() -> None:
+        await cluster.found("abc")
+        await cluster.machines["a"].ask(guess)
+
+    cluster.run(main(), until=LIMIT_SECONDS)
+
+
 def batch_before_a_change() -> None:
     """Apply an atomic batch and a subsequent change in the same entry (I-15)."""
     cluster = _cluster()
@@ -407,6 +425,7 @@ CLUSTER_CHECKS: dict[str, Callable[[], None]] = {
     "outcome within a snapshot": outcome_within_a_snapshot,
     "relayed change times out": relayed_change_times_out,
     "retry is refused": retry_is_refused,
+    "sequence as session number": sequence_as_session_number,
     "snapshot before a configuration": snapshot_before_a_configuration,
     "snapshot within an entry": snapshot_within_an_entry,
     "unknown outcome and a later session": unknown_outcome_and_a_later_session,
