@@ -11,8 +11,9 @@ from clusterconsensus import calls, errors
 from clusterconsensus.client import Client
 from clusterconsensus.client.connector import ConnectError, ResponseLostError
 from clusterconsensus.client.session import SESSION_IDLE_SECONDS, WINDOW
+from clusterconsensus.store import Range
 from clusterconsensus.transport.client_protocol import error_reply
-from tests.remote.rig import simulate
+from tests.remote.rig import Wires, simulate
 from tests.store.virtual import started, stop
 
 LOST, UNKNOWN = ResponseLostError("reset"), errors.OutcomeUnknownError("timed out")
@@ -161,5 +162,15 @@ def test_a_closing_client_ends_a_session_that_can_be_closed():
         sent = client.sent.total()
         await client.aclose()
         assert client.sent.total() == sent + 1
+
+    simulate(main)
+
+
+def test_a_client_that_accepts_only_json_can_read_several_ranges(monkeypatch):
+    async def main(rig):
+        _, wires = await rig.cluster("a"), Wires(await rig.client())
+        monkeypatch.setattr(Client, "_make_connector", lambda *_: wires)
+        async with Client("a", "store") as client:
+            assert [each["count"] for each in await client.read([Range(b"k")] * 2)] == [0, 0]
 
     simulate(main)

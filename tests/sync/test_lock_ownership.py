@@ -24,3 +24,12 @@ def test_block_that_lost_its_lock_cannot_acquire_it_again_and_keeps_its_error(tm
 
     with served(tmp_path) as (store, _), pytest.raises(RuntimeError, match="not reentrant"):
         work(store)
+
+
+def test_lock_without_a_block_is_not_held_once_its_lease_has_run_out(tmp_path):
+    with served(tmp_path) as (store, _):
+        lock = store.lock("x", ttl=600)
+        assert lock.acquire()
+        lock.lease._renewed_at -= 600
+        assert not lock.held
+        lock.release()
