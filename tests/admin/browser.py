@@ -53,13 +53,15 @@ class Page:
             self._hear(answer)
 
     def _hear(self, event: dict[str, Any]) -> None:
-        told = event["params"]
+        reported = event["params"]
         if event["method"] == "Runtime.exceptionThrown":
-            details = told["exceptionDetails"]
+            details = reported["exceptionDetails"]
             said = details.get("exception", {}).get("description") or details["text"]
             self.complaints.append(said)
-        elif event["method"] == "Log.entryAdded" and told["entry"]["level"] == "error":
-            self.complaints.append(f"{told['entry']['text']} {told['entry'].get('url', '')}")
+        elif event["method"] == "Log.entryAdded" and reported["entry"]["level"] == "error":
+            self.complaints.append(
+                f"{reported['entry']['text']} {reported['entry'].get('url', '')}"
+            )
 
     async def open(self, url: str) -> None:
         """Go to a page."""

@@ -141,11 +141,11 @@ def test_listener_serves_page_status_and_metrics(tmp_path: Path) -> None:
                 ):
                     assert response.status == 200
                     assert "default-src 'none'" in response.headers["Content-Security-Policy"]
-            _, told = await get(admin.address, "status")
-            (status,) = json.loads(told)
+            _, reported = await get(admin.address, "status")
+            (status,) = json.loads(reported)
             assert (status["cluster"], status["role"], status["findings"]) == ("shop", "master", [])
-            _, told = await get(admin.address, "metrics")
-            assert 'clusterconsensus_server_is_leader{cluster="shop",member="a"} 1.0' in told
+            _, reported = await get(admin.address, "metrics")
+            assert 'clusterconsensus_server_is_leader{cluster="shop",member="a"} 1.0' in reported
             accept = {"Accept": "application/openmetrics-text; version=1.0.0"}
             assert (await get(admin.address, "metrics", headers=accept))[1].endswith("# EOF\n")
             assert (await get(admin.address, "watch?cluster=other"))[0] == 422

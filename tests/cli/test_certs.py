@@ -138,9 +138,9 @@ def test_show_prints_certificate_names_and_expiry(tmp_path: Path, capsys: Output
     assert certs("client", tmp_path, "ops", "--admin") == 0
     capsys.readouterr()
     assert certs("show", tmp_path / "member-a.pem") == 0
-    told = capsys.readouterr().out
-    assert re.match(r"CN=a: valid until \d{4}-\d\d-\d\d, 29 days from now\n", told)
-    assert told.endswith("  authenticates member a\n  host ::1\n")
+    reported = capsys.readouterr().out
+    assert re.match(r"CN=a: valid until \d{4}-\d\d-\d\d, 29 days from now\n", reported)
+    assert reported.endswith("  authenticates member a\n  host ::1\n")
     assert certs("show", tmp_path / "member-a.pem", "--days", "31") == 1
     both = tmp_path / "both.pem"
     both.write_text(
@@ -148,10 +148,10 @@ def test_show_prints_certificate_names_and_expiry(tmp_path: Path, capsys: Output
     )
     capsys.readouterr()
     assert certs("show", both) == 0
-    told = capsys.readouterr().out
-    assert "CN=shop" in told
-    assert "  a certificate authority (CA)\n" in told
-    assert "  client permission: admin\n" in told
+    reported = capsys.readouterr().out
+    assert "CN=shop" in reported
+    assert "  a certificate authority (CA)\n" in reported
+    assert "  client permission: admin\n" in reported
     assert certs("member", tmp_path, "old", "--days", "0") == 0
     capsys.readouterr()
     assert certs("show", tmp_path / "member-old.pem") == 1

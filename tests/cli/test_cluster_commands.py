@@ -68,9 +68,9 @@ def test_status_lists_all_members(
                 assert line.startswith(name)
                 assert line.rstrip().endswith(held.member(name).address)
             status, out, _ = await command("status", "--output", "json")
-            told = json.loads(out)
-            assert (told["cluster"], told["findings"]) == ("shop", [])
-            roles = {name: member["role"] for name, member in told["members"].items()}
+            reported = json.loads(out)
+            assert (reported["cluster"], reported["findings"]) == ("shop", [])
+            roles = {name: member["role"] for name, member in reported["members"].items()}
             assert roles == {"a": "master", "b": "follower", "c": "follower"}
 
     run(run_all())

@@ -38,13 +38,13 @@ def test_view_is_complete_when_every_member_reported_or_is_unreachable() -> None
 def test_recently_lost_master_is_shown_as_no_contact() -> None:
     seen = ClusterView()
     data = state("b", "a", "a", "b")
-    told = {
+    reported = {
         "stopped": "",
         "running_seconds": 5.0,
         "commit_sequence": 7,
         "member": {"address": "b:1"},
     }
-    data["status"] |= {**told, "master_seconds": None}
+    data["status"] |= {**reported, "master_seconds": None}
     seen.take("state", data)
     assert seen.cells(seen.members["b"])["master seen"] == ("a, no contact", True)
 

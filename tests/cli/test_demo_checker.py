@@ -103,7 +103,7 @@ def test_a_refused_transfer_that_was_applied_is_found() -> None:
     assert a_report(verdict).exit_status == 1
 
 
-def test_a_transfer_that_nobody_issued_is_found() -> None:
+def test_applied_transfer_that_was_never_issued_is_detected() -> None:
     verdict = check(FATES, [a_book(extra=("w9.9.9",))] * 3, SEED)
     assert verdict.made_up == ("w9.9.9",)
     assert a_report(verdict).exit_status == 1

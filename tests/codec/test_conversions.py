@@ -55,9 +55,9 @@ def test_type_conversion_is_logged_for_changes_and_results(
     codec.encode_change([value])
     codec.encode_canonical_result([value])
     name = type(value).__name__
-    told = [message.split(";")[0] for message in caplog.messages]
-    assert f"a change holds a {name}, and State.apply gets {instead} instead" in told
-    assert f"State.apply returned a {name}, and submit returns {instead} instead" in told
+    reported = [message.split(";")[0] for message in caplog.messages]
+    assert f"a change holds a {name}, and State.apply gets {instead} instead" in reported
+    assert f"State.apply returned a {name}, and submit returns {instead} instead" in reported
 
 
 def test_typed_codec_logs_no_conversion_warning(caplog: pytest.LogCaptureFixture) -> None:

@@ -65,12 +65,12 @@ class Maker:
     """A generator of random values.
 
     Arguments:
-        chance: Decides everything but the order of sets.
+        rng: Decides everything but the order of sets.
         backwards: Whether sets are filled the other way round.
     """
 
-    def __init__(self, chance: Random, *, backwards: bool = False) -> None:
-        self._rng = chance
+    def __init__(self, rng: Random, *, backwards: bool = False) -> None:
+        self._rng = rng
         self._backwards = backwards
 
     def value(self, depth: int = 4) -> Any:
@@ -81,39 +81,39 @@ class Maker:
 
     def leaf(self) -> Any:
         """Return a hashable scalar."""
-        chance = self._rng
-        moment = datetime(2026, 1, 1) + timedelta(microseconds=chance.getrandbits(50))
+        rng = self._rng
+        moment = datetime(2026, 1, 1) + timedelta(microseconds=rng.getrandbits(50))
         return (
             lambda: None,
-            lambda: chance.random() < 0.5,
-            lambda: chance.choice(NUMBERS),
-            lambda: chance.getrandbits(20) - 2**19,
-            lambda: chance.choice(FLOATS),
-            lambda: chance.random(),
-            lambda: struct.unpack(">d", bytes.fromhex(chance.choice(NANS)))[0],
-            lambda: chance.choice(TEXTS),
-            lambda: f"tag{chance.getrandbits(8)}",
-            lambda: chance.getrandbits(64).to_bytes(8, "big") * chance.choice((0, 1, 40)),
+            lambda: rng.random() < 0.5,
+            lambda: rng.choice(NUMBERS),
+            lambda: rng.getrandbits(20) - 2**19,
+            lambda: rng.choice(FLOATS),
+            lambda: rng.random(),
+            lambda: struct.unpack(">d", bytes.fromhex(rng.choice(NANS)))[0],
+            lambda: rng.choice(TEXTS),
+            lambda: f"tag{rng.getrandbits(8)}",
+            lambda: rng.getrandbits(64).to_bytes(8, "big") * rng.choice((0, 1, 40)),
             lambda: moment,
-            lambda: moment.replace(tzinfo=chance.choice((UTC, timezone(timedelta(hours=-7))))),
-            lambda: chance.choice((date(2026, 2, 28), time(12, 30), timedelta(seconds=1.5))),
-            lambda: chance.choice((Decimal("1.50"), Decimal("-1E+30"), UUID(int=7))),
-            lambda: chance.choice((*Colour, *Size)),
-        )[chance.randrange(15)]()
+            lambda: moment.replace(tzinfo=rng.choice((UTC, timezone(timedelta(hours=-7))))),
+            lambda: rng.choice((date(2026, 2, 28), time(12, 30), timedelta(seconds=1.5))),
+            lambda: rng.choice((Decimal("1.50"), Decimal("-1E+30"), UUID(int=7))),
+            lambda: rng.choice((*Colour, *Size)),
+        )[rng.randrange(15)]()
 
     def _holder(self, depth: int) -> Any:
-        chance = self._rng
-        kind = chance.randrange(12)
+        rng = self._rng
+        kind = rng.randrange(12)
         if kind < 3:
-            return [self.value(depth) for _ in range(chance.randrange(6))]
+            return [self.value(depth) for _ in range(rng.randrange(6))]
         if kind < 6:
-            keys = [self._key(depth) for _ in range(chance.randrange(6))]
+            keys = [self._key(depth) for _ in range(rng.randrange(6))]
             made = {key: self.value(depth) for key in keys}
             return OrderedDict(made) if kind == 5 else made
         if kind < 9:
-            return self._set([self._key(depth) for _ in range(chance.randrange(6))])
+            return self._set([self._key(depth) for _ in range(rng.randrange(6))])
         first, second = self.value(depth), self.value(depth)
-        return chance.choice(
+        return rng.choice(
             (
                 (first, second),
                 Box(first),

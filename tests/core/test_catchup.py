@@ -22,7 +22,7 @@ from clusterconsensus.consensus.messages import (
     StartParticipation,
 )
 from clusterconsensus.consensus.types import (
-    NOBODY,
+    NO_MEMBER,
     ZERO,
     Ballot,
     Configuration,
@@ -437,7 +437,7 @@ def test_chunk_is_acknowledged_after_it_is_stored() -> None:
     assert of_kind(found, effects.StoreChunk) == [effects.StoreChunk(SNAPSHOT, 0, piece(0))]
     assert not sent(found, SnapshotAck)
     assert of_kind(found, effects.Persist)[0].promised == SECOND
-    assert (one.local.promised, one.local.master, one.local.heard_at) == (SECOND, B, one.now)
+    assert (one.local.promised, one.local.master, one.local.last_contact_at) == (SECOND, B, one.now)
     found = one.turn(events.ChunkStored(SNAPSHOT, 100))
     assert sent(found, SnapshotAck) == [SnapshotAck(SECOND, SNAPSHOT, 100, 1)]
     assert one.replica.receiver.received_bytes == 100
@@ -676,4 +676,4 @@ def test_unjoined_member_takes_its_role_from_snapshot_configuration() -> None:
     one.turn(whole())
     roles.append(one.local.role)
     assert roles == [Role.UNJOINED, Role.FOLLOWER]
-    assert one.local.master == B != NOBODY
+    assert one.local.master == B != NO_MEMBER

@@ -40,8 +40,8 @@ def test_follower_with_minority_checksum_is_quarantined() -> None:
     one = led()
     found = report(one, B, 99) + report(one, C, 2)
     assert sent(found, Quarantine) == [Quarantine(one.ballot, 2, 2, 99)]
-    told = [e.to for e in of_kind(found, effects.Send) if isinstance(e.message, Quarantine)]
-    assert told == [(B,)]
+    reported = [e.to for e in of_kind(found, effects.Send) if isinstance(e.message, Quarantine)]
+    assert reported == [(B,)]
     assert one.local.leads
 
 

@@ -61,9 +61,9 @@ def grant(one: One, ballot: Ballot) -> list[effects.Effect]:
 
 
 def test_election_timer_is_between_one_and_two_timeouts() -> None:
-    for chance in (0.0, 0.5, 0.99):
+    for rng in (0.0, 0.5, 0.99):
         one = One()
-        one.chance = chance
+        one.chance = rng
         one.accept(Ballot(2, B))
         assert 1.0 <= one.replica.election.deadline - one.now < 2.0
 

@@ -29,7 +29,7 @@ from clusterconsensus.consensus.sessions import (
     decode_session_order,
     encode_requests,
 )
-from clusterconsensus.consensus.types import NOBODY, Ballot, EntryKind, Position, Role
+from clusterconsensus.consensus.types import NO_MEMBER, Ballot, EntryKind, Position, Role
 from clusterconsensus.settings import Settings
 from tests.core.one import FIRST, A, B, C, D, One, configuration_entry, noop, of_kind, sent
 
@@ -65,7 +65,7 @@ def test_submits_of_one_iteration_form_one_batch() -> None:
     (entry,) = batch.entries
     assert [held.first for held in decode_groups(entry.payload)] == [1, 2, 3]
     origins = one.replica.master.origins[entry.seq]
-    assert [origin.source for origin in origins] == [NOBODY, B, C]
+    assert [origin.source for origin in origins] == [NO_MEMBER, B, C]
 
 
 def test_submits_during_disk_sync_are_batched() -> None:
@@ -176,7 +176,7 @@ def test_a_master_without_a_majority_steps_down() -> None:
     assert one.local.leads
     found = one.tick(0.6)
     assert one.local.role is Role.FOLLOWER
-    assert of_kind(found, effects.RoleChanged)[0].master == NOBODY
+    assert of_kind(found, effects.RoleChanged)[0].master == NO_MEMBER
     assert not sent(one.tick(0.1), Accept)
 
 

@@ -263,9 +263,9 @@ def test_learner_that_caught_up_then_fell_behind_is_not_promoted() -> None:
 
 def test_identity_nonces_are_unique_across_requests_and_restarts() -> None:
     asked = []
-    for chance in (0.25, 0.5):
+    for rng in (0.25, 0.5):
         one = led()
-        one.chance = chance
+        one.chance = rng
         asked.append(asked_nonce(ask(one, NEW, 1)))
         asked.append(asked_nonce(ask(one, Member("e", "e:1"), 2)))
     assert len(set(asked)) == 4
@@ -324,8 +324,8 @@ def test_replication_to_removed_member_continues_until_it_learns_of_commit() -> 
     catch_up(one, B)
     catch_up(one, C)  # of a round that began before
     assert C in one.replica.master.keep_sending
-    told = accepts_to(one.tick(0.1), C)
-    assert max(accept.commit for accept in told) >= seq
+    reported = accepts_to(one.tick(0.1), C)
+    assert max(accept.commit for accept in reported) >= seq
     assert C in one.replica.master.progress
     catch_up(one, C)
     assert one.replica.master.keep_sending == {}

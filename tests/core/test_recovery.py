@@ -61,9 +61,9 @@ def test_recovering_member_repeats_recovery_request_every_heartbeat() -> None:
 
 def test_recovery_nonce_differs_after_restart() -> None:
     nonces = set()
-    for chance in (0.1, 0.2):
+    for rng in (0.1, 0.2):
         one = lost()
-        one.replica.start(one.now, chance)
+        one.replica.start(one.now, rng)
         nonces.add(nonce_of(one.accept(SECOND)))
     assert len(nonces) == 2
 

@@ -13,7 +13,7 @@ from clusterconsensus.consensus.replica_state import (
     ReplicaState,
 )
 from clusterconsensus.consensus.types import (
-    NOBODY,
+    NO_MEMBER,
     ZERO,
     Ballot,
     Entry,
@@ -117,7 +117,7 @@ def test_disk_wait_is_measured_from_oldest_pending_sync() -> None:
 def test_master_contact_expires_after_one_election_timeout() -> None:
     local = made()
     assert not local.has_active_master()
-    local.heard_at, local.now = 10.0, 10.9
+    local.last_contact_at, local.now = 10.0, 10.9
     assert local.has_active_master()
     local.now = 11.0
     assert not local.has_active_master()
@@ -154,10 +154,12 @@ def test_role_event_is_emitted_only_when_role_ballot_or_master_changes() -> None
     assert told(Role.FOLLOWER, SECOND, B) == 0
     assert told(Role.FOLLOWER, Ballot(3, B), B) == 1
     assert told(Role.FOLLOWER, Ballot(3, B), C) == 1
-    assert told(Role.FOLLOWER, Ballot(4, B), NOBODY) == 1
-    assert told(Role.FOLLOWER, Ballot(5, B), NOBODY) == 0, "without a master its ballot is nothing"
+    assert told(Role.FOLLOWER, Ballot(4, B), NO_MEMBER) == 1
+    assert told(Role.FOLLOWER, Ballot(5, B), NO_MEMBER) == 0, (
+        "without a master its ballot is nothing"
+    )
     assert local.master_ballot == Ballot(3, B)
-    assert told(Role.CANDIDATE, Ballot(5, B), NOBODY) == 1
+    assert told(Role.CANDIDATE, Ballot(5, B), NO_MEMBER) == 1
 
 
 def test_earlier_sync_does_not_confirm_entries_after_log_reset() -> None:

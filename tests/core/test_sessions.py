@@ -276,10 +276,10 @@ def test_restoring_invalid_session_fails_and_leaves_table_unchanged(piece: bytes
 
 def test_restoring_duplicate_session_fails() -> None:
     table = a_table()
-    pieces = table.export()
+    chunks = table.export()
     with pytest.raises(SnapshotError, match="a duplicate"):
-        table.restore([*pieces, pieces[0]])
-    assert table.export() == pieces
+        table.restore([*chunks, chunks[0]])
+    assert table.export() == chunks
 
 
 def test_saving_ten_thousand_sessions_is_quick() -> None:

@@ -16,48 +16,48 @@ def text(data):
 class Drawing:
     """A generator of random calls, with revisions and leases that may exist."""
 
-    def __init__(self, chance):
-        self.chance = chance
+    def __init__(self, rng):
+        self.chance = rng
         self.revision = 1
         self.leases = []
 
     def _range(self):
-        chance = self.chance
-        key = chance.choice(KEYS)
-        end = chance.choice([b"", b"", b"\0", key + b"\xff", chance.choice(KEYS)])
+        rng = self.chance
+        key = rng.choice(KEYS)
+        end = rng.choice([b"", b"", b"\0", key + b"\xff", rng.choice(KEYS)])
         return {"key": text(key), **({"range_end": text(end)} if end else {})}
 
     def _lease(self):
         return str(self.chance.choice([*self.leases, 999]))
 
     def get(self):
-        chance = self.chance
+        rng = self.chance
         asked = self._range()
-        if chance.random() < 0.3:
-            asked["limit"] = str(chance.randrange(4))
-        if chance.random() < 0.4:
-            asked["sort_order"] = chance.choice(["NONE", "ASCEND", "DESCEND"])
-            asked["sort_target"] = chance.choice(["KEY", "VERSION", "CREATE", "MOD", "VALUE"])
-        if chance.random() < 0.3:
-            asked["revision"] = str(max(0, self.revision + 1 - chance.randrange(8)))
+        if rng.random() < 0.3:
+            asked["limit"] = str(rng.randrange(4))
+        if rng.random() < 0.4:
+            asked["sort_order"] = rng.choice(["NONE", "ASCEND", "DESCEND"])
+            asked["sort_target"] = rng.choice(["KEY", "VERSION", "CREATE", "MOD", "VALUE"])
+        if rng.random() < 0.3:
+            asked["revision"] = str(max(0, self.revision + 1 - rng.randrange(8)))
         for flag in ("keys_only", "count_only", "serializable"):
-            if chance.random() < 0.1:
+            if rng.random() < 0.1:
                 asked[flag] = True
         for bound in ("min_mod", "max_mod", "min_create", "max_create"):
-            if chance.random() < 0.07:
-                asked[f"{bound}_revision"] = str(max(0, self.revision - chance.randrange(6)))
+            if rng.random() < 0.07:
+                asked[f"{bound}_revision"] = str(max(0, self.revision - rng.randrange(6)))
         return asked
 
     def put(self):
-        chance = self.chance
-        asked = {"key": text(chance.choice(KEYS)), "value": text(b"%d" % chance.randrange(9))}
-        if chance.random() < 0.2:
+        rng = self.chance
+        asked = {"key": text(rng.choice(KEYS)), "value": text(b"%d" % rng.randrange(9))}
+        if rng.random() < 0.2:
             asked["lease"] = self._lease()
-        if chance.random() < 0.15:
-            asked[chance.choice(["ignore_value", "ignore_lease"])] = True
-            if chance.random() < 0.7:
+        if rng.random() < 0.15:
+            asked[rng.choice(["ignore_value", "ignore_lease"])] = True
+            if rng.random() < 0.7:
                 asked.pop("value")
-        if chance.random() < 0.3:
+        if rng.random() < 0.3:
             asked["prev_kv"] = True
         return asked
 
@@ -65,28 +65,28 @@ class Drawing:
         return {**self._range(), **({"prev_kv": True} if self.chance.random() < 0.4 else {})}
 
     def compare(self):
-        chance = self.chance
-        target = chance.choice(TARGETS)
-        asked = {"key": text(chance.choice(KEYS)), "target": target}
-        asked["result"] = chance.choice(RESULTS)
-        number = str(max(0, self.revision - chance.randrange(6)))
+        rng = self.chance
+        target = rng.choice(TARGETS)
+        asked = {"key": text(rng.choice(KEYS)), "target": target}
+        asked["result"] = rng.choice(RESULTS)
+        number = str(max(0, self.revision - rng.randrange(6)))
         value = {
-            "VERSION": ("version", str(chance.randrange(4))),
-            "CREATE": ("create_revision", chance.choice(["0", number])),
+            "VERSION": ("version", str(rng.randrange(4))),
+            "CREATE": ("create_revision", rng.choice(["0", number])),
             "MOD": ("mod_revision", number),
-            "VALUE": ("value", text(b"%d" % chance.randrange(9))),
-            "LEASE": ("lease", chance.choice(["0", self._lease()])),
+            "VALUE": ("value", text(b"%d" % rng.randrange(9))),
+            "LEASE": ("lease", rng.choice(["0", self._lease()])),
         }[target]
         asked[value[0]] = value[1]
-        if chance.random() < 0.2:
-            asked["range_end"] = text(chance.choice(KEYS))
+        if rng.random() < 0.2:
+            asked["range_end"] = text(rng.choice(KEYS))
         return asked
 
     def transaction(self, depth=1):
-        chance = self.chance
+        rng = self.chance
 
         def operation():
-            draw = chance.random()
+            draw = rng.random()
             if draw < 0.1 and depth < 3:
                 return {"request_txn": self.transaction(depth + 1)}
             if draw < 0.5:
@@ -96,15 +96,15 @@ class Drawing:
             return {"request_range": self.get()}
 
         return {
-            "compare": [self.compare() for _ in range(chance.randrange(3))],
-            "success": [operation() for _ in range(chance.randrange(4))],
-            "failure": [operation() for _ in range(chance.randrange(3))],
+            "compare": [self.compare() for _ in range(rng.randrange(3))],
+            "success": [operation() for _ in range(rng.randrange(4))],
+            "failure": [operation() for _ in range(rng.randrange(3))],
         }
 
     def call(self):
         """Return a random path and request body."""
-        chance = self.chance
-        draw = chance.random()
+        rng = self.chance
+        draw = rng.random()
         if draw < 0.2:
             return "/kv/range", self.get()
         if draw < 0.45:
@@ -116,11 +116,11 @@ class Drawing:
                 pass
             return "/kv/txn", asked
         if draw < 0.88:
-            return "/kv/compaction", {"revision": str(self.revision + 1 - chance.randrange(8))}
+            return "/kv/compaction", {"revision": str(self.revision + 1 - rng.randrange(8))}
         if draw < 0.92:
-            lease = chance.randrange(1, 10**9)
+            lease = rng.randrange(1, 10**9)
             self.leases = [*self.leases[-3:], lease]
-            return "/lease/grant", {"TTL": "1000", "ID": str(chance.choice(self.leases))}
+            return "/lease/grant", {"TTL": "1000", "ID": str(rng.choice(self.leases))}
         if draw < 0.95:
             return "/lease/revoke", {"ID": self._lease()}
         return "/lease/timetolive", {"ID": self._lease(), "keys": True}
@@ -129,7 +129,7 @@ class Drawing:
 def is_deadly(transaction):
     """Return whether the call crashes etcd 3.4: an open-ended delete, followed by a put that reuses
     a key's previous data."""
-    return '"range_end": "AA=="' in (told := json.dumps(transaction)) and '"ignore_' in told
+    return '"range_end": "AA=="' in (reported := json.dumps(transaction)) and '"ignore_' in reported
 
 
 def plain(answer):

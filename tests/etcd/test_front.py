@@ -57,8 +57,8 @@ def test_follower_serves_reads_that_include_the_writes_it_acknowledged(tmp_path)
                     value = text(b"%d" % number)
                     _, put = await side("/kv/put", key=text(b"a"), value=value)
                     made = int(put["header"]["revision"])
-                    async with side.watch(key=text(b"a")) as told:
-                        created = await anext(told)
+                    async with side.watch(key=text(b"a")) as reported:
+                        created = await anext(reported)
                         assert int(created["header"]["revision"]) >= made
                     _, put = await side("/kv/put", key=text(b"a"), value=value)
                     _, found = await side("/kv/range", key=text(b"a"), serializable=True)
@@ -100,8 +100,8 @@ def test_without_a_majority_local_reads_succeed_and_other_requests_fail(tmp_path
             ):
                 began = time.monotonic()
                 status, said = await side(path, **asked)
-                told = said["error"] if path == "/lease/keepalive" else said
-                assert (status, told["code"]) == (503, 14)
+                reported = said["error"] if path == "/lease/keepalive" else said
+                assert (status, reported["code"]) == (503, 14)
                 assert time.monotonic() - began < 2.5 * BUSY
             async with session.get(f"http://{client}/health") as answer:
                 assert (answer.status, (await answer.json())["health"]) == (503, "false")

@@ -54,8 +54,8 @@ class Echo:
 class Client:
     """``h2`` on a socket; bytes arrive in pieces of any size."""
 
-    def __init__(self, reader, writer, chance):
-        self.reader, self.writer, self.chance = reader, writer, chance
+    def __init__(self, reader, writer, rng):
+        self.reader, self.writer, self.chance = reader, writer, rng
         self.h2 = H2Connection(H2Configuration(client_side=True, header_encoding="utf-8"))
         self.sending = asyncio.Lock()
 
@@ -126,32 +126,32 @@ async def talking(seed):
 def test_bodies_arrive_intact_with_any_framing_and_window_size(seed):
     async def main():
         async with talking(seed) as (client, _):
-            chance, h2 = client.chance, client.h2
+            rng, h2 = client.chance, client.h2
             h2.initiate_connection()
             settings = {
-                SettingCodes.INITIAL_WINDOW_SIZE: chance.choice((1_000, 65_535, 2**20)),
-                SettingCodes.MAX_FRAME_SIZE: chance.choice((2**14, 2**20)),
-                SettingCodes.HEADER_TABLE_SIZE: chance.choice((0, 4096)),
+                SettingCodes.INITIAL_WINDOW_SIZE: rng.choice((1_000, 65_535, 2**20)),
+                SettingCodes.MAX_FRAME_SIZE: rng.choice((2**14, 2**20)),
+                SettingCodes.HEADER_TABLE_SIZE: rng.choice((0, 4096)),
             }
             h2.update_settings(settings)
-            wanted, left, told = {}, {}, {}
+            wanted, left, reported = {}, {}, {}
             for _ in range(12):
                 id = h2.get_next_available_stream_id()
-                say = chance.choice(("a", "b", str(id), "x" * 20_000))  # longer than a frame
+                say = rng.choice(("a", "b", str(id), "x" * 20_000))  # longer than a frame
                 h2.send_headers(id, [*ASKED, ("say", say)])
-                body = chance.randbytes(chance.choice((0, 1, 5_000, 200_000)))
-                wanted[id], left[id], told[id] = (body, say[:100]), body, [b"", ""]
+                body = rng.randbytes(rng.choice((0, 1, 5_000, 200_000)))
+                wanted[id], left[id], reported[id] = (body, say[:100]), body, [b"", ""]
             sending = asyncio.create_task(client.send_bodies(left))
             while wanted:
                 for event in await client.hear():
                     if isinstance(event, DataReceived):
-                        told[event.stream_id][0] += event.data
+                        reported[event.stream_id][0] += event.data
                     elif isinstance(event, ResponseReceived):
                         assert dict(event.headers)["length"] == str(len(wanted[event.stream_id][0]))
                     elif isinstance(event, TrailersReceived):
-                        told[event.stream_id][1] = dict(event.headers)["said"]
+                        reported[event.stream_id][1] = dict(event.headers)["said"]
                     elif isinstance(event, StreamEnded):
-                        assert tuple(told[event.stream_id]) == wanted.pop(event.stream_id)
+                        assert tuple(reported[event.stream_id]) == wanted.pop(event.stream_id)
                     else:
                         assert event is not None, "the connection has ended"
                         assert not isinstance(event, StreamReset | ConnectionTerminated)

@@ -54,19 +54,17 @@ class Together:
             self.states[name].install(io.BytesIO(base64.b64decode(text)))
 
 
-def any_change(chance: random.Random) -> Any:
-    key = chance.choice("abcde")
-    match chance.choice(NAMES):
+def any_change(rng: random.Random) -> Any:
+    key = rng.choice("abcde")
+    match rng.choice(NAMES):
         case "flags" as name:
-            change = [key, chance.choice([None, 0, 50, 100]), chance.choice([None, None, 0, 5])]
+            change = [key, rng.choice([None, 0, 50, 100]), rng.choice([None, None, 0, 5])]
         case "map" as name:
-            change = [key, chance.choice([None, "x", "y"])]
+            change = [key, rng.choice([None, "x", "y"])]
         case "store" as name:
-            change = (
-                ["delete", key] if chance.random() < 0.3 else ["set", key, str(chance.random())]
-            )
+            change = ["delete", key] if rng.random() < 0.3 else ["set", key, str(rng.random())]
         case name:
-            change = [key, chance.randrange(50)]
+            change = [key, rng.randrange(50)]
     return [name, change]
 
 

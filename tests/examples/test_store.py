@@ -211,10 +211,10 @@ def test_state_round_trips_through_chunked_snapshot() -> None:
     old, new = found["Store"](), found["Store"]()
     old.values = {f"key {number}": "x" * number for number in range(1000)}
     new.values = {"nothing of this": "remains"}
-    pieces = old.snapshot()
+    chunks = old.snapshot()
     expected = old.values.copy()
     old.values["later"] = "is not in it"
-    taken = list(pieces)
+    taken = list(chunks)
     assert len(taken) == 4
     new.install(io.BytesIO(b"".join(taken)))
     assert new.values == expected

@@ -62,7 +62,7 @@ async def main(kind: str, address: str, directory: str) -> None:
         watching = loop.create_task(held.watch())
         while await orders.readline():
             status = participant.status()
-            told = {
+            reported = {
                 "admin": admin.address,
                 "role": status.role,
                 "ballot": str(status.ballot),
@@ -70,7 +70,7 @@ async def main(kind: str, address: str, directory: str) -> None:
                 "bytes": resident_bytes(),
             }
             held.longest = 0.0
-            print(json.dumps(told), flush=True)
+            print(json.dumps(reported), flush=True)
         watching.cancel()
 
 

@@ -98,12 +98,12 @@ async def frames() -> AsyncIterator[Target]:
         step = 1 + crc32(data) % 700
         try:
             for start in range(0, len(data), step):
-                piece = data[start : start + step]
-                while piece:
+                chunk = data[start : start + step]
+                while chunk:
                     room = parser.buffer()
-                    size = min(len(room), len(piece))
-                    room[:size] = piece[:size]
-                    piece = piece[size:]
+                    size = min(len(room), len(chunk))
+                    room[:size] = chunk[:size]
+                    chunk = chunk[size:]
                     parser.advance(size)
         except FrameError:
             pass

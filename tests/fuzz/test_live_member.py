@@ -182,9 +182,9 @@ async def running(kind: str, address: str, directory: Path) -> AsyncIterator[Rep
 
     async def report() -> dict[str, Any]:
         orders.write(b"\n")
-        told = await answers.readline()
-        assert told, "the member has ended"
-        found: dict[str, Any] = json.loads(told)
+        reported = await answers.readline()
+        assert reported, "the member has ended"
+        found: dict[str, Any] = json.loads(reported)
         return found
 
     try:

@@ -202,8 +202,8 @@ def test_error_is_returned_with_status_code_and_failure_metadata() -> None:
                 grpc.StatusCode.DEADLINE_EXCEEDED,
                 "perhaps ünd",
             )
-            told = dict(error.trailing_metadata() or ())[FAILURE]
-            assert pb.Failure.FromString(bytes(told)) == pb.Failure(
+            reported = dict(error.trailing_metadata() or ())[FAILURE]
+            assert pb.Failure.FromString(bytes(reported)) == pb.Failure(
                 code="unknown", detail="perhaps ünd", outcome=pb.Failure.UNKNOWN, retryable=True
             )
             clerk.answer_next = LookupError("a defect")
@@ -331,8 +331,8 @@ def test_overload_is_reported_with_failure_metadata(monkeypatch: pytest.MonkeyPa
         async with served() as (address, _), grpc.aio.insecure_channel(address) as channel:
             error = await error_of(client_stub(channel).Ping(pb.PingRequest(cluster="shop")))
             assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-            told = dict(error.trailing_metadata() or ())[FAILURE]
-            assert pb.Failure.FromString(bytes(told)).code == "overloaded"
+            reported = dict(error.trailing_metadata() or ())[FAILURE]
+            assert pb.Failure.FromString(bytes(reported)).code == "overloaded"
 
     run(main())
 

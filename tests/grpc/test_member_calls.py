@@ -59,8 +59,8 @@ def test_protocol_requests_get_responses_as_unary_calls(tmp_path: Path) -> None:
             assert done == pb.MembershipReply(nonce=2)
             assert [seat.id for seat in members["a"].status().members] == ["a"]
 
-            piece = pb.StartParticipation(ballot=pb.Ballot(instance=99, owner="tool@none"))
-            ack = (await ask("StartParticipation", start_participation=piece)).snapshot_ack
+            chunk = pb.StartParticipation(ballot=pb.Ballot(instance=99, owner="tool@none"))
+            ack = (await ask("StartParticipation", start_participation=chunk)).snapshot_ack
             assert ack.installed > 0, "it has more than that already"
 
     run(main())

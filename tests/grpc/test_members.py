@@ -252,7 +252,7 @@ def test_handshake_timeout_does_not_report_peer_lost(monkeypatch: pytest.MonkeyP
     run(main())
 
 
-def test_a_peer_that_does_not_hear_is_called_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_to_unresponsive_peer_is_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
     # A short timeout could cancel the call before the peer has read the message. So the timeouts
     # are long, and the test makes the pending one expire.
     monkeypatch.setattr(outgoing, "ANSWER_SECONDS", 1000.0)
@@ -265,13 +265,13 @@ def test_a_peer_that_does_not_hear_is_called_anew(monkeypatch: pytest.MonkeyPatc
         lambda call, run: opened.append(call) or welcomed(call, run),
     )
     runs = iter([1, 1, 2])
-    heard: list[pb.Content] = []
+    received: list[pb.Content] = []
 
     async def deaf(_: object, context: Any) -> None:
         await context.read()
         await context.write(pb.Notice(welcome=pb.Welcome(run=next(runs, 2))).SerializeToString())
         while isinstance(data := await context.read(), bytes):
-            heard.append(pb.Content.FromString(pb.Parcel.FromString(data).content))
+            received.append(pb.Content.FromString(pb.Parcel.FromString(data).content))
 
     async def main() -> None:
         a = member("a")
@@ -287,8 +287,8 @@ def test_a_peer_that_does_not_hear_is_called_anew(monkeypatch: pytest.MonkeyPatc
 
             async def send_until_given_up(calls: int) -> None:
                 left.send("shop", b, [sealed(calls, a)])
-                await until(lambda: len(heard) == calls)
-                assert heard[-1].ask
+                await until(lambda: len(received) == calls)
+                assert received[-1].ask
                 assert left.statistics()["connected"] == calls
                 timeout = opened[-1]._deadline
                 timeout.reschedule(timeout.when() - outgoing.ANSWER_SECONDS)

@@ -47,8 +47,8 @@ def test_message_encoding_matches_golden_bytes() -> None:
         name: message_to_proto(message).SerializeToString()
         for name, message in zip(NAMES, EXAMPLES, strict=True)
     }
-    pieces = Packer().pack("bank", [envelope.sealed(HEADER, EARLIER["Accepted of 8"])])
-    made["a parcel"] = wrap_batch(b"".join(pieces))
+    chunks = Packer().pack("bank", [envelope.sealed(HEADER, EARLIER["Accepted of 8"])])
+    made["a parcel"] = wrap_batch(b"".join(chunks))
     assert made == {name: data for name, data in golden().items() if name not in EARLIER}
 
 

@@ -42,8 +42,8 @@ def missing(*programs: str) -> str:
         with Hosts("a"):
             return ""
     except (OSError, subprocess.SubprocessError) as error:
-        told = getattr(error, "stderr", None) or str(error)
-        return f"this machine cannot have network namespaces: {told}"
+        reported = getattr(error, "stderr", None) or str(error)
+        return f"this machine cannot have network namespaces: {reported}"
 
 
 class Hosts:

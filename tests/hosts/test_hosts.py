@@ -71,8 +71,8 @@ class Spread(Group):
 
     async def leads(self, master: str, names: str) -> bool:
         """Whether all of these members follow this one."""
-        told = [await self.running[name].ask("status") for name in names]
-        return {status["master"] for status in told} == {master}
+        reported = [await self.running[name].ask("status") for name in names]
+        return {status["master"] for status in reported} == {master}
 
 
 def live(

@@ -37,9 +37,9 @@ class Scripted:
 
 
 @asynccontextmanager
-async def served(desk: Scripted, limit: int = 10_000, **options: Any) -> AsyncIterator[str]:
+async def served(handler: Scripted, limit: int = 10_000, **options: Any) -> AsyncIterator[str]:
     """Serve a handler as the cluster ``shop``, with a body size limit; yield the address."""
-    app = Starlette(routes=client_routes({"shop": desk}.get, max_body_bytes=limit))
+    app = Starlette(routes=client_routes({"shop": handler}.get, max_body_bytes=limit))
     async with listening(app, **options) as listener:
         yield listener.address
 

@@ -30,8 +30,8 @@ async def statuses(address: str, headers: dict[str, str]) -> list[int]:
     async with aiohttp.ClientSession() as http:
         for method, word, body, _ in PATHS:
             url = f"http://{address}/_clusterc/shop/{word}"
-            told = {"Clusterconsensus-Checksum": "none", **headers}
-            async with http.request(method, url, data=body, headers=told) as response:
+            reported = {"Clusterconsensus-Checksum": "none", **headers}
+            async with http.request(method, url, data=body, headers=reported) as response:
                 text = await response.text()
                 assert response.status != 403 or "browser" in text or "loopback" in text
                 found.append(response.status)
@@ -92,8 +92,8 @@ def test_invalid_host_header_gets_short_json_error() -> None:
         async with answering() as b, aiohttp.ClientSession() as http:
             url = f"http://{b.own.address}/_clusterc/shop/status"
             async with http.get(url, headers={"Host": "evil\u202e" + "x" * 3000}) as response:
-                told = json.loads(await response.text())
-            assert told["code"] == "denied"
-            assert len(told["detail"]) < 250
+                reported = json.loads(await response.text())
+            assert reported["code"] == "denied"
+            assert len(reported["detail"]) < 250
 
     run(main())

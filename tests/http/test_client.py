@@ -45,15 +45,15 @@ def done(*values: Any) -> list[calls.Result]:
 def test_submits_carry_session_and_request_numbers() -> None:
     async def main() -> None:
         failed = calls.Result(error=calls.failure(ApplyError("ValueError", "no apples")))
-        desk = Scripted(7, done(3), [*done(2), failed], [failed])
-        async with served(desk) as address, Client(address, "shop", name="till") as asked:
+        handler = Scripted(7, done(3), [*done(2), failed], [failed])
+        async with served(handler) as address, Client(address, "shop", name="till") as asked:
             assert await asked.submit(["apple", 3]) == 3
             first, second = await asked.submit_all([["apple", -1], ["pear", -1]])
             assert first == 2
             assert isinstance(second, ApplyError)
             assert isinstance(await error_of(asked.submit("x")), ApplyError)
             assert await asked.submit_all([]) == []
-        opening, *submits = desk.asked
+        opening, *submits = handler.asked
         assert isinstance(opening, calls.OpenSession)
         assert opening.client == "till"
         for number, call in enumerate(submits, 1):
@@ -66,8 +66,8 @@ def test_submits_carry_session_and_request_numbers() -> None:
 
 def test_each_client_method_sends_matching_call() -> None:
     async def main() -> None:
-        desk = Scripted(1, {"role": "master"}, *[1] * 10, {"sequence": 9})
-        async with served(desk) as address, Client([address], "shop") as asked:
+        handler = Scripted(1, {"role": "master"}, *[1] * 10, {"sequence": 9})
+        async with served(handler) as address, Client([address], "shop") as asked:
             assert await asked.read("apple", consistency="local", max_staleness_seconds=2.0) == 1
             assert await asked.status() == {"role": "master"}
             assert await asked.ping_master() == 1.0
@@ -82,7 +82,7 @@ def test_each_client_method_sends_matching_call() -> None:
             await asked.transfer_master()
             await asked.start_election()
             assert await asked.snapshot() == {"sequence": 9}
-        seen = [msgspec.structs.replace(call, timeout_seconds=None) for call in desk.asked]
+        seen = [msgspec.structs.replace(call, timeout_seconds=None) for call in handler.asked]
         assert seen == [
             calls.Read(question="apple", consistency="local", max_staleness_seconds=2.0),
             calls.Status(),
@@ -172,8 +172,8 @@ def test_retry_resolves_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None
     async def main() -> None:
         unknown = OutcomeUnknownError("who knows")
         late = SessionExpiredError("too late")
-        desk = Scripted(7, unknown, unknown, done(3), done(4), late, 8, done(5))
-        async with served(desk) as address, Client(address, "shop", timeout=60) as asked:
+        handler = Scripted(7, unknown, unknown, done(3), done(4), late, 8, done(5))
+        async with served(handler) as address, Client(address, "shop", timeout=60) as asked:
             error = await error_of(asked.submit(["apple", 3]))
             assert type(error) is OutcomeUnknownError
             assert error.request == 1
@@ -186,7 +186,7 @@ def test_retry_resolves_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None
             assert isinstance(await error_of(asked.submit(["apple", 1])), SessionExpiredError)
             assert await asked.submit(["apple", 1]) == 5
         numbers = [
-            (call.session, call.number) for call in desk.asked if isinstance(call, calls.Submit)
+            (call.session, call.number) for call in handler.asked if isinstance(call, calls.Submit)
         ]
         assert numbers == [(7, 1), (7, 1), (7, 1), (7, 2), (7, 3), (8, 4)]
 
@@ -205,8 +205,8 @@ def test_refused_retry_keeps_outcome_unknown(monkeypatch: pytest.MonkeyPatch) ->
             errors.InvalidChangeError("too large here"),
             ParticipantClosedError("closing"),
         ]
-        desk = Scripted(7, unknown, *refusals, done(3))
-        async with served(desk) as address, Client(address, "shop", timeout=60) as asked:
+        handler = Scripted(7, unknown, *refusals, done(3))
+        async with served(handler) as address, Client(address, "shop", timeout=60) as asked:
             error = await error_of(asked.submit(["apple", 3]))
             assert isinstance(error, OutcomeUnknownError)
             for refusal in refusals:
@@ -255,7 +255,7 @@ def test_sessionless_submit_is_not_retried_if_possibly_applied(
         ):
             error = await error_of(asked.call(calls.Submit(changes=[1])))
             assert type(error) is OutcomeUnknownError
-        assert [len(desk.asked) for desk in (first, second, third)] == [1, 1, 0]
+        assert [len(handler.asked) for handler in (first, second, third)] == [1, 1, 0]
 
     run(main())
 
@@ -267,10 +267,10 @@ def ended() -> SessionExpiredError:
 
 def test_first_attempt_on_expired_session_is_resent_in_new_session() -> None:
     async def main() -> None:
-        desk = Scripted(7, ended(), 8, done(3))
-        async with served(desk) as address, Client(address, "shop") as asked:
+        handler = Scripted(7, ended(), 8, done(3))
+        async with served(handler) as address, Client(address, "shop") as asked:
             assert await asked.submit(["apple", 3]) == 3
-        submits = [call for call in desk.asked if isinstance(call, calls.Submit)]
+        submits = [call for call in handler.asked if isinstance(call, calls.Submit)]
         assert [(call.session, call.number) for call in submits] == [(7, 1), (8, 1)]
 
     run(main())
@@ -338,11 +338,11 @@ def test_retry_uses_only_the_original_session(
 
 def test_a_client_that_closes_ends_its_session() -> None:
     async def main() -> None:
-        desk = Scripted(2**52, done(3), None)
-        async with served(desk) as address, Client(address, "shop") as asked:
+        handler = Scripted(2**52, done(3), None)
+        async with served(handler) as address, Client(address, "shop") as asked:
             assert await asked.submit(["apple", 3]) == 3
-        assert isinstance(desk.asked[-1], calls.CloseSession)
-        assert desk.asked[-1].session == 2**52
+        assert isinstance(handler.asked[-1], calls.CloseSession)
+        assert handler.asked[-1].session == 2**52
         sequence = Scripted(7, done(3))  # of members that know no end of a session
         async with served(sequence) as address, Client(address, "shop") as asked:
             assert await asked.submit(["apple", 3]) == 3
@@ -361,18 +361,20 @@ def test_client_acknowledges_only_resolved_request_numbers(monkeypatch: pytest.M
 
     async def main() -> None:
         unknown = OutcomeUnknownError("who knows")
-        desk = Scripted(7, done(1), done(2), unknown, done(4), done(3), done(5))
-        async with served(desk) as address, Client(address, "shop", timeout=60) as asked:
+        handler = Scripted(7, done(1), done(2), unknown, done(4), done(3), done(5))
+        async with served(handler) as address, Client(address, "shop", timeout=60) as asked:
             assert [await asked.submit(0), await asked.submit(0)] == [1, 2]
             error = await error_of(asked.submit(0))
             assert isinstance(error, OutcomeUnknownError)
             assert await asked.submit(0) == 4
             assert await asked.retry(error) == [3]
             assert await asked.submit(0) == 5
-        told = [
-            (call.number, call.acked_below) for call in desk.asked if isinstance(call, calls.Submit)
+        reported = [
+            (call.number, call.acked_below)
+            for call in handler.asked
+            if isinstance(call, calls.Submit)
         ]
-        assert told == [(1, 0), (2, 2), (3, 3), (4, 3), (3, 3), (5, 5)]
+        assert reported == [(1, 0), (2, 2), (3, 3), (4, 3), (3, 3), (5, 5)]
 
     run(main())
 
@@ -387,10 +389,10 @@ def test_submits_in_flight_are_limited_to_window(monkeypatch: pytest.MonkeyPatch
             await go.wait()
             return done(1)
 
-        desk = Scripted(7, wait, wait, done(2))
-        async with served(desk) as address, Client(address, "shop") as asked:
+        handler = Scripted(7, wait, wait, done(2))
+        async with served(handler) as address, Client(address, "shop") as asked:
             first = [asyncio.ensure_future(asked.submit(0)) for _ in range(2)]
-            await until(lambda: len(desk.asked) == 3)
+            await until(lambda: len(handler.asked) == 3)
             assert isinstance(await error_of(asked.submit(0, timeout=0.01)), OverloadedError)
             third = asyncio.ensure_future(asked.submit(0))
             go.set()
@@ -403,8 +405,8 @@ def test_idle_session_is_replaced_before_next_submit(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(session, "SESSION_IDLE_SECONDS", 0.0)
 
     async def main() -> None:
-        desk = Scripted(7, done(1), 8, done(2))
-        async with served(desk) as address, Client(address, "shop") as asked:
+        handler = Scripted(7, done(1), 8, done(2))
+        async with served(handler) as address, Client(address, "shop") as asked:
             assert [await asked.submit(0), await asked.submit(0)] == [1, 2]
 
     run(main())
@@ -412,8 +414,8 @@ def test_idle_session_is_replaced_before_next_submit(monkeypatch: pytest.MonkeyP
 
 def test_transient_errors_are_retried() -> None:
     async def main() -> None:
-        desk = Scripted(NoMasterError("nobody leads"), errors.NotReadyError("not yet"), 1)
-        async with served(desk) as address, Client(address, "shop") as asked:
+        handler = Scripted(NoMasterError("nobody leads"), errors.NotReadyError("not yet"), 1)
+        async with served(handler) as address, Client(address, "shop") as asked:
             assert await asked.read(0, timeout=60) == 1
 
     run(main())

@@ -52,22 +52,22 @@ def test_every_call_type_has_an_endpoint() -> None:
 
 def test_each_endpoint_builds_its_call_from_json_fields() -> None:
     async def main() -> None:
-        desk = Scripted(*range(len(ENDPOINTS)))
-        async with served(desk) as address:
+        handler = Scripted(*range(len(ENDPOINTS)))
+        async with served(handler) as address:
             for place, (verb, kind) in enumerate(ENDPOINTS.items()):
                 fields = FIELDS.get(verb, {})
                 status, headers, answer = await ask(address, verb, fields)
                 assert (status, answer) == (200, place)
                 assert headers["Content-Type"] == "application/json"
-                assert desk.asked[-1] == kind(**fields)
+                assert handler.asked[-1] == kind(**fields)
 
     run(main())
 
 
 def test_headers_can_set_session_request_number_and_timeout() -> None:
     async def main() -> None:
-        desk = Scripted([calls.Result(value=4)], None)
-        async with served(desk) as address:
+        handler = Scripted([calls.Result(value=4)], None)
+        async with served(handler) as address:
             headers = {
                 "Clusterconsensus-Session": "12",
                 "Clusterconsensus-Request": "3",
@@ -76,9 +76,9 @@ def test_headers_can_set_session_request_number_and_timeout() -> None:
             _, _, answer = await ask(address, "submit", {"changes": [1]}, headers=headers)
             assert answer == [{"value": 4}]
             call = calls.Submit(changes=[1], session=12, number=3, timeout_seconds=2.5)
-            assert desk.asked == [call]
+            assert handler.asked == [call]
             await ask(address, "ping", headers=headers)
-            assert desk.asked[-1] == calls.Ping(timeout_seconds=2.5)
+            assert handler.asked[-1] == calls.Ping(timeout_seconds=2.5)
             status, _, said = await ask(
                 address, "ping", headers={"Clusterconsensus-Timeout": "soon"}
             )
@@ -117,13 +117,13 @@ def test_get_is_allowed_only_for_status() -> None:
 )
 def test_invalid_request_is_rejected_with_reason(verb: str, body: bytes, reason: str) -> None:
     async def main() -> None:
-        desk = Scripted()
-        async with served(desk, limit=200_000) as address:
+        handler = Scripted()
+        async with served(handler, limit=200_000) as address:
             url = f"http://{address}/_clusterc/shop/{verb}"
             async with aiohttp.ClientSession() as http, http.post(url, data=body) as response:
                 assert response.status == (413 if "more than" in reason else 400)
                 assert reason in (await response.json())["detail"]
-        assert not desk.asked
+        assert not handler.asked
 
     run(main())
 
@@ -169,8 +169,8 @@ def test_errors_map_to_http_status_code_and_outcome(
 
 def test_cross_origin_request_is_forbidden() -> None:
     async def main() -> None:
-        desk = Scripted()
-        async with served(desk) as address:
+        handler = Scripted()
+        async with served(handler) as address:
             headers = {"Origin": "http://evil.example", "Content-Type": "text/plain"}
             url = f"http://{address}/_clusterc/shop/rmmember"
             async with (
@@ -178,7 +178,7 @@ def test_cross_origin_request_is_forbidden() -> None:
                 http.post(url, data=b'{"id": "a"}', headers=headers) as response,
             ):
                 assert response.status == 403
-        assert not desk.asked
+        assert not handler.asked
 
     run(main())
 

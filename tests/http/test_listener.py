@@ -69,19 +69,19 @@ def test_listener_serves_app_without_changing_signals_or_logging() -> None:
 
 
 def test_listener_runs_asgi_lifespan() -> None:
-    told: list[str] = []
+    reported: list[str] = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         assert scope["type"] == "lifespan"
         for phase in ("startup", "shutdown"):
             assert (await receive())["type"] == f"lifespan.{phase}"
-            told.append(phase)
+            reported.append(phase)
             await send({"type": f"lifespan.{phase}.complete"})
 
     async def main() -> None:
         async with listening(app):
-            assert told == ["startup"]
-        assert told == ["startup", "shutdown"]
+            assert reported == ["startup"]
+        assert reported == ["startup", "shutdown"]
 
     run(main())
 
@@ -272,10 +272,10 @@ def test_full_listener_keeps_active_clients_and_returns_503(
                 newest = await stack.enter_async_context(raw(held.address))
                 assert "503 Service Unavailable" in await asks(newest)
                 newest.writer.write_eof()
-                told = json.loads(await newest.rest())
-                assert (told["code"], told["outcome"]) == ("overloaded", "not applied")
-                assert "max_connections" in told["detail"]
-                assert "ulimit -n" in told["detail"]
+                reported = json.loads(await newest.rest())
+                assert (reported["code"], reported["outcome"]) == ("overloaded", "not applied")
+                assert "max_connections" in reported["detail"]
+                assert "ulimit -n" in reported["detail"]
             for client in early:
                 assert "200 OK" in await asks(client), "it was at work all the time"
             monkeypatch.setattr(admission, "REST_SECONDS", 0.0)
@@ -373,9 +373,9 @@ def test_busy_clients_cannot_use_connections_reserved_for_members() -> None:
                 assert f"HTTP/1.1 {status} " in await newest.head()
                 if status == 503:
                     newest.writer.write_eof()
-                    told = json.loads(await newest.rest())
-                    assert (told["code"], told["outcome"]) == ("overloaded", "not applied")
-                    assert "14 clients are connected here already" in told["detail"]
+                    reported = json.loads(await newest.rest())
+                    assert (reported["code"], reported["outcome"]) == ("overloaded", "not applied")
+                    assert "14 clients are connected here already" in reported["detail"]
             go.set()
             for client in waiting:
                 assert "200 OK" in await client.head()
@@ -463,19 +463,19 @@ def test_stop_lets_requests_in_flight_finish() -> None:
 
 def test_stop_aborts_requests_after_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "GRACE_SECONDS", 0.05)
-    told: list[str] = []
+    reported: list[str] = []
 
     async def endless(scope: Any, receive: Any, send: Any) -> None:
         assert scope["type"] == "http"
         await receive()
-        told.append("began")
-        told.append((await receive())["type"])
+        reported.append("began")
+        reported.append((await receive())["type"])
 
     async def main() -> None:
         async with listening(endless) as held, raw(held.address) as client:
             await client.say(GET)
-            await until(lambda: told)
-        assert told == ["began", "http.disconnect"]
+            await until(lambda: reported)
+        assert reported == ["began", "http.disconnect"]
 
     run(main())
 

@@ -154,8 +154,8 @@ def test_join_error_distinguishes_causes_of_connection_failure(tmp_path: Path) -
                     await until_told(b, there, "sent an invalid response")
                 async with make(tmp_path, "lost", nobody, transport=TcpTransport(there)) as d:
                     await d.init_master()
-                    told = f"member lost ({nobody}) sent a message but is unreachable"
-                    await until_told(b, there, told)
+                    reported = f"member lost ({nobody}) sent a message but is unreachable"
+                    await until_told(b, there, reported)
 
     run(main())
 

@@ -340,8 +340,8 @@ def test_losing_most_disks_suggests_recover_command(
             ]
             await until(lambda: "b, c started with an empty directory" in a.status().obstacle)
             for one, other in ((b, "c"), (c, "b")):
-                told = f"{other} also started with an empty directory"
-                await until(lambda one=one, told=told: told in obstacle(one))  # type: ignore[misc]  # bound early
+                reported = f"{other} also started with an empty directory"
+                await until(lambda one=one, reported=reported: reported in obstacle(one))  # type: ignore[misc]  # bound early
                 assert "clusterconsensus recover" in obstacle(one)
 
     run(main())
@@ -381,8 +381,8 @@ def test_second_process_with_copied_directory_is_reported(
                 moved = members | {"a": ports.take()}
                 copy = make(tmp_path, "a", moved, directory=tmp_path / "copy")
                 await stack.enter_async_context(copy)
-                told = f"the others reach member 'a' at {members['a']}"
-                await until(lambda: told in copy.status().obstacle)
+                reported = f"the others reach member 'a' at {members['a']}"
+                await until(lambda: reported in copy.status().obstacle)
                 assert await last.submit(["x", 1]) == 3
 
     run(main())

@@ -70,8 +70,8 @@ def test_read_calls_query_method_of_state(tmp_path: Path) -> None:
             missing = await error_of(asked.answer(calls.Read(question="pear")))
             assert "KeyError: 'pear'" in str(missing)
             assert isinstance(missing, QueryError)
-            told = calls.error(calls.failure(missing))
-            assert (type(told), told.retryable) == (QueryError, False), "asked once"
+            reported = calls.error(calls.failure(missing))
+            assert (type(reported), reported.retryable) == (QueryError, False), "asked once"
             never = await error_of(asked.answer(calls.Read(timeout_seconds=-1.0)))
             assert "timeout_seconds" in str(never)
             for seconds in (-1.0, math.nan):

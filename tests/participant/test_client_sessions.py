@@ -110,15 +110,15 @@ def test_session_cannot_be_used_by_different_client_identity(tmp_path: Path) -> 
             opened: Any = await client_handlers[0].answer(calls.OpenSession(client="till"), "web")
             assert 2**52 <= opened < 2**53, "no sequence, and exact in JavaScript"
             submit = calls.Submit(changes=[["x", 1]], session=opened, number=1)
-            for desk in client_handlers:
+            for handler in client_handlers:
                 for caller in ("other", ""):
-                    assert isinstance(await error_of(desk.answer(submit, caller)), DeniedError)
-                    closing = desk.answer(calls.CloseSession(session=opened), caller)
+                    assert isinstance(await error_of(handler.answer(submit, caller)), DeniedError)
+                    closing = handler.answer(calls.CloseSession(session=opened), caller)
                     assert isinstance(await error_of(closing), DeniedError)
             for caller in ("other", ""):
                 await client_handlers[1].answer(calls.OpenSession(client="till"), caller)
-            for desk in client_handlers:
-                assert await desk.answer(submit, "web") == [calls.Result(value=1)]
+            for handler in client_handlers:
+                assert await handler.answer(submit, "web") == [calls.Result(value=1)]
             assert await held["a"].submit_in_session(opened, 1, [["x", 1]]) == [1]
 
     run(main())
@@ -202,11 +202,11 @@ def test_invalid_session_arguments_raise_descriptive_errors(tmp_path: Path) -> N
                 await alone.open_session("no/name")
             with pytest.raises(InvalidChangeError, match="session 0"):
                 await alone.submit_in_session(0, 1, ["x"])
-            desk = ParticipantClientHandler(alone)
+            handler = ParticipantClientHandler(alone)
             for session, number in ((2**64, 1), (1, 2**64), (1, 2**63), (10**5000, 1), (1, -1)):
                 call = calls.Submit(changes=["x"], session=session, number=number)
                 with pytest.raises(InvalidChangeError, match="must be above 0 and below"):
-                    await desk.answer(call)
+                    await handler.answer(call)
             with pytest.raises(InvalidChangeError, match="no change"):
                 await alone.submit_in_session(5, 1, [])
             with pytest.raises(SessionExpiredError, match="session 99"):

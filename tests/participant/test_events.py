@@ -56,9 +56,9 @@ def test_handler_on_every_member_receives_every_commit(tmp_path: Path) -> None:
 
     async def main() -> None:
         async with cluster(tmp_path) as held:
-            told = {name: Told() for name in "abc"}
+            reported = {name: Told() for name in "abc"}
             for name in "abc":
-                await held.start(name, handler=told[name])
+                await held.start(name, handler=reported[name])
             await held["a"].init_master()
             for name in "bc":
                 await held["a"].add_participant(held.member(name))
@@ -67,17 +67,17 @@ def test_handler_on_every_member_receives_every_commit(tmp_path: Path) -> None:
             await held["b"].submit_all([["x", 1], ["y", 5]])
             await error_of(held["c"].submit("raise"))
             await held.settled()
-            for heard in told.values():
-                assert repr(heard.commits) == repr(told["a"].commits)
-                assert [changes for _, changes, _ in heard.commits] == [
+            for received in reported.values():
+                assert repr(received.commits) == repr(reported["a"].commits)
+                assert [changes for _, changes, _ in received.commits] == [
                     [["x", 1]],
                     [["x", 1], ["y", 5]],
                     ["raise"],
                 ]
-                results = [results for _, _, results in heard.commits]
+                results = [results for _, _, results in received.commits]
                 assert results[:2] == [[1], [2, 5]]
                 assert isinstance(results[2][0], ApplyError)
-                sequences = [sequence for sequence, _, _ in heard.commits]
+                sequences = [sequence for sequence, _, _ in received.commits]
                 assert sequences == sorted(set(sequences))
                 assert sequences[0] == held["a"].state.history[0][0]
             for reader in readers:
@@ -85,7 +85,7 @@ def test_handler_on_every_member_receives_every_commit(tmp_path: Path) -> None:
                 assert [
                     (event.sequence, event.changes, event.results)
                     for event in reader.of(Committed)[:2]
-                ] == told["a"].commits[:2]
+                ] == reported["a"].commits[:2]
             await held.close()
             await asyncio.gather(*(reader.task for reader in readers))
 
@@ -97,9 +97,9 @@ def test_result_of_wrong_type_stops_no_member(tmp_path: Path) -> None:
 
     async def main() -> None:
         async with cluster(tmp_path) as held:
-            told = Told()
+            reported = Told()
             for name in "ab":
-                await held.start(name, codec=MsgpackCodec(result_type=str), handler=told)
+                await held.start(name, codec=MsgpackCodec(result_type=str), handler=reported)
             await held["a"].init_master()
             await held["a"].add_participant(held.member("b"))
             for name in "ab":
@@ -108,7 +108,7 @@ def test_result_of_wrong_type_stops_no_member(tmp_path: Path) -> None:
                 assert error.outcome is Outcome.APPLIED
             await held.settled()
             assert held["b"].state.items == {"x": 2}
-            assert len(told.commits) == 4
+            assert len(reported.commits) == 4
 
     run(main())
 
@@ -205,18 +205,18 @@ def test_abandoned_event_stream_is_unsubscribed(tmp_path: Path) -> None:
 def test_unreferenced_reader_task_survives_garbage_collection(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
-            heard: list[ParticipantEvent] = []
+            received: list[ParticipantEvent] = []
 
             async def read() -> None:
                 async for event in held["a"].events(commits=True):
-                    heard.append(event)
+                    received.append(event)
 
             asyncio.ensure_future(read())  # noqa: RUF006
             for count in range(1, 4):
                 await asyncio.sleep(0)
                 gc.collect()
                 await held["a"].submit(["x", 1])
-                await until(lambda count=count: len(heard) == count)
+                await until(lambda count=count: len(received) == count)
 
     run(main())
 
@@ -232,10 +232,10 @@ def test_slow_reader_loses_oldest_events(tmp_path: Path) -> None:
                 await held["a"].submit(["x", number])
             assert isinstance(await first, Committed)
             await held["a"].aclose()
-            told, *rest = [event async for event in stream]
-            assert isinstance(told, Trouble)
-            assert told.code == "events_dropped"
-            assert " events were dropped" in told.detail
+            reported, *rest = [event async for event in stream]
+            assert isinstance(reported, Trouble)
+            assert reported.code == "events_dropped"
+            assert " events were dropped" in reported.detail
             assert len(rest) == 10
             commits = [event for event in rest if isinstance(event, Committed)]
             assert commits[-1].changes == [["x", 30]]

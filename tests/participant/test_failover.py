@@ -220,25 +220,25 @@ def test_handler_is_always_notified_of_lost_mastership(tmp_path: Path) -> None:
 
     async def main() -> None:
         async with cluster(tmp_path, settings=FAST) as held:
-            told = {name: Told() for name in "abc"}
+            reported = {name: Told() for name in "abc"}
             for name in "abc":
-                await held.start(name, handler=told[name])
+                await held.start(name, handler=reported[name])
             await held["a"].init_master()
             for name in "bc":
                 await held["a"].add_participant(held.member(name))
             for _ in range(3):
                 master = await held.has_master()
                 name = master.member.id
-                assert told[name].masterships[-1] == "become"
+                assert reported[name].masterships[-1] == "become"
                 others = [other for other in "abc" if other != name]
                 held.cuts.isolate(name, *others)
-                await until(lambda name=name: told[name].masterships[-1] == "lose")  # type: ignore[misc]  # bound early
+                await until(lambda name=name: reported[name].masterships[-1] == "lose")  # type: ignore[misc]  # bound early
                 held.cuts.heal()
             master = await held.has_master()
             await master.aclose()
-            assert told[master.member.id].masterships[-1] == "lose"
+            assert reported[master.member.id].masterships[-1] == "lose"
             for name in "abc":
-                seen = told[name].masterships
+                seen = reported[name].masterships
                 assert seen == ["become", "lose"] * (len(seen) // 2) + ["become"] * (len(seen) % 2)
 
     run(main())

@@ -171,10 +171,10 @@ def test_sync_failure_on_one_member_does_not_stop_cluster(tmp_path: Path, place:
     async def main() -> None:
         async with cluster(tmp_path, settings=FAST) as held:
             files = FaultyFiles()
-            told = Told()
+            reported = Told()
             for name in "abc":
                 if name == "a":
-                    await held.start(name, files=files, handler=told)
+                    await held.start(name, files=files, handler=reported)
                 else:
                     await held.start(name)
             first = "a" if place == "master" else "b"
@@ -187,7 +187,7 @@ def test_sync_failure_on_one_member_does_not_stop_cluster(tmp_path: Path, place:
             assert await held["b"].submit(["x", 1]) == 11
             error = await error_of(held["a"].wait_closed())
             assert isinstance(error, StoragePoisonedError)
-            assert told.masterships.count("become") == told.masterships.count("lose")
+            assert reported.masterships.count("become") == reported.masterships.count("lose")
             assert await held["c"].submit(["x", 1]) == 12
             await held.stop("a")
             await held.start("a")

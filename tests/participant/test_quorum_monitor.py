@@ -97,15 +97,15 @@ def test_quorum_loss_reports_unreachable_members(tmp_path, log):
             c, b = held["c"], held.member("b")
             await held.stop("a")
             await held.stop("b")
-            told = "1 of 3 voters is left, 2 are needed"
-            await until(lambda: told in c.status().obstacle)
+            reported = "1 of 3 voters is left, 2 are needed"
+            await until(lambda: reported in c.status().obstacle)
             obstacle = c.status().obstacle
             assert f"{b}: cannot be dialed: Connection refused" in obstacle
             assert "clusterconsensus recover" in obstacle
-            await until(lambda: len([line for line in log() if told in line]) >= 2)
-            assert any(told in finding.text for finding in findings(c.status()))
-            assert told in str(await error_of(c.submit("x", timeout=0.1)))
-            assert told in str(await error_of(c.wait_for_master(0.1)))
+            await until(lambda: len([line for line in log() if reported in line]) >= 2)
+            assert any(reported in finding.text for finding in findings(c.status()))
+            assert reported in str(await error_of(c.submit("x", timeout=0.1)))
+            assert reported in str(await error_of(c.wait_for_master(0.1)))
             await held.start("b")
             await held.has_master()
             await until(lambda: "c: there is a master again" in log())
@@ -222,9 +222,9 @@ def test_second_cluster_with_same_name_is_reported(tmp_path, log):
             await old.start("c")
             await old.has_master()
             await until(lambda: a.status().rival)
-            told = next(line for line in log(logging.ERROR) if "another cluster" in line)
-            assert told.startswith("a: another cluster has the name 'shop', too")
-            assert old["b"].status().cluster_id in told
+            reported = next(line for line in log(logging.ERROR) if "another cluster" in line)
+            assert reported.startswith("a: another cluster has the name 'shop', too")
+            assert old["b"].status().cluster_id in reported
             assert any("another cluster" in found.text for found in findings(a.status()))
 
     run(main())
@@ -239,8 +239,8 @@ def test_expired_certificate_is_logged_as_error(tmp_path, log):
         async with cluster(tmp_path, settings=FAST) as held:
             a = held.make("a", transport=Expired(held.member("a").address))
             async with a:
-                told = "the certificate of this member has expired 1 min 30 s ago"
-                await until(lambda: any(told in line for line in log(logging.ERROR)))
+                reported = "the certificate of this member has expired 1 min 30 s ago"
+                await until(lambda: any(reported in line for line in log(logging.ERROR)))
                 await a.init_master()
                 assert a.status().obstacle == ""
 
@@ -313,7 +313,7 @@ def test_listed_members_in_separate_clusters_report_conflict(tmp_path):
     run(main())
 
 
-def test_a_master_that_is_lost_and_heard_again_is_named_once(tmp_path, log):
+def test_repeatedly_lost_master_is_logged_once(tmp_path, log):
     """This happens to a member that others reject: the master reaches it, but not the reverse."""
 
     async def main():
@@ -337,7 +337,9 @@ def test_a_master_that_is_lost_and_heard_again_is_named_once(tmp_path, log):
                 held.cuts.cut("b", "a")
                 held.cuts.cut("b", "c")
                 await until(lambda: held["b"].status().elections["masters_seen"] > seen)  # noqa: B023
-            told = [line for line in log(logging.INFO) if line.startswith("b: following master a")]
-            assert len(told) == 1
+            reported = [
+                line for line in log(logging.INFO) if line.startswith("b: following master a")
+            ]
+            assert len(reported) == 1
 
     run(main())

@@ -252,8 +252,8 @@ def test_snapshot_returning_str_is_reported_at_first_change(
             event = await anext(event async for event in events if isinstance(event, Trouble))
             assert event.code == "snapshot"
             assert ".encode()" in event.detail
-            told = [message for message in caplog.messages if ".encode()" in message]
-            assert len(told) == 1
+            reported = [message for message in caplog.messages if ".encode()" in message]
+            assert len(reported) == 1
             await held["a"].submit(["x", 1])
             await held.stop("a")
             assert len([message for message in caplog.messages if ".encode()" in message]) == 2

@@ -135,18 +135,18 @@ def test_a_master_that_closes_hands_over_first(tmp_path: Path) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(STEADY, election_timeout_seconds=60.0)
         async with cluster(tmp_path, "abc", settings=settings) as held:
-            told: list[object] = []
+            reported: list[object] = []
 
             async def listen() -> None:
                 async for event in held["a"].events():
-                    told.append(event)
+                    reported.append(event)
 
             listening = asyncio.ensure_future(listen())
             await asyncio.sleep(0)
             load = [asyncio.ensure_future(held[name].submit(["x", 1])) for name in "bc" * 5]
             await held.stop("a")
             await listening
-            assert any(isinstance(event, LostMaster) for event in told)
+            assert any(isinstance(event, LostMaster) for event in reported)
             await asyncio.gather(*load)
             assert (await held.has_master()).member.id in "bc"
             await held.settled()

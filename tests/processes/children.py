@@ -56,17 +56,19 @@ class Child:
         stdout = self._process.stdout
         assert stdout is not None
         while (line := await stdout.readline()).endswith(b"\n"):
-            told = msgspec.json.decode(line)
-            if "lane" in told:
+            reported = msgspec.json.decode(line)
+            if "lane" in reported:
                 self.acknowledged += 1
-                if told["place"]:
-                    self._group.acknowledged.append((told["lane"], told["number"], told["place"]))
-            elif "ready" in told:
+                if reported["place"]:
+                    self._group.acknowledged.append(
+                        (reported["lane"], reported["number"], reported["place"])
+                    )
+            elif "ready" in reported:
                 self.ready.set()
             else:
-                answer = self._answers.pop(told["answer"], None)
+                answer = self._answers.pop(reported["answer"], None)
                 if answer is not None and not answer.done():
-                    answer.set_result(told)
+                    answer.set_result(reported)
         for answer in self._answers.values():
             if not answer.done():
                 answer.set_exception(ConnectionError(f"{self.name} is gone"))

@@ -104,9 +104,9 @@ class Clients:
         self._stop = False
         if self._file < 0:
             self._file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        chance = Random(self._name)
+        rng = Random(self._name)
         self._tasks = [
-            asyncio.ensure_future(self._live(Random(chance.random()))) for _ in range(count)
+            asyncio.ensure_future(self._live(Random(rng.random()))) for _ in range(count)
         ]
 
     async def stop(self) -> None:
@@ -114,15 +114,15 @@ class Clients:
         self._stop = True
         await asyncio.gather(*self._tasks)
 
-    async def _live(self, chance: Random) -> None:
+    async def _live(self, rng: Random) -> None:
         while not self._stop:
-            await self._call(self._drawn(chance))
-            await asyncio.sleep(self._pause_seconds * 2 * chance.random())
+            await self._call(self._drawn(rng))
+            await asyncio.sleep(self._pause_seconds * 2 * rng.random())
 
-    def _drawn(self, chance: Random) -> list[Any]:
-        key = chance.choice(KEYS)
+    def _drawn(self, rng: Random) -> list[Any]:
+        key = rng.choice(KEYS)
         value = f"{self._name}.{self._next}"
-        match chance.randrange(4):
+        match rng.randrange(4):
             case 0:
                 return ["put", key, value]
             case 1:

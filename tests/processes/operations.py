@@ -29,22 +29,22 @@ def gathered(paths: Iterable[Path]) -> list[Operation]:
     for path in sorted(paths):
         for line in path.read_bytes().splitlines(keepends=True):
             if line.endswith(b"\n"):  # else the process was killed inside it
-                told = _decode(line)
-                events.append((told.at, isinstance(told, Return), path.stem, told))
+                reported = _decode(line)
+                events.append((reported.at, isinstance(reported, Return), path.stem, reported))
     events.sort(key=lambda event: event[:3])
     began = events[0][0] if events else 0
     found: dict[tuple[str, int], Operation] = {}
-    for step, (at, _, client, told) in enumerate(events, 1):
+    for step, (at, _, client, reported) in enumerate(events, 1):
         seconds = (at - began) / 1e9
-        if isinstance(told, Call):
+        if isinstance(reported, Call):
             number = len(found) + 1
-            found[client, told.number] = Operation(number, client, told.call, seconds, step)
+            found[client, reported.number] = Operation(number, client, reported.call, seconds, step)
             continue
-        operation = found[client, told.number]
-        operation.outcome = told.outcome  # type: ignore[assignment]  # as Clients._call writes it
-        if told.outcome != "unknown":  # what is unknown may yet take effect
+        operation = found[client, reported.number]
+        operation.outcome = reported.outcome  # type: ignore[assignment]  # as Clients._call writes it
+        if reported.outcome != "unknown":  # what is unknown may yet take effect
             operation.returned, operation.returned_step = seconds, step
-            operation.result = told.result
+            operation.result = reported.result
     return list(found.values())
 
 

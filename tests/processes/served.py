@@ -97,9 +97,9 @@ class Served:
 
     def start(self, *names: str) -> None:
         """Start or restart members, and wait until each is running."""
-        told = {"NOTIFY_SOCKET": str(self._manager.getsockname())}
+        reported = {"NOTIFY_SOCKET": str(self._manager.getsockname())}
         for name in names:
-            self.processes[name] = self._launch(name, {}, told)
+            self.processes[name] = self._launch(name, {}, reported)
         for _ in names:
             assert self._manager.recv(1000).startswith(b"READY=1\n")
 
@@ -156,11 +156,11 @@ class Served:
                 status = main(arguments)
             except SystemExit as ended:
                 status = int(ended.code or 0)
-        told = []
+        reported = []
         for stream in (out, errors):
             stream.flush()
-            told.append(stream.buffer.getvalue().decode())
-        return subprocess.CompletedProcess(arguments, status, *told)
+            reported.append(stream.buffer.getvalue().decode())
+        return subprocess.CompletedProcess(arguments, status, *reported)
 
     def watch(self, name: str) -> Iterator[ClusterView]:
         """Yield the view of a member's admin page after each event."""
@@ -191,8 +191,10 @@ class Served:
         for name, address in self.clients.items():
             where = self._options.get(name, {}).get("probes", address)
             try:
-                with urllib.request.urlopen(f"http://{where}/metrics", timeout=PATIENCE) as told:
-                    found.append(told.read().decode())
+                with urllib.request.urlopen(
+                    f"http://{where}/metrics", timeout=PATIENCE
+                ) as reported:
+                    found.append(reported.read().decode())
             except OSError:
                 pass
         return found

@@ -49,8 +49,8 @@ CardT = TypeVar("CardT")
 class Deck(Generic[CardT]):
     """Deals items in random order, and reshuffles when all are used."""
 
-    def __init__(self, chance: random.Random, cards: tuple[CardT, ...]) -> None:
-        self._rng = chance
+    def __init__(self, rng: random.Random, cards: tuple[CardT, ...]) -> None:
+        self._rng = rng
         self._cards = cards
         self._left: list[CardT] = []
 

@@ -23,10 +23,10 @@ async def form_in_trouble(group: Group) -> None:
     """Start the members one after the other, and kill each once at some moment, until then."""
 
     async def live(name: str) -> None:
-        chance = group.chance.random
-        await asyncio.sleep(chance() * 0.3)
+        rng = group.chance.random
+        await asyncio.sleep(rng() * 0.3)
         await group.start(name)
-        await asyncio.sleep(chance() * 0.2)
+        await asyncio.sleep(rng() * 0.2)
         await group.kill(name)
         await group.start(name)
 

@@ -47,10 +47,10 @@ def statuses(served: Served) -> Iterator[tuple[int, dict[str, Any]]]:
     """Run the command repeatedly, yielding its output and exit status."""
     deadline = time.monotonic() + PATIENCE
     while time.monotonic() < deadline:
-        told = served.command("status", "--output", "json")
-        yield told.returncode, json.loads(told.stdout)
+        reported = served.command("status", "--output", "json")
+        yield reported.returncode, json.loads(reported.stdout)
         time.sleep(AGAIN_SECONDS)
-    raise AssertionError(told)
+    raise AssertionError(reported)
 
 
 def status_until(served: Served, text: str, code: int = 1) -> dict[str, Any]:
@@ -67,9 +67,9 @@ def status_until(served: Served, text: str, code: int = 1) -> dict[str, Any]:
 def test_status_reports_duplicate_foreign_and_missing_members(tmp_path: Path) -> None:
     with Served(tmp_path, "abc") as served:
         served.until("a", is_well)
-        told = served.command("status")
-        assert (told.returncode, "store: all is well" in told.stdout) == (0, True)
-        assert "unreachable" not in told.stdout, "all three live on one host"
+        reported = served.command("status")
+        assert (reported.returncode, "store: all is well" in reported.stdout) == (0, True)
+        assert "unreachable" not in reported.stdout, "all three live on one host"
 
         start_the_master_twice(served, tmp_path / "empty")
         start_the_master_twice(served, tmp_path / "copy", has_a_copy=True)
@@ -95,8 +95,8 @@ def start_the_master_twice(served: Served, place: Path, *, has_a_copy: bool = Fa
     whose = f"sent to {served.addresses[name]}: check that this address"
     deadline = time.monotonic() + PATIENCE
     asked = ("status", "--output", "json", "--address", client)
-    while whose not in (told := served.command(*asked).stdout):
-        assert time.monotonic() < deadline, told
+    while whose not in (reported := served.command(*asked).stdout):
+        assert time.monotonic() < deadline, reported
         time.sleep(AGAIN_SECONDS)
     served.kill(f"other {name}")
     assert served.command("kv", "put", "color", "red").returncode == 0
@@ -216,8 +216,8 @@ def test_restart_raises_no_alert_but_dead_member_does_until_replaced(tmp_path: P
             assert not scraper.look().pending
             if time.monotonic() > ends:
                 break
-        told = served.command("status")
-        assert (told.returncode, "store: all is well" in told.stdout) == (0, True)
+        reported = served.command("status")
+        assert (reported.returncode, "store: all is well" in reported.stdout) == (0, True)
 
 
 def test_status_suggests_master_elect_if_only_priority_zero_members_remain(tmp_path: Path) -> None:
@@ -235,16 +235,16 @@ def test_status_suggests_master_elect_if_only_priority_zero_members_remain(tmp_p
         served.start("a")
         status_until(served, "clusterconsensus master elect")
         deadline = time.monotonic() + PATIENCE
-        while (told := served.command("master", "elect")).returncode:
-            assert (told.returncode, "priority 0" in told.stderr) == (3, True), told
-            assert time.monotonic() < deadline, told
-        assert told.stdout[0] in "bc"
+        while (reported := served.command("master", "elect")).returncode:
+            assert (reported.returncode, "priority 0" in reported.stderr) == (3, True), reported
+            assert time.monotonic() < deadline, reported
+        assert reported.stdout[0] in "bc"
         assert served.command("kv", "get", "color").stdout == "red"
         assert served.command("kv", "put", "color", "blue").returncode == 0
 
         lost = ("member", "replace", "a", served.addresses["a"])
         assert "Raise another voter's priority first" in served.command(*lost).stderr
-        assert served.command("member", "priority", told.stdout[0], "1").returncode == 0
+        assert served.command("member", "priority", reported.stdout[0], "1").returncode == 0
         assert served.command(*lost).returncode == 0
         status_until(served, "", code=0)
         assert served.command("kv", "get", "color").stdout == "blue"
@@ -257,10 +257,10 @@ def test_status_shows_frozen_member_as_unreachable(tmp_path: Path) -> None:
         assert served.command("kv", "put", "color", "red").returncode == 0
         try:
             served.processes["a"].send_signal(signal.SIGSTOP)
-            told = served.command("status")
-            assert (told.returncode, "all is well" in told.stdout) == (1, False), told
-            rows = [line.split() for line in told.stdout.splitlines()]
-            assert [row[1] for row in rows if row and row[0] == "a"][-1] == "unreachable", told
+            reported = served.command("status")
+            assert (reported.returncode, "all is well" in reported.stdout) == (1, False), reported
+            rows = [line.split() for line in reported.stdout.splitlines()]
+            assert [row[1] for row in rows if row and row[0] == "a"][-1] == "unreachable", reported
             for cluster in ((), ("--cluster", "store")):
                 listed = json.loads(
                     served.command("member", "list", "--output", "json", *cluster).stdout
@@ -271,9 +271,9 @@ def test_status_shows_frozen_member_as_unreachable(tmp_path: Path) -> None:
 
             for name in "bc":
                 served.processes[name].send_signal(signal.SIGSTOP)
-            told = served.command("status", "--timeout", "0.5")
-            assert (told.returncode, told.stdout) == (3, "")
-            assert told.stderr.count("timed out after 500 ms") == 3
+            reported = served.command("status", "--timeout", "0.5")
+            assert (reported.returncode, reported.stdout) == (3, "")
+            assert reported.stderr.count("timed out after 500 ms") == 3
         finally:
             for process in served.processes.values():
                 process.send_signal(signal.SIGCONT)

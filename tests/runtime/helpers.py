@@ -20,7 +20,7 @@ from clusterconsensus.consensus.sessions import (
     encode_requests,
     encode_session_order,
 )
-from clusterconsensus.consensus.types import NOBODY, Ballot, Entry, EntryKind, Incarnation
+from clusterconsensus.consensus.types import NO_MEMBER, Ballot, Entry, EntryKind, Incarnation
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.runtime.requests.flow_control import SendWindow
@@ -188,13 +188,13 @@ class Bench:
         kinds = OpenSessionLocal | OpenSession
         return [(to, asked.nonce) for to, asked in self.host.asked if isinstance(asked, kinds)]
 
-    def lead(self, leader: Incarnation | None = NOBODY) -> None:
+    def lead(self, leader: Incarnation | None = NO_MEMBER) -> None:
         """Let a master be known."""
         if leader != self.host.leader:
             self.host.follow(leader)
             self.submits.on_leader()
 
-    def serve(self, leader: Incarnation | None = NOBODY, session: int = 7) -> Bench:
+    def serve(self, leader: Incarnation | None = NO_MEMBER, session: int = 7) -> Bench:
         """Let a master be known, and give it a session."""
         self.lead(leader)
         self.submits.on_session(self.submits.nonce, session)

@@ -656,7 +656,7 @@ def test_corruption_error_during_install_propagates_unchanged() -> None:
 def test_duplicate_sessions_in_snapshot_fail_before_state_is_installed() -> None:
     source, member = Member(), Member()
     source.feed(session(1))
-    pieces = source.applier.sessions.export()
+    chunks = source.applier.sessions.export()
     member.applier.begin_install()
     with pytest.raises(BrokenInvariantError, match="a duplicate"):
-        member.applier.install(3, 0, 0.0, pieces * 2, io.BytesIO(b"\xc1"))
+        member.applier.install(3, 0, 0.0, chunks * 2, io.BytesIO(b"\xc1"))

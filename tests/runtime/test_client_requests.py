@@ -9,7 +9,7 @@ from typing import Any
 
 from clusterconsensus.consensus.events import OpenSessionLocal
 from clusterconsensus.consensus.messages import Group
-from clusterconsensus.consensus.types import NOBODY
+from clusterconsensus.consensus.types import NO_MEMBER
 from clusterconsensus.errors import NotAppliedError, OutcomeUnknownError, SessionExpiredError
 from clusterconsensus.runtime.monitors.histograms import Histogram
 from clusterconsensus.runtime.requests.client_requests import ClientRequests
@@ -29,7 +29,7 @@ class Carrier:
         self.host.first_number = first_attempt
         self.latency = Histogram()
         self.requests = ClientRequests(self.host, SendWindow(self.host), self.latency)
-        self.host.follow(NOBODY)
+        self.host.follow(NO_MEMBER)
         self.requests.on_leader()
 
     @property
@@ -112,8 +112,8 @@ def test_expired_session_means_not_applied_unless_snapshot_skipped_entries() -> 
 def test_client_acknowledgement_is_forwarded_within_window_bounds() -> None:
     async def main() -> None:
         carrier = Carrier()
-        for number, told in ((5, 0), (6, 4), (7, 99), (100, 4)):
-            future = carrier.submit(number, acked_below=told)
+        for number, reported in ((5, 0), (6, 4), (7, 99), (100, 4)):
+            future = carrier.submit(number, acked_below=reported)
             carrier.requests.on_outcome(7, number, b"\0")
             await future
         assert [group.acked_below for _, group in carrier.sent] == [0, 4, 7, 36]

@@ -112,11 +112,11 @@ def test_join_timeout_includes_reason() -> None:
     async def main() -> None:
         newcomer = Newcomer()
         silent = newcomer.joins.join(THERE, False, 1, False, 1.0)
-        told = newcomer.joins.join("10.0.0.2:1", False, 1, False, 1.0)
+        reported = newcomer.joins.join("10.0.0.2:1", False, 1, False, 1.0)
         newcomer.flush(None)
         newcomer.joins.on_reply(MembershipReply(FIRST + 1, "it sleeps", True))
         newcomer.later(1.5)
-        for future, why in ((silent, "nobody answered"), (told, "it sleeps")):
+        for future, why in ((silent, "nobody answered"), (reported, "it sleeps")):
             error = failure(future)
             assert isinstance(error, MembershipPendingError)
             assert why in str(error)

@@ -16,7 +16,7 @@ from clusterconsensus.consensus.messages import (
     ReadAsk,
     ReadTell,
 )
-from clusterconsensus.consensus.types import NOBODY, Incarnation, Member
+from clusterconsensus.consensus.types import NO_MEMBER, Incarnation, Member
 from clusterconsensus.errors import (
     MembershipError,
     NoMasterError,
@@ -50,7 +50,7 @@ class Ticking(FakeHost):
 class Readers:
     """``ReadRequests`` with a master that the test plays."""
 
-    def __init__(self, leader: Incarnation | None = NOBODY, **settings: Any) -> None:
+    def __init__(self, leader: Incarnation | None = NO_MEMBER, **settings: Any) -> None:
         self.applier = SimpleNamespace(applied=0)
         self.host = Ticking(
             Settings(**settings).validate(),
@@ -94,7 +94,7 @@ def test_reads_of_one_iteration_share_one_request() -> None:
         readers = Readers()
         futures = [readers.reads.read(None) for _ in range(100)]
         readers.flush(0)
-        assert readers.asked == [(NOBODY, 1)]
+        assert readers.asked == [(NO_MEMBER, 1)]
         readers.ready(1, 5, 5)
         for future in futures:
             await future
@@ -221,9 +221,9 @@ def test_read_request_is_resent_immediately_to_new_master() -> None:
         readers.flush(0)
         readers.lead(None)
         readers.flush(0)
-        readers.lead(NOBODY)
+        readers.lead(NO_MEMBER)
         readers.flush(0)
-        assert readers.asked == [(B, 1), (NOBODY, 1)]
+        assert readers.asked == [(B, 1), (NO_MEMBER, 1)]
 
     run(main())
 
@@ -270,7 +270,7 @@ def test_close_fails_all_pending_reads() -> None:
 class Asker:
     """``MembershipRequests`` with a master that the test plays."""
 
-    def __init__(self, leader: Incarnation | None = NOBODY) -> None:
+    def __init__(self, leader: Incarnation | None = NO_MEMBER) -> None:
         self.host = FakeHost()
         self.questions = MembershipRequests(self.host)
         self.lead(leader)
@@ -339,11 +339,11 @@ def test_membership_timeout_includes_reason() -> None:
     async def main() -> None:
         asker = Asker(B)
         silent = asker.questions.change(M, 1.0)
-        told = asker.questions.change(N, 1.0)
+        reported = asker.questions.change(N, 1.0)
         asker.questions.flush()
         asker.questions.on_reply(MembershipReply(2, "it sleeps", True))
         asker.later(1.5)
-        first, second = failure(silent), failure(told)
+        first, second = failure(silent), failure(reported)
         assert isinstance(first, MembershipError)
         assert "it has not answered" in str(first)
         assert "add member m (10.0.0.1:1)" in str(first)
@@ -419,7 +419,7 @@ def test_transfer_without_target_completes_when_master_changes() -> None:
         asker.lead(B)
         assert not future.done(), "it leads again"
         asker.questions.flush()
-        asker.lead(NOBODY)
+        asker.lead(NO_MEMBER)
         await future
         asker.questions.flush()
         assert {to for to, _, _ in asker.asked} == {B}

@@ -248,10 +248,10 @@ class Failing(Recorder):
 
 
 def pieces(*content: Any) -> Iterator[Any]:
-    for piece in content:
-        if isinstance(piece, BaseException):
-            raise piece
-        yield piece
+    for chunk in content:
+        if isinstance(chunk, BaseException):
+            raise chunk
+        yield chunk
 
 
 @pytest.mark.parametrize(

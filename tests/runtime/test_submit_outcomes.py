@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from clusterconsensus.consensus.messages import Refusal
-from clusterconsensus.consensus.types import NOBODY, Incarnation
+from clusterconsensus.consensus.types import NO_MEMBER, Incarnation
 from clusterconsensus.errors import (
     NoMasterError,
     NotAppliedError,
@@ -88,7 +88,7 @@ def test_refusal_after_unanswered_attempt_keeps_outcome_unknown() -> None:
         bench = Bench().serve(B)
         future = bench.submit(timeout=1.5)
         bench.flush()
-        bench.lead(NOBODY)
+        bench.lead(NO_MEMBER)
         bench.flush()
         bench.refuse()
         bench.lead(None)

@@ -11,7 +11,7 @@ import pytest
 
 from clusterconsensus.consensus.messages import Group, Refusal
 from clusterconsensus.consensus.sessions import decode_requests
-from clusterconsensus.consensus.types import NOBODY, Incarnation
+from clusterconsensus.consensus.types import NO_MEMBER, Incarnation
 from clusterconsensus.errors import (
     NotAppliedError,
     OutcomeUnknownError,
@@ -121,9 +121,9 @@ def test_session_is_requested_immediately_from_new_master() -> None:
         bench.submit()
         bench.lead(B)
         bench.flush()
-        bench.lead(NOBODY)
+        bench.lead(NO_MEMBER)
         bench.flush()
-        assert bench.asked == [(B, 1), (NOBODY, 1)]
+        assert bench.asked == [(B, 1), (NO_MEMBER, 1)]
 
     run(main())
 
@@ -194,7 +194,7 @@ def test_pending_submits_are_resent_immediately_to_new_master() -> None:
         bench.flush()
         assert [(to, group.first, group.count) for to, _, group in bench.sent] == [
             (B, 1, 1),
-            (NOBODY, 1, 2),
+            (NO_MEMBER, 1, 2),
         ]
 
     run(main())
@@ -510,8 +510,8 @@ class World:
             self.replies.append((attempt, found))
 
     def turn(self) -> None:
-        chance, bench = self.chance, self.bench
-        bench.later(chance.random() * 0.1)
+        rng, bench = self.chance, self.bench
+        bench.later(rng.random() * 0.1)
         if bench.asked and not bench.submits.session:
             nonce = bench.asked[-1][1]
             self.seq += 1
@@ -519,22 +519,22 @@ class World:
             bench.submits.on_session(nonce, self.machine.heard.sessions[-1][-1])
         arrived, self.taken = bench.sent[self.taken :], len(bench.sent)
         for _, attempt, group in arrived:
-            fate = chance.random()
+            fate = rng.random()
             if fate < 0.15:
                 bench.submits.on_reply(attempt, Refusal.NOT_APPENDED)
             elif fate < 0.8:
                 self.log.append(group)
                 self.append(attempt, group)
-        if self.log and chance.random() < 0.2:
-            self.append(0, chance.choice(self.log))  # a late repetition
-        chance.shuffle(self.replies)
-        while self.replies and chance.random() < 0.8:
+        if self.log and rng.random() < 0.2:
+            self.append(0, rng.choice(self.log))  # a late repetition
+        rng.shuffle(self.replies)
+        while self.replies and rng.random() < 0.8:
             attempt, found = self.replies.pop()
             bench.submits.on_reply(attempt, Refusal.NONE, found)
-        if chance.random() < 0.05:
+        if rng.random() < 0.05:
             bench.lead(None)
-        elif chance.random() < 0.3:
-            bench.lead(chance.choice([NOBODY, B]))
+        elif rng.random() < 0.3:
+            bench.lead(rng.choice([NO_MEMBER, B]))
 
 
 @pytest.mark.search
@@ -542,16 +542,16 @@ class World:
 def test_random_schedules_apply_changes_at_most_once_with_correct_outcomes(seed: int) -> None:
     async def main() -> None:
         world = World(seed)
-        bench, chance = world.bench, world.chance
+        bench, rng = world.bench, world.chance
         waiting: dict[int, asyncio.Future[bytes]] = {}
         ended: dict[int, BaseException | None] = {}
         value = 0
         for _ in range(300):
-            for _ in range(chance.randrange(4)):
+            for _ in range(rng.randrange(4)):
                 value += 1
                 data = request(value)
                 assert isinstance(data, bytes)
-                timeout = chance.choice([0.1, 0.5, 2.0])
+                timeout = rng.choice([0.1, 0.5, 2.0])
                 waiting[value] = bench.submits.submit(data, len(data), timeout)
             world.turn()
             for number, future in tuple(waiting.items()):
@@ -559,7 +559,7 @@ def test_random_schedules_apply_changes_at_most_once_with_correct_outcomes(seed:
                     continue
                 del waiting[number]
                 error = ended[number] = future.exception()
-                if isinstance(error, OutcomeUnknownError) and chance.random() < 0.7:
+                if isinstance(error, OutcomeUnknownError) and rng.random() < 0.7:
                     assert error.request is not None
                     waiting[number] = bench.submits.retry(error.request, 0.5)
                 elif error is None:

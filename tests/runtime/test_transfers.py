@@ -94,11 +94,11 @@ def copy(source: Stand, target: Stand, snapshot: SnapshotId, max_bytes: int) -> 
     """Transfer a snapshot and return the last reported event."""
     offset = 0
     while True:
-        told = target.keep(snapshot, offset, source.chunk(snapshot, offset, max_bytes))
-        if not isinstance(told, events.ChunkStored):
-            return told
-        assert told.next_offset == min(offset + max_bytes, snapshot.size_bytes)
-        offset = told.next_offset
+        reported = target.keep(snapshot, offset, source.chunk(snapshot, offset, max_bytes))
+        if not isinstance(reported, events.ChunkStored):
+            return reported
+        assert reported.next_offset == min(offset + max_bytes, snapshot.size_bytes)
+        offset = reported.next_offset
 
 
 @pytest.mark.parametrize("max_bytes", [777, 1 << 20])
@@ -108,9 +108,9 @@ def test_snapshot_is_transferred_and_installed(tmp_path: Path, max_bytes: int) -
         source.apply(5)
         snapshot = source.take()
         target.apply(2)
-        told = copy(source, target, snapshot, max_bytes)
+        reported = copy(source, target, snapshot, max_bytes)
         head = source.store.head(snapshot)
-        assert told == events.SnapshotStored(snapshot, 0, head.configuration, head.time)
+        assert reported == events.SnapshotStored(snapshot, 0, head.configuration, head.time)
         assert target.store.ids == (snapshot,)
         target.transfers.install(effects.Install(snapshot))
         before = (target.transfers.installing, target.applier.applied)
@@ -137,8 +137,8 @@ def test_chunk_of_newer_snapshot_aborts_local_snapshot(tmp_path: Path) -> None:
         snapshot = source.take()
         target.apply(100)
         own = target.snapshots.request()
-        told = target.keep(snapshot, 0, source.chunk(snapshot, 0, 500))
-        assert told == events.ChunkStored(snapshot, 500)
+        reported = target.keep(snapshot, 0, source.chunk(snapshot, 0, 500))
+        assert reported == events.ChunkStored(snapshot, 500)
         with pytest.raises(SnapshotError, match="aborted"):
             await own
         assert target.store.ids == ()

@@ -95,11 +95,11 @@ def executed(
         if operation is None:
             if len(history.operations) < count:
                 call = kind.new_call(random)
-                chance = random.random()
+                rng = random.random()
                 fate = "ok"
-                if chance < unknown:
+                if rng < unknown:
                     fate = random.choice(["known to the state", "late", "never"])
-                elif chance < 1.2 * unknown:
+                elif rng < 1.2 * unknown:
                     fate = "not applied"
                 calling[client] = (history.begin(f"c{client}", call, now), fate)
         elif fate in ("ok", "known to the state") and operation.number not in results:

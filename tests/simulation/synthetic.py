@@ -190,7 +190,7 @@ def long_run(messages: int = 50_000, members: int = 5) -> Recording:
         members=names,
         max_messages=messages,
     )
-    chance = random.Random(9)
+    rng = random.Random(9)
     at = 0.0
     master = names[0]
     instance = 1
@@ -203,25 +203,25 @@ def long_run(messages: int = 50_000, members: int = 5) -> Recording:
         + ["submit", "submitreply"]
     )
     for place in range(messages + messages // 10):
-        at += chance.random() * 0.004
-        source, target = chance.sample(names, 2)
-        number = recorder.sent(at, chance.choice(kinds), source, target, f"number {place}")
-        fate = chance.choice(fates)
-        recorder.arrived(number, at + 0.002 + chance.random() * 0.02, fate)  # type: ignore[arg-type]  # one of the fates above
+        at += rng.random() * 0.004
+        source, target = rng.sample(names, 2)
+        number = recorder.sent(at, rng.choice(kinds), source, target, f"number {place}")
+        fate = rng.choice(fates)
+        recorder.arrived(number, at + 0.002 + rng.random() * 0.02, fate)  # type: ignore[arg-type]  # one of the fates above
         if place % 20 == 0:
             seq += 1
             for name in names:
                 recorder.mark(at, name, "commit", str(seq))
             call = recorder.invoked(at, f"client-{place // 20 % 6 + 1}", source, f"put {seq}")
             recorder.returned(
-                call, at + 0.02 + 0.1 * chance.random(), chance.choice(["ok", "ok", "unknown"])
+                call, at + 0.02 + 0.1 * rng.random(), rng.choice(["ok", "ok", "unknown"])
             )
         if place % 2500 == 2499:
             recorder.span_ends(at, master, "master")
             recorder.mark(at, master, "crash")
             recorder.did(at, f"crash {master}")
             recorder.span_begins(at, master, "down")
-            down, master = master, chance.choice([name for name in names if name != master])
+            down, master = master, rng.choice([name for name in names if name != master])
             instance += 1
             recorder.mark(at + 0.05, master, "master", f"{instance}:{master}")
             recorder.span_begins(at + 0.05, master, "master", f"{instance}:{master}")

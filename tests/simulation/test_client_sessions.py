@@ -83,20 +83,20 @@ class Trial:
                 await asyncio.sleep(0.05)
 
     async def trouble(self) -> None:
-        chance, network = self.chance, self.cluster.network
+        rng, network = self.chance, self.cluster.network
         until = self.cluster.world.now + SECONDS
         while self.cluster.world.now < until:
-            network.loss, network.repeat = chance.random() * 0.3, chance.random() * 0.3
-            network.overtake = chance.random() * 0.2
-            machine = chance.choice(list(self.cluster.machines.values()))
-            if chance.random() < 0.5 and all(each.runs for each in self.cluster.machines.values()):
+            network.loss, network.repeat = rng.random() * 0.3, rng.random() * 0.3
+            network.overtake = rng.random() * 0.2
+            machine = rng.choice(list(self.cluster.machines.values()))
+            if rng.random() < 0.5 and all(each.runs for each in self.cluster.machines.values()):
                 machine.kill()
                 self.killed += 1
-                await asyncio.sleep(chance.random())
+                await asyncio.sleep(rng.random())
                 machine.start()
             else:
                 network.replay()
-            await asyncio.sleep(chance.random())
+            await asyncio.sleep(rng.random())
         network.heal()
 
     async def main(self) -> None:

@@ -24,12 +24,12 @@ def kinds(value: Any) -> Counter[str]:
 
 
 def test_random_values_keep_normalized_form_through_codec() -> None:
-    chance, codec, seen = Random(1), MsgpackCodec(), Counter[str]()
+    rng, codec, seen = Random(1), MsgpackCodec(), Counter[str]()
     for _ in range(2_000):
-        value = draw_value(chance)
+        value = draw_value(rng)
         seen += kinds(value)
         assert shown(codec.decode_change(codec.encode_change(value))) == shown(value)
-    assert seen.keys() >= {type(leaf(chance)).__name__ for leaf in LEAVES}
+    assert seen.keys() >= {type(leaf(rng)).__name__ for leaf in LEAVES}
     assert seen.keys() >= {"Pair", "Point", "dict", "list", "set", "tuple"}
 
 

@@ -24,25 +24,25 @@ from clusterconsensus.simulation.world.loop import (
 
 def test_virtual_time_skips_ahead_and_keeps_timer_order() -> None:
     world = World()
-    told: list[tuple[float, str]] = []
+    reported: list[tuple[float, str]] = []
 
     async def wait(name: str, seconds: float) -> None:
         await asyncio.sleep(seconds)
-        told.append((asyncio.get_running_loop().time(), name))
+        reported.append((asyncio.get_running_loop().time(), name))
 
     async def main() -> str:
         await asyncio.gather(wait("late", 3600.0), wait("soon", 1.0), wait("also soon", 1.0))
         return "done"
 
     assert world.run(main()) == "done"
-    assert told == [(1.0, "soon"), (1.0, "also soon"), (3600.0, "late")]
+    assert reported == [(1.0, "soon"), (1.0, "also soon"), (3600.0, "late")]
     assert world.now == 3600.0
     assert world.events < 30
 
 
 def test_timeouts_locks_queues_and_cancellation_work() -> None:
     async def main() -> list[str]:
-        told: list[str] = []
+        reported: list[str] = []
         queue: asyncio.Queue[int] = asyncio.Queue()
         lock = asyncio.Lock()
 
@@ -51,7 +51,7 @@ def test_timeouts_locks_queues_and_cancellation_work() -> None:
                 try:
                     await asyncio.sleep(100)
                 except asyncio.CancelledError:
-                    told.append("cancelled")
+                    reported.append("cancelled")
                     raise
 
         task = asyncio.get_running_loop().create_task(hold())
@@ -59,15 +59,15 @@ def test_timeouts_locks_queues_and_cancellation_work() -> None:
             async with asyncio.timeout(5):
                 await queue.get()
         except TimeoutError:
-            told.append(f"timed out at {asyncio.get_running_loop().time():g}")
+            reported.append(f"timed out at {asyncio.get_running_loop().time():g}")
         task.cancel()
         async with lock:
-            told.append("locked")
+            reported.append("locked")
         async with asyncio.TaskGroup() as group:
             group.create_task(queue.put(7))
             got = group.create_task(queue.get())
-        told.append(str(got.result()))
-        return told
+        reported.append(str(got.result()))
+        return reported
 
     assert World().run(main()) == ["timed out at 5", "cancelled", "locked", "7"]
 
@@ -191,13 +191,13 @@ def test_nested_simulation_is_rejected() -> None:
 # -- machines
 
 
-def ticking(loop: SimulatedLoop, told: list[float], world: World) -> None:
+def ticking(loop: SimulatedLoop, reported: list[float], world: World) -> None:
     """Make a loop record the true time at each second of its own clock."""
 
     async def tick() -> None:
         while True:
             await asyncio.sleep(1.0)
-            told.append(round(world.now, 6))
+            reported.append(round(world.now, 6))
 
     loop.create_task(tick())
 
@@ -233,32 +233,32 @@ def test_clock_advances_during_pause_but_not_during_freeze() -> None:
 def test_changing_clock_rate_scales_timers_without_time_jump() -> None:
     world = World()
     loop = world.make_loop("a")
-    told: list[float] = []
-    ticking(loop, told, world)
+    reported: list[float] = []
+    ticking(loop, reported, world)
     loop.set_rate(2.0)
     run_for(world, 2.2)
-    assert told == [0.5, 1.0, 1.5, 2.0]
+    assert reported == [0.5, 1.0, 1.5, 2.0]
     before = loop.time()
     loop.set_rate(0.5)
     assert loop.time() == pytest.approx(before)
     run_for(world, 4.0)
-    assert told[4:] == pytest.approx([2.0 + 0.2 + 0.6 / 0.5, 2.0 + 0.2 + 1.6 / 0.5])
+    assert reported[4:] == pytest.approx([2.0 + 0.2 + 0.6 / 0.5, 2.0 + 0.2 + 1.6 / 0.5])
     loop.kill()
 
 
 def test_killed_loop_runs_no_more_callbacks() -> None:
     world = World()
     loop = world.make_loop("a")
-    told: list[str] = []
+    reported: list[str] = []
 
     async def stubborn() -> None:
         try:
             await asyncio.sleep(1_000)
         except Killed:
-            told.append("killed")
+            reported.append("killed")
             raise
         finally:
-            loop.call_soon(told.append, "after death")
+            loop.call_soon(reported.append, "after death")
             try:
                 await asyncio.sleep(0)
             finally:
@@ -269,7 +269,7 @@ def test_killed_loop_runs_no_more_callbacks() -> None:
     loop.kill()
     loop.resume()
     run_for(world, 10.0)
-    assert told == ["killed"]
+    assert reported == ["killed"]
     assert not task.done()
     assert loop.is_closed()
     loop.kill()  # again does nothing

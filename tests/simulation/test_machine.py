@@ -509,19 +509,19 @@ def test_simulated_worker_runs_calls_in_order_with_delays() -> None:
     loop = world.make_loop("a")
     times = iter((1.0, 2.0, float("inf"), 0.5))
     worker = SimulatedWorker(loop, lambda: next(times), lambda: None)
-    told: list[tuple[float, object]] = []
+    reported: list[tuple[float, object]] = []
 
     def note(result: object, error: Exception | None) -> None:
-        told.append((world.now, result or type(error)))
+        reported.append((world.now, result or type(error)))
 
     worker.call(lambda: "first", note)
     worker.call(lambda: 1 // 0, note)
     worker.call(lambda: "third", note)
     world.run(asyncio.sleep(10))
-    assert told == [(1.0, "first"), (3.0, ZeroDivisionError)]
+    assert reported == [(1.0, "first"), (3.0, ZeroDivisionError)]
     worker.go_on()
     world.run(asyncio.sleep(10))
-    assert told[2:] == [(10.5, "third")]
+    assert reported[2:] == [(10.5, "third")]
 
 
 def test_power_failure_in_worker_kills_host_without_callbacks() -> None:
@@ -529,13 +529,13 @@ def test_power_failure_in_worker_kills_host_without_callbacks() -> None:
     loop = world.make_loop("a")
     died: list[float] = []
     worker = SimulatedWorker(loop, lambda: 1.0, lambda: died.append(world.now))
-    told: list[object] = []
+    reported: list[object] = []
 
     def fails() -> None:
         raise PowerFailure
 
-    worker.call(fails, lambda result, error: told.append(error))
-    worker.call(lambda: None, lambda result, error: told.append(result))
+    worker.call(fails, lambda result, error: reported.append(error))
+    worker.call(lambda: None, lambda result, error: reported.append(result))
     world.run(asyncio.sleep(5))
     assert died == [1.0]
-    assert told == []
+    assert reported == []

@@ -103,9 +103,9 @@ def test_results_do_not_depend_on_the_number_of_processes() -> None:
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_the_first_seed_that_fails_ends_the_run(jobs: int, states: str) -> None:
     options = msgspec.structs.replace(QUICK, state=f"{states}:Exits", changes=f"{states}:add")
-    told: list[Result] = []
-    summary = run_seeds(range(4, 100), options, jobs=jobs, on_result=told.append)
-    assert [result.seed for result in told] == [4]
+    reported: list[Result] = []
+    summary = run_seeds(range(4, 100), options, jobs=jobs, on_result=reported.append)
+    assert [result.seed for result in reported] == [4]
     assert summary.seeds == 1
     assert [failure.seed for failure in summary.failures] == [4]
     assert summary.failures[0].violation is not None
@@ -173,9 +173,9 @@ def test_custom_state_machine_is_simulated_in_workers(
 def test_no_seed_starts_after_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = itertools.count(100)  # the clock advances by a second on each read
     monkeypatch.setattr(runner, "time", SimpleNamespace(monotonic=lambda: next(looks)))
-    told: list[Result] = []
-    run_seeds(itertools.count(), QUICK, seconds=3, on_result=told.append)
-    assert [result.seed for result in told] == [0, 1]
+    reported: list[Result] = []
+    run_seeds(itertools.count(), QUICK, seconds=3, on_result=reported.append)
+    assert [result.seed for result in reported] == [0, 1]
     assert run_seeds(itertools.count(), QUICK, seconds=0).seeds == 0
 
 

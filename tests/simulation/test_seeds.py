@@ -263,7 +263,7 @@ class Fickle(MapState):
 
 
 def test_a_state_machine_that_is_not_deterministic_is_caught() -> None:
-    own = OwnWorkload(Fickle, lambda chance: ["put", "x", chance.randrange(10)])
+    own = OwnWorkload(Fickle, lambda rng: ["put", "x", rng.randrange(10)])
     violation = run(draw(2, members=3, seconds=5.0, faults=()), workload=own).violation
     assert violation is not None
     assert violation.rule == "I-13"
@@ -279,14 +279,14 @@ class Forgetful(MapState):
 
 
 def test_a_snapshot_that_does_not_restore_is_caught() -> None:
-    own = OwnWorkload(Forgetful, lambda chance: ["put", "x", chance.randrange(10)])
+    own = OwnWorkload(Forgetful, lambda rng: ["put", "x", rng.randrange(10)])
     violation = run(draw(2, members=3, seconds=5.0, faults=()), workload=own).violation
     assert violation is not None
     assert violation.rule == "I-14"
 
 
 def test_custom_state_machine_passes_under_faults() -> None:
-    own = OwnWorkload(MapState, lambda chance: ["put", "x", chance.randrange(10)])
+    own = OwnWorkload(MapState, lambda rng: ["put", "x", rng.randrange(10)])
     result = run(draw(28), workload=own)
     assert result.violation is None
     assert result.workload == "own"

@@ -177,7 +177,7 @@ def test_unencodable_workload_is_reported() -> None:
 
 
 def test_exception_in_workload_is_reported() -> None:
-    def broken(chance: random.Random) -> Any:
+    def broken(rng: random.Random) -> Any:
         raise IndexError("nothing")
 
     finding = only(check_state(lambda: wrong_states.Map(), broken))

@@ -33,20 +33,20 @@ IN_CHILD = sys.argv[0].endswith("child.py")
 NAMES = ("apple", "pear", "plum", "quince", "medlar", "sloe")
 
 
-def workload(chance: random.Random) -> list[Any]:
-    name = chance.choice(NAMES)
-    return ["put", name, chance.randint(0, 99)] if chance.random() < 0.75 else ["take", name]
+def workload(rng: random.Random) -> list[Any]:
+    name = rng.choice(NAMES)
+    return ["put", name, rng.randint(0, 99)] if rng.random() < 0.75 else ["take", name]
 
 
-def noise(chance: random.Random) -> list[Any]:
-    return ["put", chance.choice(NAMES), random.getrandbits(60)]
+def noise(rng: random.Random) -> list[Any]:
+    return ["put", rng.choice(NAMES), random.getrandbits(60)]
 
 
-def set_order(chance: random.Random) -> list[Any]:
-    return ["put", *set(NAMES), chance.randint(0, 9)]
+def set_order(rng: random.Random) -> list[Any]:
+    return ["put", *set(NAMES), rng.randint(0, 9)]
 
 
-def unencodable(chance: random.Random) -> list[Any]:
+def unencodable(rng: random.Random) -> list[Any]:
     return ["put", object()]
 
 
@@ -306,8 +306,8 @@ class Pieces(Map):
     def install(self, snapshot: Readable) -> None:
         self.items = {}
         rest = b""
-        while piece := snapshot.read(7):
-            *lines, rest = (rest + piece).split(b"\n")
+        while chunk := snapshot.read(7):
+            *lines, rest = (rest + chunk).split(b"\n")
             self.items.update(json.loads(line) for line in lines)
 
 
@@ -471,9 +471,9 @@ class Names(Machine):
         return list(self.names)
 
 
-def names(chance: random.Random) -> list[Any]:
-    return ["add", [chance.choice(NAMES)], {}]
+def names(rng: random.Random) -> list[Any]:
+    return ["add", [rng.choice(NAMES)], {}]
 
 
-def all_names(chance: random.Random) -> list[Any]:
-    return ["all", [], {}] if chance.random() < 0.2 else names(chance)
+def all_names(rng: random.Random) -> list[Any]:
+    return ["all", [], {}] if rng.random() < 0.2 else names(rng)

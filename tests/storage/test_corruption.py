@@ -402,17 +402,17 @@ def test_first_segment_must_start_at_batch_zero(
 
 
 def test_scan_reports_each_complete_batch() -> None:
-    told: list[tuple[str, int, int, int]] = []
+    reported: list[tuple[str, int, int, int]] = []
     files = made()
     Scan(
         files,
         PATH,
         DISK,
-        on_trailer=lambda segment, record, trailer: told.append(
+        on_trailer=lambda segment, record, trailer: reported.append(
             (segment.path, trailer.number, record.seq, trailer.commit)
         ),
     ).run()
-    assert told == [
+    assert reported == [
         (FIRST, 1, 0, 0),
         (FIRST, 2, 4, 1),
         (FIRST, 3, 5, 3),

@@ -428,10 +428,10 @@ def test_reads_are_consistent_while_another_thread_appends(tmp_path: Path) -> No
     problems: list[str] = []
 
     def read() -> None:
-        chance = random.Random(1)
+        rng = random.Random(1)
         while not done.is_set() or not problems:
             last_seq = journal.statistics()["last_sequence"]
-            first = chance.randint(1, last_seq + 1)
+            first = rng.randint(1, last_seq + 1)
             found = journal.read(first, last_seq + 100, 5000)
             if first <= last_seq and not found:
                 problems.append(f"nothing at {first}")
@@ -488,7 +488,7 @@ def test_random_histories_survive_reopening_and_power_failures(
     history: list[tuple[str, list[tuple[int, int, list[int]]]]], seed: int
 ) -> None:
     """Batches of random sizes, truncations, reopening, and power failures in the middle."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     files = Disk()
     make_directory(files)
     journal = open_journal(files)
@@ -529,9 +529,9 @@ def test_random_histories_survive_reopening_and_power_failures(
             files.after_process_crash()
             journal = open_journal(files)
         else:
-            files = Disk(chance.choice(list(crash_states(files, whole_writes))))
+            files = Disk(rng.choice(list(crash_states(files, whole_writes))))
             journal = open_journal(files)
-        assert read_all(journal, chance.randint(1, 9000)) == [*expected.log.entries]
+        assert read_all(journal, rng.randint(1, 9000)) == [*expected.log.entries]
     journal = open_journal(files)
     assert expected.matches(journal)
     assert journal.recovered.commit_hint == expected.commit

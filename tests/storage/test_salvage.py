@@ -117,16 +117,16 @@ def test_salvage_keeps_promise_after_any_single_bit_flip() -> None:
 def test_salvage_after_multiple_corruptions_keeps_promise_or_refuses() -> None:
     tries = how_many(200, 600)
     image, (last_path, last_start, last_end), used = made()
-    chance = random.Random(1)
+    rng = random.Random(1)
     counts = {"begun anew": 0, "refused": 0}
     for _ in range(tries):
         files = Disk(image)
         is_last_hit = False
-        for _ in range(chance.choice((2, 3, 5))):
-            path = chance.choice(sorted(used))
-            start = chance.randrange(HEADER_BYTES, used[path])
-            length = min(chance.choice((1, 60, 600)), used[path] - start)
-            files.overwrite(path, start, chance.choice((bytes(length), b"\x5a" * length)))
+        for _ in range(rng.choice((2, 3, 5))):
+            path = rng.choice(sorted(used))
+            start = rng.randrange(HEADER_BYTES, used[path])
+            length = min(rng.choice((1, 60, 600)), used[path] - start)
+            files.overwrite(path, start, rng.choice((bytes(length), b"\x5a" * length)))
             is_last_hit |= path == last_path and start < last_end and start + length > last_start
         try:
             open_journal(Disk(files.snapshot_image()))

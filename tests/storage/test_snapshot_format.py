@@ -81,23 +81,23 @@ def pieces_of(data: bytes) -> tuple[bytes, list[bytes]]:
 
 def test_missing_duplicate_reordered_or_foreign_chunk_is_detected() -> None:
     state = bytes(3 * CHUNK_BYTES)  # three equal pieces
-    start, pieces = pieces_of(file_bytes(7, state))
+    start, chunks = pieces_of(file_bytes(7, state))
     _, others = pieces_of(file_bytes(8, state))
-    assert len(pieces) == 7
+    assert len(chunks) == 7
     files = disk()
     path = f"{PATH}/some.snap"
-    wrong = [[*pieces[:place], *pieces[place + 1 :]] for place in range(len(pieces))]
-    wrong += [[*pieces[:place], pieces[place], *pieces[place:]] for place in range(len(pieces))]
+    wrong = [[*chunks[:place], *chunks[place + 1 :]] for place in range(len(chunks))]
+    wrong += [[*chunks[:place], chunks[place], *chunks[place:]] for place in range(len(chunks))]
     wrong += [
-        [*pieces[:place], pieces[place + 1], pieces[place], *pieces[place + 2 :]]
-        for place in range(len(pieces) - 1)
+        [*chunks[:place], chunks[place + 1], chunks[place], *chunks[place + 2 :]]
+        for place in range(len(chunks) - 1)
     ]
-    wrong += [[*pieces[:place], others[place], *pieces[place + 1 :]] for place in range(7)]
+    wrong += [[*chunks[:place], others[place], *chunks[place + 1 :]] for place in range(7)]
     for found in wrong:
         write_raw(files, path, start + b"".join(found))
         with pytest.raises(DamagedError):
             examine(files, path)
-    write_raw(files, path, start + b"".join(pieces))
+    write_raw(files, path, start + b"".join(chunks))
     examine(files, path)
 
 
@@ -107,8 +107,8 @@ def test_encoding_is_independent_of_input_chunk_sizes() -> None:
     for size in (1000, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, len(state)):
         parts = [state[at : at + size] for at in range(0, len(state), size)]
         assert b"".join(encode(head(7), SESSIONS, [b"", *parts, b""])) == whole
-    _, pieces = pieces_of(whole)
-    assert max(map(len, pieces)) <= CHUNK_BYTES + 9
+    _, chunks = pieces_of(whole)
+    assert max(map(len, chunks)) <= CHUNK_BYTES + 9
     assert b"".join(encode(head(7), [], memoryview(b""))) == b"".join(encode(head(7), [], []))
 
 
@@ -202,9 +202,9 @@ def test_wrong_chunk_order_with_valid_checksums_is_detected() -> None:
         [(SnapshotRecordKind.STATE | MORE, b"state"), (SnapshotRecordKind.STATE, b"state")],
         [(SnapshotRecordKind.END | MORE, b""), (SnapshotRecordKind.END, b"")],
     ]
-    for pieces in wrong:
+    for chunks in wrong:
         chain, data = crc, start
-        for kind, content in pieces:
+        for kind, content in chunks:
             checked = struct.pack("<BI", kind, len(content))
             chain = crc32(content, crc32(checked, chain))
             data += checked + struct.pack("<I", chain) + content

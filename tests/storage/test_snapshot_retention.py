@@ -209,9 +209,9 @@ def test_corruption_after_load_is_detected_while_reading_state() -> None:
 def test_large_snapshot_is_streamed_in_bounded_memory(tmp_path: Path) -> None:
     store = SnapshotStore(RealFiles(), str(tmp_path))
     store.open()
-    piece = bytes(10_000)
+    chunk = bytes(10_000)
     tracemalloc.start()
-    found = store.write(head(1), [], (piece for _ in range(5_000)))
+    found = store.write(head(1), [], (chunk for _ in range(5_000)))
     _, _, reader = store.load(found)
     size = 0
     while data := reader.read(50_000):

@@ -150,10 +150,10 @@ async def test_schedule_reports_the_state_of_its_latest_run(cluster):
 @at_levels(4)
 async def test_pages_list_each_random_name_once(cluster, monkeypatch):
     rng = random.Random(1)
-    pieces = [b"a", b"/", b"/", b"0", b"e", b"-", b"\xff", b"\n", b"x" * 300]
+    chunks = [b"a", b"/", b"/", b"0", b"e", b"-", b"\xff", b"\n", b"x" * 300]
     for _ in range(60):
         monkeypatch.setattr(paging, "MAX_STEPS", rng.choice([1, 7, 5000]))
-        names = {b"".join(rng.choices(pieces, k=rng.randrange(5))) for _ in range(25)}
+        names = {b"".join(rng.choices(chunks, k=rng.randrange(5))) for _ in range(25)}
         keys = [b"lock/stray", b"queue/stray"]
         for name in names:
             keys += [b"lock/%b/%016x" % (name, rng.getrandbits(64)) for _ in range(3)]

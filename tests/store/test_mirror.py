@@ -57,14 +57,14 @@ async def test_mirror_reports_an_outage_and_recovers_from_compaction(cluster):
 @pytest.mark.parametrize("lag", [0, 0.002, 0.3, 1000])
 @at_levels(4)
 async def test_mirror_shows_a_real_revision_and_never_understates_staleness(cluster, lag):
-    store, chance = lagging(cluster, lag), random.Random(1)
+    store, rng = lagging(cluster, lag), random.Random(1)
     values, history = cluster.process().map("x", int), [(1, 0, {})]
     mirror, revision = await store.map("x", int).mirror(), 0
     for step in range(300):
-        key = chance.choice("ab")
-        await (values.set(key, step) if chance.random() < 0.5 else values.delete(key))
+        key = rng.choice("ab")
+        await (values.set(key, step) if rng.random() < 0.5 else values.delete(key))
         history.append((cluster.state.space.revision, store.now(), await values.items()))
-        await asyncio.sleep(chance.choice((0, 0, 0.1, 0.7)))
+        await asyncio.sleep(rng.choice((0, 0, 0.1, 0.7)))
         assert revision <= (revision := mirror.revision)
         assert mirror == next(items for each, _, items in history if each == revision)
         confirmed = store.now() - mirror.staleness_seconds
@@ -194,19 +194,19 @@ async def test_verification_and_refresh_examine_only_changed_keys(cluster, monke
 
 @at_levels(4)
 async def test_recent_writes_from_the_history_equal_those_of_a_scan(cluster):
-    store, chance, indexed = cluster.process(), random.Random(2), 0
+    store, rng, indexed = cluster.process(), random.Random(2), 0
     for step in range(400):
-        key, space = b"%d" % chance.randrange(40), cluster.state.space
-        await (store.put(key, str(step)) if chance.random() < 0.7 else store.delete(key))
+        key, space = b"%d" % rng.randrange(40), cluster.state.space
+        await (store.put(key, str(step)) if rng.random() < 0.7 else store.delete(key))
         if step % 50 == 49:
             await store.compact(space.revision)
         query = Range(
             b"1",
-            chance.choice((b"", b"\0", b"0", b"3")),
-            chance.randrange(4),
-            sort_order=chance.choice(list(SortOrder)),
-            sort_target=chance.choice(list(SortTarget)),
-            min_mod_revision=space.revision - chance.randrange(-2, 20),
+            rng.choice((b"", b"\0", b"0", b"3")),
+            rng.randrange(4),
+            sort_order=rng.choice(list(SortOrder)),
+            sort_target=rng.choice(list(SortTarget)),
+            min_mod_revision=space.revision - rng.randrange(-2, 20),
         )
         indexed += space.indexed_range(query) is not None
         assert cluster.state.read_ranges([query]) == [space.range(query)]

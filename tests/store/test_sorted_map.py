@@ -13,12 +13,12 @@ def in_range(held, first, end):
 
 @pytest.mark.parametrize("seed", range(6))
 def test_sorted_map_behaves_like_a_sorted_dict(seed):
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     held, found = {}, SortedMap()
     copies = []
-    keys = [b"%06d" % chance.randrange(3000) for _ in range(6 * BLOCK)]
+    keys = [b"%06d" % rng.randrange(3000) for _ in range(6 * BLOCK)]
     for number, key in enumerate(keys * 2):
-        if key in held and chance.random() < (0.2 if number < len(keys) else 0.9):
+        if key in held and rng.random() < (0.2 if number < len(keys) else 0.9):
             del held[key]
             found.remove(key)
         else:
@@ -27,8 +27,8 @@ def test_sorted_map_behaves_like_a_sorted_dict(seed):
         if number % 997 == 0:
             copies.append((dict(held), found.copy()))
         if number % 101 == 0:
-            first, end = sorted(b"%06d" % chance.randrange(3100) for _ in range(2))
-            last = end if chance.random() < 0.7 else None
+            first, end = sorted(b"%06d" % rng.randrange(3100) for _ in range(2))
+            last = end if rng.random() < 0.7 else None
             assert list(found.values(first, last)) == in_range(held, first, last)
             assert found.count(first, last) == len(in_range(held, first, last))
             assert found.get(first) == held.get(first)

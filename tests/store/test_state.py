@@ -183,10 +183,10 @@ def test_snapshot_restores_keys_leases_and_history(store):
     for number in range(1000):
         store(Put(b"%04d" % (number % 700), b"v%d" % number, lease=5 * (number % 2)))
     store(Compact(500))
-    pieces = store.state.snapshot()
+    chunks = store.state.snapshot()
     taken = whole(store.state.snapshot())
     store(Delete(b"\0", b"\0"))  # while the pieces are made
-    assert whole(pieces) == taken
+    assert whole(chunks) == taken
     copy = StoreState()
     copy.install(io.BytesIO(taken))
     assert whole(copy.snapshot()) == taken

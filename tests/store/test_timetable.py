@@ -32,7 +32,7 @@ def test_daylight_saving_time(cron, start, expected):
 
 
 def test_latest_agrees_with_the_sequence_of_ticks():
-    chance = random.Random(1)
+    rng = random.Random(1)
     changes = {
         "Europe/Berlin": ("2027-03-27T22:00Z", "2027-10-30T22:00Z"),
         "Australia/Lord_Howe": ("2027-04-03T12:00Z", "2027-10-02T12:00Z"),
@@ -50,7 +50,7 @@ def test_latest_agrees_with_the_sequence_of_ticks():
     for table, start in cases:
         times = ticks(table, start, 12)
         assert times == sorted(set(times))
-        for end in (*times, *(chance.uniform(times[0], times[-1]) for _ in range(5))):
+        for end in (*times, *(rng.uniform(times[0], times[-1]) for _ in range(5))):
             expected = max((each for each in times[1:] if each <= end), default=None)
             assert table.latest(times[0], end) == expected, table.rule
         assert table.latest(0, times[3]) == times[3]
@@ -80,13 +80,11 @@ def test_invalid_rules_are_rejected(arguments, message):
 
 
 def test_random_expressions_tick_or_are_rejected():
-    chance, accepted = random.Random(2), 0
+    rng, accepted = random.Random(2), 0
     parts = ["*", "*", "1", "5", "31", "0", "-", "/", ",", "L", "LW", "#", "MON", "²", "/2"]
     for _ in range(3000):
-        fields = ["*"] * chance.choice((5, 6))
-        fields[chance.randrange(len(fields))] = "".join(
-            chance.choices(parts, k=chance.randint(1, 4))
-        )
+        fields = ["*"] * rng.choice((5, 6))
+        fields[rng.randrange(len(fields))] = "".join(rng.choices(parts, k=rng.randint(1, 4)))
         try:
             table = timetable(None, " ".join(fields), None)
         except ValueError:

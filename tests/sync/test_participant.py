@@ -132,9 +132,9 @@ def test_events_arrive_until_the_participant_closes(tmp_path: Path) -> None:
         ended.close()
         assert list(ended) == []
         participant.submit(["x", 1])
-    heard = reader.outcome()
-    assert isinstance(heard, list)
-    committed, lost = heard
+    received = reader.outcome()
+    assert isinstance(received, list)
+    committed, lost = received
     assert isinstance(committed, Committed)
     assert committed.changes == [["x", 1]]
     assert isinstance(lost, LostMaster)
@@ -294,8 +294,8 @@ def test_an_interrupted_reader_loses_no_event(
             next(events)
         participant.submit(["x", 1])
         participant.submit(["x", 2])
-        told = [next(events), next(events)]
-        assert [event.changes for event in told if isinstance(event, Committed)] == [
+        reported = [next(events), next(events)]
+        assert [event.changes for event in reported if isinstance(event, Committed)] == [
             [["x", 1]],
             [["x", 2]],
         ]

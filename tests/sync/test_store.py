@@ -63,14 +63,14 @@ def test_the_recipes_work_embedded_and_remote(tmp_path):
             assert entry.value == b"x"
         flags = outside.map("flags", dict[str, bool])
         watching = store.map("flags", dict[str, bool]).watch()
-        told = []
-        reader = threading.Thread(target=lambda: told.append(next(watching)))
+        reported = []
+        reader = threading.Thread(target=lambda: reported.append(next(watching)))
         reader.start()
         revision = flags.set("f", {"on": True})
         while reader.is_alive():
             reader.join(0.05)
             flags.set("f", {"on": True})  # until it watches
-        assert told[0].value == {"on": True}
+        assert reported[0].value == {"on": True}
         assert flags.get_with_revision("f")[1] >= revision
         watching.close()
         with store.group("G").join("me"):

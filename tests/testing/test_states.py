@@ -12,8 +12,8 @@ from clusterconsensus.state import Readable
 from clusterconsensus.testing import StateSuite, examine
 
 
-def roll(chance: random.Random) -> Any:
-    return ["roll", chance.randrange(6)]
+def roll(rng: random.Random) -> Any:
+    return ["roll", rng.randrange(6)]
 
 
 class Dice:

@@ -179,8 +179,8 @@ class Lingering(TcpTransport):
         attachment = self._attachments.get(cluster)
         await super().detach(cluster)
         if attachment is not None:
-            told = attachment.receiver.disconnected
-            asyncio.get_running_loop().call_later(0.001, told, attachment.member)
+            reported = attachment.receiver.disconnected
+            asyncio.get_running_loop().call_later(0.001, reported, attachment.member)
 
 
 class Indifferent(TcpTransport):

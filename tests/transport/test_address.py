@@ -165,6 +165,6 @@ async def test_listen_binds_only_local_addresses_of_host_name(
     ],
 )
 def test_listen_error_includes_remedy(number: int, remedy: str) -> None:
-    told = str(cannot_listen("b.test:80", OSError(number, "")))
-    assert told.startswith(f"cannot listen on b.test:80: {os.strerror(number)}")
-    assert remedy in told
+    reported = str(cannot_listen("b.test:80", OSError(number, "")))
+    assert reported.startswith(f"cannot listen on b.test:80: {os.strerror(number)}")
+    assert remedy in reported

@@ -30,13 +30,13 @@ def test_ca_is_rotated_while_members_run(
                 write(tmp_path / each.id, names_of(each.id), signed_by=signed_by, believes=believes)
             right, at_b = transport(b.address, tls=tls["b"]), Recorder()
             await right.attach("shop", b, at_b)
-            heard = len(at_a.messages)
+            received = len(at_a.messages)
 
             def have_spoken() -> bool:
                 # Messages sent before the old process's exit is detected may be lost.
                 left.send("shop", b, [sealed(1, a)])
                 right.send("shop", a, [sealed(1, b)])
-                return bool(at_b.messages) and len(at_a.messages) > heard
+                return bool(at_b.messages) and len(at_a.messages) > received
 
             await until(have_spoken)
             await right.detach("shop")
@@ -77,5 +77,5 @@ def test_running_member_ignores_invalid_replacement_certificate(
         await right.detach("shop")
 
     run(main())
-    (told,) = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
-    assert told.startswith("a: other members will refuse the certificate")
+    (reported,) = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
+    assert reported.startswith("a: other members will refuse the certificate")

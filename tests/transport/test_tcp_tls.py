@@ -162,11 +162,11 @@ def test_nothing_is_sent_to_peer_with_wrong_certificate(
 
     async def main() -> None:
         a, b = member("a"), member("b")
-        heard: list[bytes] = []
+        received: list[bytes] = []
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with suppress(OSError):
-                heard.append(await reader.read())
+                received.append(await reader.read())
             writer.close()
             with suppress(OSError):
                 await writer.wait_closed()
@@ -182,7 +182,7 @@ def test_nothing_is_sent_to_peer_with_wrong_certificate(
             assert at_a.lost == [], "somebody lives there"
         server.close()
         await server.wait_closed()
-        assert not any(heard)
+        assert not any(received)
 
     with caplog.at_level(logging.WARNING, "clusterconsensus.transport"):
         run(main())
@@ -198,7 +198,7 @@ def test_certificate_is_checked_per_member_on_shared_connection(tmp_path: Path) 
         a, b = member("a"), member("b")
         stranger = Member("c", b.address)
         writers: list[asyncio.StreamWriter] = []
-        heard = bytearray()
+        received = bytearray()
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writers.append(writer)
@@ -206,7 +206,7 @@ def test_certificate_is_checked_per_member_on_shared_connection(tmp_path: Path) 
             writer.write(encode_control(Accepted(1)) + encode_control(Accepted(2)))
             with suppress(OSError):
                 while data := await reader.read(65536):
-                    heard.extend(data)
+                    received.extend(data)
 
         host, port = b.address.split(":")
         tls = write(tmp_path / "b", names_of("b"))
@@ -215,13 +215,13 @@ def test_certificate_is_checked_per_member_on_shared_connection(tmp_path: Path) 
             await left.attach("bank", a, Recorder())
             left.send("bank", stranger, [b"secret 1"])
             left.send("shop", b, [b"open 1"])
-            await until(lambda: b"open 1" in heard)
+            await until(lambda: b"open 1" in received)
             left.send("bank", stranger, [b"secret 2"])
             left.send("shop", stranger, [b"secret 3"])
             left.send("shop", b, [b"open 2"])
-            await until(lambda: b"open 2" in heard)
-            assert b"secret" not in heard
-            assert b"bank" not in heard
+            await until(lambda: b"open 2" in received)
+            assert b"secret" not in received
+            assert b"bank" not in received
             assert left.statistics()["dropped_refused"] == 3
             assert left.statistics()["wrong_certificates"] == 2
             await left.detach("bank")

@@ -53,8 +53,8 @@ def test_explorer_exhausts_small_space_and_reports_progress(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(search, "PROGRESS_STATES", 100)
-    told: list[Progress] = []
-    found = explore(bounds(members=2, crashes=1, hangs=1), told.append)
+    reported: list[Progress] = []
+    found = explore(bounds(members=2, crashes=1, hangs=1), reported.append)
     assert found.violation is None
     assert found.exhausted
     assert found.states > 1_000
@@ -63,8 +63,10 @@ def test_explorer_exhausts_small_space_and_reports_progress(
     assert found.moments < found.steps < found.transitions / 4
     for mark in ("candidacies", "masters", "commits", "adoptions"):
         assert found.sometimes[mark] > 0, mark
-    assert len(told) == found.states // 100
-    assert [progress.states for progress in told] == sorted(progress.states for progress in told)
+    assert len(reported) == found.states // 100
+    assert [progress.states for progress in reported] == sorted(
+        progress.states for progress in reported
+    )
 
 
 def test_default_bounds_reach_fault_states() -> None:
@@ -154,15 +156,15 @@ def test_invalid_bounds_are_rejected(wrong: dict[str, int]) -> None:
 # -- the same as plain cores
 
 
-def walk(space: Space, chance: random.Random, length: int) -> tuple[list[Move], State]:
+def walk(space: Space, rng: random.Random, length: int) -> tuple[list[Move], State]:
     """Random moves from the start, and where they lead."""
     state = space.start
     moves: list[Move] = []
     for _ in range(length):
-        move = chance.choice(list(space.moves(state)) or [("", 0, 0, False)])
+        move = rng.choice(list(space.moves(state)) or [("", 0, 0, False)])
         if not move[0]:
             break
-        if space.may_hang(state) and chance.random() < 0.5:
+        if space.may_hang(state) and rng.random() < 0.5:
             move = (*move[:3], True)
         values = list(state)
         if space.play(values, move, []) is not Played.NOWHERE:
@@ -507,8 +509,8 @@ def test_counterexample_identifies_reordered_messages() -> None:
     moves: list[Move] = [("stand", 0, 0, False)]
     space.play(values, moves[0], acts := list[Act]())
     assert [act.verb for act in acts] == ["timeout", "deliver", "deliver", "drop", "sync"]
-    told = counterexample(space, "I-0", "nothing", moves)
-    assert told.moves == (
+    reported = counterexample(space, "I-0", "nothing", moves)
+    assert reported.moves == (
         ("timeout a", "deliver a->b probe", "deliver b->a probereply", "drop a->c probe", "sync a"),
     )
-    assert told.story().startswith("# I-0: nothing\n")
+    assert reported.story().startswith("# I-0: nothing\n")

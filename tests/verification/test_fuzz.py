@@ -43,13 +43,13 @@ def test_regression_seeds_pass() -> None:
 
 
 def test_same_seed_gives_same_schedule() -> None:
-    told: list[list[str]] = []
+    reported: list[list[str]] = []
     for _ in range(2):
         schedule = Schedule(3, tells=True)
         schedule.run()
-        told.append(schedule.cluster.told)
-    assert told[0] == told[1]
-    assert len(told[0]) > 100
+        reported.append(schedule.cluster.told)
+    assert reported[0] == reported[1]
+    assert len(reported[0]) > 100
 
 
 RARE = {
@@ -77,8 +77,8 @@ def test_random_schedules_reach_rare_events() -> None:
             break
         schedule = Schedule(seed, tells=True)
         schedule.run()
-        told = "\n".join(schedule.cluster.told)
+        reported = "\n".join(schedule.cluster.told)
         seen["masters"] += len(schedule.cluster.ghost.masters) > 2
         for name, text in RARE.items():
-            seen[name] += text in told
+            seen[name] += text in reported
     assert all(seen.values()), seen

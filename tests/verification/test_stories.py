@@ -21,11 +21,11 @@ STORIES = Path(stories.__file__).parent
 @pytest.mark.parametrize("path", sorted(STORIES.glob("*.txt")), ids=lambda path: path.stem)
 def test_scenario_output_matches_recording(path: Path) -> None:
     recorded = path.read_text()
-    told = tell(recorded)
+    reported = tell(recorded)
     if os.environ.get("REWRITE_STORIES") == "1":
-        path.write_text(told)
+        path.write_text(reported)
     else:
-        assert told == recorded
+        assert reported == recorded
 
 
 def test_more_than_thirty_scenario_files_exist() -> None:

@@ -41,7 +41,7 @@ class MemberView:
         self.findings: list[dict[str, str]] = []
         self.silent = ""
         self.fields: list[str] = []
-        self.heard_at = 0.0
+        self.last_contact_at = 0.0
         self.row: dict[str, Any] = {}
         """The most recent one-second sample of the member's metrics."""
 
@@ -60,7 +60,7 @@ class ClusterView:
         """Update the view with one event."""
         self.cluster = data["cluster"]
         member = self.members.setdefault(data["member"], MemberView(data["member"]))
-        member.heard_at = monotonic()
+        member.last_contact_at = monotonic()
         if event == "history":
             member.fields = data["fields"]
             for row in data["rows"]:
@@ -75,7 +75,7 @@ class ClusterView:
         elif event == "silent":
             member.status, member.silent = None, data["reason"]
             member.findings = data.get("findings", [])
-        self._forget(member.heard_at)
+        self._forget(member.last_contact_at)
 
     def lose(self) -> None:
         """Discard all statuses, because the stream has ended and they may be stale."""
@@ -93,7 +93,7 @@ class ClusterView:
         """Drop members that have left the configuration and stopped reporting."""
         seats = self._seats()
         for name, member in tuple(self.members.items()):
-            if name not in seats and now - member.heard_at > GONE_SECONDS:
+            if name not in seats and now - member.last_contact_at > GONE_SECONDS:
                 del self.members[name]
 
     def _seats(self) -> set[str]:

@@ -30,7 +30,7 @@ from clusterconsensus.consensus.acceptor import Acceptor
 from clusterconsensus.consensus.effects import FoundRegressed, Recovered
 from clusterconsensus.consensus.messages import RecoverAsk, RecoverTell, Regressed
 from clusterconsensus.consensus.replica_state import ReplicaState
-from clusterconsensus.consensus.types import NOBODY, ZERO, Incarnation
+from clusterconsensus.consensus.types import NO_MEMBER, ZERO, Incarnation
 
 
 class Recovery:
@@ -48,7 +48,7 @@ class Recovery:
 
     def start(self) -> None:
         """Choose the random nonce for this run's recovery requests."""
-        self._nonce = int(self._local.chance * 2**53)
+        self._nonce = int(self._local.random_value * 2**53)
 
     def on_ask(self, source: Incarnation, message: RecoverAsk) -> None:
         """Send the recovery target, if this member is a master with a committed entry."""
@@ -94,7 +94,7 @@ class Recovery:
         if self._ballot != local.promised:
             self._ballot, self.target_seq = ZERO, 0  # a new master must supply a new target
         if not self.target_seq:
-            if local.master != NOBODY and not local.leads and local.now >= self._ask_at:
+            if local.master != NO_MEMBER and not local.leads and local.now >= self._ask_at:
                 self._ask_at = local.now + local.settings.heartbeat_seconds
                 local.send(local.master, RecoverAsk(self._nonce))
             return

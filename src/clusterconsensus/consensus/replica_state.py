@@ -31,7 +31,7 @@ from clusterconsensus.consensus.lost_log import LostLog
 from clusterconsensus.consensus.messages import Message
 from clusterconsensus.consensus.replicated_time import ReplicatedTime
 from clusterconsensus.consensus.types import (
-    NOBODY,
+    NO_MEMBER,
     ZERO,
     Ballot,
     Entry,
@@ -131,18 +131,18 @@ class ReplicaState:
         self.role = self.passive_role()
         self.leads = False
         """Whether this member is master or pending master."""
-        self.master: Incarnation = NOBODY
-        """The current known master, or NOBODY."""
+        self.master: Incarnation = NO_MEMBER
+        """The current known master, or NO_MEMBER."""
         self.master_ballot = ZERO
         """The ballot of the latest known master."""
         self.is_established = False
         """Whether this member leads and an entry of its own ballot is committed (E8)."""
-        self.heard_at = -math.inf
+        self.last_contact_at = -math.inf
         """When a valid accept last arrived."""
         self.max_seen_instance = promised.instance
         self.quarantined = False
         self.now = 0.0
-        self.chance = 0.0
+        self.random_value = 0.0
         self.wall_seconds = 0.0
         self.time = ReplicatedTime()
         self.effects: list[Effect] = []
@@ -178,7 +178,7 @@ class ReplicaState:
         """
         if self.leads or self.now < self.bound_until:
             return True
-        return self.now - self.heard_at < self.settings.election_timeout_seconds
+        return self.now - self.last_contact_at < self.settings.election_timeout_seconds
 
     def keeps_lease(self) -> bool:
         """Return whether a master may hold a lease granted by this member (L2)."""
@@ -188,7 +188,7 @@ class ReplicaState:
 
     def election_delay(self) -> float:
         """Return a random delay of one to two election timeouts (E1)."""
-        return self.settings.election_timeout_seconds * (1.0 + self.chance)
+        return self.settings.election_timeout_seconds * (1.0 + self.random_value)
 
     # -- operations
 

@@ -27,9 +27,9 @@ def report(driver: Driver, identity: Identity) -> Status:
     master_seconds: float | None = None
     if local.leads:
         master_seconds = 0.0
-    elif local.heard_at > 0:
-        master_seconds = now - local.heard_at
-    elif driver.leadership.master_contact:  # the core reset heard_at to allow an election
+    elif local.last_contact_at > 0:
+        master_seconds = now - local.last_contact_at
+    elif driver.leadership.master_contact:  # the core reset last_contact_at to allow an election
         master_seconds = now - driver.leadership.changed_at
     staleness = driver.reads.staleness_seconds()
     followers = _followers(driver)

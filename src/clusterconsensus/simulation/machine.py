@@ -309,8 +309,8 @@ class Machine:
 
         begin = replica.start
 
-        def start(now: float, chance: float) -> None:
-            begin(now, chance)
+        def start(now: float, random_value: float) -> None:
+            begin(now, random_value)
             checker.on_running(incarnation)
 
         replica.start = start  # type: ignore[method-assign]  # the participant's calls come by here

@@ -15,7 +15,7 @@ from operator import itemgetter
 
 from clusterconsensus.consensus.messages import FormTell
 from clusterconsensus.consensus.types import (
-    NOBODY,
+    NO_MEMBER,
     Incarnation,
     Member,
     Seat,
@@ -44,18 +44,18 @@ MAX_LOGGED = 100
 class ExpectedMember:
     """A member expected at an address, and the results of probing that address."""
 
-    __slots__ = ("asked_at", "heard_at", "member", "response", "source", "true_at")
+    __slots__ = ("asked_at", "last_contact_at", "member", "response", "source", "true_at")
 
     def __init__(self, member: Member) -> None:
         self.member = member
-        self.source = NOBODY
+        self.source = NO_MEMBER
         """The sender of the latest response."""
         self.response: FormTell | None = None
         self.true_at = -math.inf
         """When the last answered probe was sent; its response is at least this recent."""
         self.asked_at = math.inf
         """When the oldest unanswered probe was sent."""
-        self.heard_at = -math.inf
+        self.last_contact_at = -math.inf
         """When a probe last arrived from the expected member, advertising this address."""
 
     def on_response(self, source: Incarnation, response: FormTell, true_at: float) -> None:
@@ -203,7 +203,7 @@ class Bootstrap:
     def _described(self, other: ExpectedMember, now: float) -> str:
         """Describe a missing member and, if known, why it is missing."""
         reason = printable(self._messenger.reason(other.member))
-        if reason and now - other.heard_at <= self._max_age:
+        if reason and now - other.last_contact_at <= self._max_age:
             reason = f"it is running but unreachable at that address: {reason}"
         elif not reason and other.unanswered_seconds(now) > self._max_age:
             own = self._parts.member.address

@@ -135,7 +135,7 @@ class Roster:
         # The sender may be the last member to start, so probe it right away.
         target = self._others.get(at.id)
         if target and at == target.member:
-            target.heard_at = now
+            target.last_contact_at = now
         if target and (target.source != source or not target.is_fresh(now, self._max_age)):
             self._probe(target)
 

@@ -15,7 +15,7 @@ from clusterconsensus.consensus.membership_changes import MembershipChange
 from clusterconsensus.consensus.quorum import majority_size
 from clusterconsensus.consensus.types import (
     ITSELF,
-    NOBODY,
+    NO_MEMBER,
     Ballot,
     Incarnation,
     Member,
@@ -72,7 +72,7 @@ class Leadership:
         local = self._local
         if local.role is Role.MASTER:
             return self._parts.member
-        if local.leads or local.master == NOBODY:
+        if local.leads or local.master == NO_MEMBER:
             return None
         seat = local.log.configuration.seat(local.master)
         return seat.member if seat is not None else self._parts.envelopes.address_of(local.master)
@@ -123,7 +123,7 @@ class Leadership:
 
     def _is_known(self) -> bool:
         local = self._local
-        return local.role is Role.MASTER or (not local.leads and local.master != NOBODY)
+        return local.role is Role.MASTER or (not local.leads and local.master != NO_MEMBER)
 
     def _release(self) -> None:
         """Wake the callers whose awaited master is now known."""
@@ -220,7 +220,7 @@ class Leadership:
         Waits for at most one election timeout.
         """
         replica = self._parts.replica
-        if self._local.role is not Role.MASTER or replica.membership.handover.best() == NOBODY:
+        if self._local.role is not Role.MASTER or replica.membership.handover.best() == NO_MEMBER:
             return
         transfer = MembershipChange(messages.Action.TRANSFER, Member("", ""))
         seconds = self._parts.settings.election_timeout_seconds

@@ -201,9 +201,9 @@ class QuorumMonitor:
 
     def _is_reachable(self, seat: Seat, now: float) -> bool:
         name = seat.incarnation
-        heard_at = self._contact_at.get(name)
+        last_contact_at = self._contact_at.get(name)
         return name == self._local.name or (
-            heard_at is not None and now - heard_at < self._silent_seconds
+            last_contact_at is not None and now - last_contact_at < self._silent_seconds
         )
 
     def _described(self, member: Member) -> str:

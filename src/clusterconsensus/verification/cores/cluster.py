@@ -23,7 +23,7 @@ from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.log import encode_configuration
 from clusterconsensus.consensus.messages import Action, Message, Refusal
 from clusterconsensus.consensus.types import (
-    NOBODY,
+    NO_MEMBER,
     Ballot,
     Configuration,
     Entry,
@@ -70,7 +70,7 @@ class Packet:
     kind: str
     number: int = UNNUMBERED
     """The packet's number in the recording, if one is made."""
-    to: Incarnation = NOBODY
+    to: Incarnation = NO_MEMBER
     """The recipient. A member with another disk at the same address does not receive it (I4)."""
 
 
@@ -241,7 +241,7 @@ class Cluster:
         if origins is None:
             return
         origin = origins[done.place]
-        if origin.source != NOBODY:
+        if origin.source != NO_MEMBER:
             reply = messages.SubmitReply(origin.attempt, Refusal.NONE, done.outcomes)
             self.post_packet(member, origin.source, reply)
 
@@ -249,7 +249,7 @@ class Cluster:
         if opened.owner == member.name:
             self._on_session(member, opened.nonce, opened.session)
         for origin in member.running.master.origins.get(opened.seq, ()):
-            if origin.source != NOBODY:
+            if origin.source != NO_MEMBER:
                 reply = messages.SessionOpened(opened.nonce, opened.session)
                 self.post_packet(member, origin.source, reply)
 
@@ -642,10 +642,10 @@ class Cluster:
     def receive(self, member: Member, packet: Packet) -> None:
         """Pass a packet to a member, which handles it immediately."""
         if self.notes is not None:
-            is_for = packet.to in (NOBODY, member.name)
+            is_for = packet.to in (NO_MEMBER, member.name)
             fate: Fate = "delivered" if member.replica is not None and is_for else "lost"
             self.notes.ended(member.id, packet, fate)
-        if member.replica is None or packet.to not in (NOBODY, member.name):
+        if member.replica is None or packet.to not in (NO_MEMBER, member.name):
             return
         message = decode(packet.data)
         self.say(f"{member_id_of(packet.source)} -> {member}  {describe(message)}", detail=True)

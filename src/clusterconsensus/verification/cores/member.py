@@ -17,7 +17,7 @@ from clusterconsensus.consensus.replicated_time import ReplicatedTime
 from clusterconsensus.consensus.restart import DurableState, restart
 from clusterconsensus.consensus.sessions import encode_requests
 from clusterconsensus.consensus.types import (
-    NOBODY,
+    NO_MEMBER,
     Ballot,
     Configuration,
     Entry,
@@ -182,7 +182,7 @@ class Member:
         local = self.local
         if local.leads:
             return self.name
-        return None if local.master == NOBODY else local.master
+        return None if local.master == NO_MEMBER else local.master
 
     @property
     def serves(self) -> bool:

@@ -40,7 +40,7 @@ from clusterconsensus.consensus.removal_notices import Departure, RemovalNotices
 from clusterconsensus.consensus.replica import Replica
 from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.replicated_time import ReplicatedTime
-from clusterconsensus.consensus.types import NOBODY
+from clusterconsensus.consensus.types import NO_MEMBER
 from clusterconsensus.settings import Settings
 
 Frozen = tuple[Any, ...]
@@ -216,7 +216,7 @@ def thaw(frozen: Frozen, into: Replica | None = None) -> Replica:
         into: The replica to overwrite, or None to create one. The result shares no mutable state
             with other replicas.
     """
-    replica = Replica(ReplicaState(NOBODY, Settings(), Log())) if into is None else into
+    replica = Replica(ReplicaState(NO_MEMBER, Settings(), Log())) if into is None else into
     for part, values in zip(_parts_of(replica), frozen, strict=False):
         _refill(part, values)
     for name, value in zip(_OWN, frozen[-1], strict=True):

@@ -34,7 +34,7 @@ from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.replicated_time import ReplicatedTime
 from clusterconsensus.consensus.restart import DurableState, restart
 from clusterconsensus.consensus.types import (
-    NOBODY,
+    NO_MEMBER,
     ZERO,
     Ballot,
     Configuration,
@@ -386,8 +386,8 @@ def normalise(replica: Replica) -> None:
     # An unchanged heartbeat needs no iteration, whatever was applied since the last one (R7).
     replica.settled = True
     # Times: every iteration starts at 0, or at the next heartbeat for a master's timer.
-    local.now = local.chance = local.wall_seconds = 0.0
-    local.heard_at = local.bound_until = -math.inf
+    local.now = local.random_value = local.wall_seconds = 0.0
+    local.last_contact_at = local.bound_until = -math.inf
     local.time._stamp = local.time._time = local.log.last_time
     local.time._at = 0.0
     if election.deadline < math.inf:
@@ -425,7 +425,7 @@ def normalise(replica: Replica) -> None:
         sending.send_at = LIMITS.heartbeat_seconds if sending.next > sending.acked else 0.0
     receiver = replica.receiver
     if receiver.snapshot is None:
-        receiver._source, receiver._ballot = NOBODY, ZERO
+        receiver._source, receiver._ballot = NO_MEMBER, ZERO
     # Handovers and leases depend on time, which is not modelled.
     handover = replica.membership.handover
     handover._ballot, handover._calm_until = ZERO, math.inf

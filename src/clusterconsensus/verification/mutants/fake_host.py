@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from clusterconsensus.consensus import events, messages
-from clusterconsensus.consensus.types import NOBODY, Incarnation, Member
+from clusterconsensus.consensus.types import NO_MEMBER, Incarnation, Member
 from clusterconsensus.errors import DiskFullError, RemovedError
 from clusterconsensus.runtime.host import MemberComponents
 from clusterconsensus.runtime.messenger import Messenger
@@ -32,7 +32,7 @@ class FakeHost:
         self.leader: Incarnation | None = None
         self.first_number = 1
         self.asked: list[tuple[Incarnation, events.Event | messages.Message]] = []
-        """Every message sent and every local event posted (recipient ``NOBODY``), in order."""
+        """Every message sent and every local event posted (recipient ``NO_MEMBER``), in order."""
         self.contacted: list[tuple[Member, messages.Message]] = []
         """The messages sent by address, through ``contact``."""
         self.wakes = 0
@@ -60,7 +60,7 @@ class FakeHost:
     # -- Host
 
     def enter(self, event: events.Event, /) -> None:
-        self.asked.append((NOBODY, event))
+        self.asked.append((NO_MEMBER, event))
 
     def post(self, event: events.Event) -> None:
         self.enter(event)
