@@ -6,6 +6,7 @@ Checksums are recomputed after mutation, because an attacker can do the same.
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -146,6 +147,8 @@ async def handshake() -> AsyncIterator[Target]:
 
 class Deaf:
     """A connection transport that discards all writes."""
+
+    family = socket.AF_INET
 
     def __init__(self) -> None:
         self.closed = False
