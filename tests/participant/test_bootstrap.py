@@ -131,7 +131,7 @@ def test_missing_member_is_reported_with_reason(tmp_path: Path, members: Members
         with closing(Ports()) as ports:
             elsewhere = TcpTransport(ports.take())
             async with make(tmp_path, "a", members) as a:
-                await until(lambda: f"c ({members['c']}): cannot be dialed" in obstacle(a))
+                await until(lambda: f"c ({members['c']}): failed to connect" in obstacle(a))
                 async with make(tmp_path, "b", members, transport=elsewhere) as b:
                     there = (
                         f"b ({members['b']}): it is running but unreachable at that address: cannot"

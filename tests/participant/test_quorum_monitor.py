@@ -83,7 +83,7 @@ def test_pending_join_logs_unreachable_address(tmp_path, log):
             a = await held.start("a")
             nobody = held.member("b").address
             joining = asyncio.ensure_future(a.join(nobody, timeout=30))
-            wanted = f"it has not joined via {nobody} yet: it is unreachable: cannot be dialed"
+            wanted = f"it has not joined via {nobody} yet: it is unreachable: failed to connect"
             await until(lambda: any(wanted in line for line in log()))
             joining.cancel()
             await asyncio.wait([joining])
@@ -100,7 +100,7 @@ def test_quorum_loss_reports_unreachable_members(tmp_path, log):
             reported = "1 of 3 voters is left, 2 are needed"
             await until(lambda: reported in c.status().obstacle)
             obstacle = c.status().obstacle
-            assert f"{b}: cannot be dialed: Connection refused" in obstacle
+            assert f"{b}: failed to connect: Connection refused" in obstacle
             assert "clusterconsensus recover" in obstacle
             await until(lambda: len([line for line in log() if reported in line]) >= 2)
             assert any(reported in finding.text for finding in findings(c.status()))

@@ -290,8 +290,8 @@ class Machine:
         on_turn, on_effects = checker.on_turn, cluster.watch.on_effects
         leases = cluster.uses_leases
 
-        def step(event: events.Event, now: float, chance: float) -> list[effects.Effect]:
-            found = inner(event, now, chance)
+        def step(event: events.Event, now: float, random_value: float) -> list[effects.Effect]:
+            found = inner(event, now, random_value)
             if found:
                 gathered.extend(found)
             if isinstance(event, events.EndOfTurn) or (found and replica.settled):
