@@ -94,7 +94,7 @@ def test_default_bounds_reach_fault_states() -> None:
         bounds(members=1, ballots=2, changes=2, crashes=2, hangs=2),
         bounds(members=2, ballots=1, changes=1, crashes=1, hangs=1),
         bounds(members=2, ballots=2, probes=True),
-        bounds(ballots=1, changes=how_many(0, 1), reorder=True),
+        bounds(ballots=1, changes=how_many(0, 1), reorder=True, states=400_000),
         bounds(ballots=1, changes=how_many(0, 1), snapshots=1),
         bounds(ballots=1, damages=1),
         bounds(ballots=how_many(1, 2)),
