@@ -134,7 +134,7 @@ def test_missing_member_is_reported_with_reason(tmp_path: Path, members: Members
                 await until(lambda: f"c ({members['c']}): failed to connect" in obstacle(a))
                 async with make(tmp_path, "b", members, transport=elsewhere) as b:
                     there = (
-                        f"b ({members['b']}): it is running but unreachable at that address: cannot"
+                        f"b ({members['b']}): it is running but unreachable at that address: failed"
                     )
                     await until(lambda: there in obstacle(a))
                     await until(lambda: f"sent to {members['b']}: check that this" in obstacle(b))
