@@ -132,7 +132,8 @@ class RestoreScenario:
         for client in clients.left:
             client.line.simulated = new
             client.failover.cluster_id = ""  # like a client that does not check it
-            if client.unknown is not None:
+            # After a successful retry, the client would return the old cluster's cached result.
+            if client.unknown is not None and client.unknown[0].outcome == "unknown":
                 calls.append(self._ask_again(client))
         all_clients = [*clients.left, *self._visitors(new, "w")]
         rng.shuffle(all_clients)
