@@ -94,3 +94,20 @@ async def test_refreshed_key_keeps_one_lease(cluster):
         for _ in range(10):
             await store.put("x", "", ttl=600)
         assert set(cluster.state.leases) == {lease.id, (await store.entry("x")).lease}
+
+
+@at_levels(3, 4)
+async def test_release_of_a_large_semaphore_does_not_make_every_process_read(cluster):
+    async def enter(number):
+        async with cluster.process().semaphore("x", 20, ttl=600):
+            entered.append(number)
+            await asyncio.sleep(1000)
+
+    entered = []
+    tasks = [await started(enter(number)) for number in range(70)]
+    for released, number in enumerate([0, 1, 21, 10], 1):
+        cluster.reset_counts()
+        await started(stop(tasks[number]))
+        assert entered == list(range(20 + released))
+        assert released == 1 or cluster.reads <= 20  # the first reveals all blockers
+    await stop(*tasks)

@@ -17,7 +17,7 @@ from clusterconsensus.store.atomic.layout import end_of_directory
 from clusterconsensus.store.atomic.operations import Enqueue, Position
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import KeyNotFoundError
-from clusterconsensus.store.operations import KeyValue, Range, SortOrder, SortTarget
+from clusterconsensus.store.operations import Event, KeyValue, Range, SortOrder, SortTarget
 from clusterconsensus.store.recipes.waiting import (
     any_deletion,
     first_of,
@@ -67,16 +67,22 @@ async def _blocker_leaves(store: KeyStore, waiter: Enqueue, position: Position) 
     if local is not None and not local.is_set():
         await local.wait()
         return after
-    if waiter.limit > len(position.blockers):  # too many to watch one by one
-        end = end_of_directory(waiter.prefix)
-        return await next_change_or_lag(store, waiter.prefix, end, after, any_deletion)
+    if waiter.limit > layout.MAX_BLOCKERS:  # too many to watch one by one
+        blockers, end = set(position.blockers), end_of_directory(waiter.prefix)
+
+        def deletes_blocker(events: tuple[Event, ...]) -> bool:
+            return any(event.deleted and event.kv.key in blockers for event in events)
+
+        # The response to ``Enqueue`` names only some of the blockers.
+        wanted = deletes_blocker if len(blockers) == waiter.limit else any_deletion
+        return await next_change_or_lag(store, waiter.prefix, end, after, wanted)
     return await first_of(
         *(next_change_or_lag(store, key, b"", after, any_deletion) for key in position.blockers)
     )
 
 
 async def _locate(store: KeyStore, waiter: Enqueue, before: Position, revision: int) -> Position:
-    """Read a waiter's position at ``revision`` or later."""
+    """Read a waiter's position at ``revision`` or later, with all of its blockers."""
     key, limit = waiter.prefix + waiter.name, waiter.limit
     while True:
         nearest = Range(
@@ -91,8 +97,10 @@ async def _locate(store: KeyStore, waiter: Enqueue, before: Position, revision: 
         own, ahead = await read_at_least(store, [Range(key, keys_only=True), nearest], revision)
         if not own.kvs or own.kvs[0].create_revision != before.token:
             raise KeyNotFoundError(f"the waiter's key {key!r:.200} was deleted")
-        conflicting = (kv for kv in ahead.kvs if layout.conflicts(kv, waiter))
+        conflicting = [kv for kv in ahead.kvs if layout.conflicts(kv, waiter)]
         blockers, horizon = layout.blockers_among(conflicting, waiter.limit)
+        if blockers:
+            blockers = tuple(kv.key for kv in conflicting[: waiter.limit])
         if blockers or not ahead.more:
             return Position(ahead.revision, before.token, blockers, horizon)
         limit *= 8
