@@ -122,3 +122,22 @@ async def test_run_outlasts_an_outage_and_reports_it_once(cluster, caplog):
     assert caplog.text.count("waiting for the store") == 1
     caplog.clear()
     await stop(consumer)
+
+
+@pytest.mark.parametrize("priority", [0, 100])
+@at_levels(3, 4)
+async def test_claim_of_a_deleted_entry_does_not_hide_new_entries(cluster, priority):
+    async def consume(store):
+        async with store.queue("x").take() as entry:
+            taken.append(entry.value)
+            await asyncio.sleep(1000)
+
+    store, taken = cluster.process(), []
+    queue = store.queue("x")
+    await queue.put("withdrawn", delay=3600)
+    await store.delete_range(queue.entries)
+    tasks = [await started(consume(cluster.process())) for _ in range(2)]
+    await asyncio.gather(*(queue.put(value, priority=priority) for value in "ab"))
+    await asyncio.sleep(0.5)
+    assert sorted(taken) == [b"a", b"b"]
+    await stop(*tasks)

@@ -15,6 +15,8 @@ import contextlib
 import math
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from clusterconsensus.store.atomic.layout import QueueKeys, end_of_directory, waiter_name
 from clusterconsensus.store.atomic.operations import (
     Claim,
@@ -26,7 +28,7 @@ from clusterconsensus.store.atomic.operations import (
 )
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.lease import Lease
-from clusterconsensus.store.operations import Event, Range
+from clusterconsensus.store.operations import Event, Range, RangeResult, SortOrder
 from clusterconsensus.store.recipes.wait_queue import wait_until_admitted
 from clusterconsensus.store.recipes.waiting import (
     Deadline,
@@ -141,10 +143,24 @@ class Consumer:
             Range(prefix, end_of_directory(prefix), limit=1, keys_only=True)
             for prefix in (keys.entries, keys.claims, keys.timers)
         ]
-        entries, claims, timers = await read_at_least(self._store, ranges, 0)
+        ranges += [replace(each, sort_order=SortOrder.DESCEND) for each in ranges[:2]]
+        entries, claims, timers, last_entry, last_claim = await read_at_least(
+            self._store, ranges, 0
+        )
         due = keys.parse_timer(timers.kvs[0].key)[0] if timers.kvs else 0.0
         unclaimed = max(0, entries.count - claims.count) + (self._seconds_until(due) <= 0)
+        unclaimed = unclaimed or await self._is_last_unclaimed(last_entry, last_claim)
         return _View(entries.revision, unclaimed, entries.kvs[0].key if entries.kvs else b"", due)
+
+    async def _is_last_unclaimed(self, entry: RangeResult, claim: RangeResult) -> bool:
+        """Check the last entry. The counts miss it if a deleted entry has left its claim."""
+        if not entry.kvs:
+            return False
+        key = self._keys.claims + entry.kvs[0].key.removeprefix(self._keys.entries)
+        if any(kv.key == key for kv in claim.kvs):
+            return False
+        [found] = await read_at_least(self._store, [Range(key, keys_only=True)], entry.revision)
+        return not found.kvs
 
     async def _until_neglected(self) -> bool:
         """Return True when the consumers ahead leave entries unclaimed."""
