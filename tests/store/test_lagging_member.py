@@ -101,3 +101,38 @@ def test_watch_on_lagging_member_starts_after_the_callers_own_write():
         assert store.watch("k").next_revision == revision + 1
 
     simulate(lambda on_master, on_lagging: on_lagging(write_and_watch))
+
+
+@pytest.mark.parametrize("delay", [0, 2])
+def test_idle_consumer_on_lagging_member_gets_an_entry(delay):
+    async def consume(store):
+        async with store.queue("Q", ttl=4).take() as entry:
+            return entry.value, entry.tries
+
+    async def scenario(on_master, on_lagging):
+        consumer = on_lagging(consume)
+        await asyncio.sleep(1)
+        await on_master(lambda store: store.queue("Q").put("x", delay=delay))
+        assert await consumer == (b"x", 1)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("hangs_after", [0, 1.5])
+def test_runner_on_lagging_member_does_not_block_a_schedule(hangs_after):
+    times = []
+
+    async def run(store):
+        schedule = store.schedule("S", every=1, ttl=4)
+        while len(times) < 5:
+            async with schedule.claim() as tick:
+                times.append(tick.time)
+
+    async def scenario(on_master, on_lagging):
+        first = on_lagging(run)
+        await asyncio.sleep(0.1)
+        await on_master(run)
+        first.cancel()
+
+    simulate(scenario, hangs_after)
+    assert times == sorted(set(times))
