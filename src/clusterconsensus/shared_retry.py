@@ -9,6 +9,12 @@ from typing import Any
 from clusterconsensus.errors import OutcomeUnknownError
 
 
+def check_retryable(error: object) -> None:
+    """Reject an argument of ``retry`` that does not identify a change."""
+    if not isinstance(error, OutcomeUnknownError):
+        raise TypeError(f"retry needs an OutcomeUnknownError, got {error!r:.200}")
+
+
 async def answer_to(error: OutcomeUnknownError, ask: Callable[[], Awaitable[Any]]) -> Any:
     """Return the shared result of ``ask``. Call it again only if the outcome is still unknown."""
     last: asyncio.Future[Any] | None = error.answer

@@ -7,8 +7,16 @@ import msgspec
 import pytest
 
 from clusterconsensus import InvalidChangeError, ParticipantClosedError, SettingsError, sync
-from clusterconsensus.store import Compare, CompareResult, CompareTarget, Put, StoreClient
+from clusterconsensus.store import (
+    Compare,
+    CompareResult,
+    CompareTarget,
+    LeaseNotFoundError,
+    Put,
+    StoreClient,
+)
 from clusterconsensus.testing import BlockingTemporaryStore
+from tests.store import contract
 from tests.store.virtual import at_levels
 
 MINUTE = timedelta(minutes=1)
@@ -111,3 +119,27 @@ def test_client_explains_wrong_types():
         StoreClient("127.0.0.1:7200", timeout=MINUTE)
     with pytest.raises(TypeError, match="number of seconds"):
         asyncio.run(StoreClient("127.0.0.1:7200").get("x", timeout="1"))
+
+
+@at_levels(4)
+async def test_id_of_an_unstarted_lease_is_refused(cluster):
+    store = cluster.process()
+    lease = store.lease(5)
+    assert lease.id == 0
+    with pytest.raises(LeaseNotFoundError, match="not started"):
+        await store.put("k", "v", lease=lease.id)
+    with pytest.raises(LeaseNotFoundError, match="not started"):
+        await store.transaction(success=[Put("k", "v", lease.id)])
+    assert not cluster.changes
+    await store.put("k", "v", lease=0)
+
+
+@pytest.mark.parametrize("kind", ["embedded", "remote", "blocking"])
+def test_watch_and_retry_name_an_argument_of_the_wrong_type(kind, tmp_path):
+    async def test(setup):
+        with pytest.raises(TypeError, match="revision must be an integer"):
+            await setup.store.watch("k", revision="1")
+        with pytest.raises(TypeError, match="needs an OutcomeUnknownError"):
+            await setup.store.retry(ValueError())
+
+    contract.run(kind, tmp_path, test)

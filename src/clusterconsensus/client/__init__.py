@@ -24,7 +24,7 @@ from clusterconsensus.client.connector import Connector
 from clusterconsensus.client.session import decode_results
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import ApplyError, OutcomeUnknownError
-from clusterconsensus.shared_retry import answer_to
+from clusterconsensus.shared_retry import answer_to, check_retryable
 from clusterconsensus.transport.tls import Tls
 
 
@@ -138,6 +138,7 @@ class Client:
             SessionExpiredError: the cluster no longer remembers the outcome.
             OutcomeUnknownError: the request timed out again.
         """
+        check_retryable(error)
         found: list[Any] = await answer_to(error, lambda: self._retry(error, timeout))
         return found
 

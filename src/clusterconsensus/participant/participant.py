@@ -54,7 +54,7 @@ from clusterconsensus.runtime.startup import OpenedMember, open_member
 from clusterconsensus.runtime.status import EventHandler, SnapshotTaken, Status
 from clusterconsensus.runtime.status_report import report
 from clusterconsensus.settings import Settings
-from clusterconsensus.shared_retry import answer_to
+from clusterconsensus.shared_retry import answer_to, check_retryable
 from clusterconsensus.state import Codec, State, check_instance, check_state
 from clusterconsensus.transport.base import ServingTransport, Transport
 from clusterconsensus.transport.tcp import TcpTransport
@@ -525,6 +525,7 @@ class Participant(Generic[StateT]):
                 still have been applied.
             ApplyError: as for ``submit``.
         """
+        check_retryable(error)
         if error.request is None:
             raise error
         number = error.request

@@ -15,7 +15,7 @@ from clusterconsensus.store.atomic.layout import expiry_lease
 from clusterconsensus.store.atomic.operations import Applied, PutExpiring
 from clusterconsensus.store.connection import Connection, Consistency, WatchStream
 from clusterconsensus.store.errors import LeaseNotFoundError
-from clusterconsensus.store.keeper import CLOSED
+from clusterconsensus.store.keeper import CLOSED, NotGranted
 from clusterconsensus.store.keys import Text, encoded, in_bytes, prefix_range
 from clusterconsensus.store.lease import Lease
 from clusterconsensus.store.operations import (
@@ -32,6 +32,7 @@ from clusterconsensus.store.operations import (
     Transaction,
     TransactionResult,
 )
+from clusterconsensus.store.validation import walk
 
 CLOSE_SECONDS = 2.0
 """How long closing waits for cancelled blocks to end, and then for any progress of the releases."""
@@ -181,6 +182,9 @@ class KeyStore(Connection):
     ) -> TransactionResult:
         """Atomically perform ``success`` if all comparisons hold, otherwise ``failure``."""
         request = in_bytes(Transaction(tuple(compare), tuple(success), tuple(failure)))
+        for part in walk(request):
+            if isinstance(part, Put):
+                _check_granted(part.lease)
         result = await self.change(request, timeout=timeout)
         assert isinstance(result, TransactionResult)
         return result
@@ -204,17 +208,24 @@ class KeyStore(Connection):
         Raises:
             CompactedError: during iteration, if the history no longer holds the next revision.
         """
+        if revision and not hasattr(revision, "__int__"):
+            raise TypeError(f"revision must be an integer, got {revision!r:.80}")
         keys = prefix_range(key) if prefix or not key else Range(encoded(key))
         return self.watch_range(Range(keys.key, keys.range_end, revision=revision))
 
 
 def _lease_id(lease: Lease | int | None) -> int:
-    if lease is None or isinstance(lease, int):
-        return lease or 0
-    if not isinstance(lease, Lease):
+    if lease is None:
+        return 0
+    id = lease.id if isinstance(lease, Lease) else lease
+    if not isinstance(id, int):
         raise TypeError(f"lease must be a started lease or its id, got {lease!r:.80}")
-    if not lease.id:
+    _check_granted(id)
+    return id or 0
+
+
+def _check_granted(id: int) -> None:
+    if isinstance(id, NotGranted):
         raise LeaseNotFoundError(
             "the lease was not started: enter it with 'async with', or pass ttl= instead"
         )
-    return lease.id

@@ -39,11 +39,15 @@ EXPIRED = "it was not renewed in time"
 REVOKED = "it was revoked or has expired"
 
 
+class NotGranted(int):
+    """The id of a lease before its grant. It equals 0, but does not mean "no lease"."""
+
+
 class LeaseState:
     """The holder's local view of its lease."""
 
     def __init__(self, keeper: LeaseKeeper, ttl: int) -> None:
-        self.id = 0
+        self.id: int = NotGranted()
         """The lease's id; 0 until it is granted."""
         self.ttl = ttl
         """Seconds that the lease outlives its last renewal."""

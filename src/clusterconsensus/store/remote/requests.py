@@ -30,7 +30,7 @@ from clusterconsensus.errors import (
     SessionExpiredError,
     SettingsError,
 )
-from clusterconsensus.shared_retry import answer_to
+from clusterconsensus.shared_retry import answer_to, check_retryable
 from clusterconsensus.store.atomic.operations import RenewLeases
 from clusterconsensus.store.codec import result_of
 from clusterconsensus.store.errors import (
@@ -126,6 +126,7 @@ class Requests:
 
     async def retry(self, error: OutcomeUnknownError, deadline: float) -> Result:
         """Find out the result of a change; see ``BaseStore.retry``."""
+        check_retryable(error)
         write = error.asked
         if not isinstance(write, _Write) or write.batcher is not self._batcher_for(write.change):
             raise SessionExpiredError("this client does not remember the change of that request")
