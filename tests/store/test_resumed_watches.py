@@ -5,7 +5,8 @@ import contextlib
 
 import pytest
 
-from clusterconsensus import ReadFailedError
+from clusterconsensus import ParticipantClosedError, ReadFailedError
+from tests.store import contract
 from tests.store.virtual import at_levels
 
 WATCHES = {
@@ -62,3 +63,37 @@ async def test_watch_continues_after_an_outage_until_it_is_closed(cluster, kind)
     assert len(await drain(watch)) == 1
     await watch.aclose()
     assert [each async for each in watch] == []
+
+
+@pytest.mark.parametrize("kind", WATCHES)
+@pytest.mark.parametrize("pause", [0, 5])
+@at_levels(4)
+async def test_polling_progresses_with_a_timeout_below_the_round_trip(cluster, kind, pause):
+    store, items = cluster.process(), []
+    await store.map("x", int).set("a", 1)
+    async with contextlib.aclosing(WATCHES[kind](store)) as watch:
+        for _ in range(20):
+            with contextlib.suppress(TimeoutError):
+                items.append(await asyncio.wait_for(anext(watch), 0.0003))
+            await asyncio.sleep(pause)
+        assert len(items) == 1
+        assert len(cluster.state.watches) == (0 if pause else 1)
+    assert not len(cluster.state.watches)
+
+
+@pytest.mark.parametrize("kind", ["embedded", "remote"])
+def test_every_watch_is_closed_at_the_end_of_its_block(kind, tmp_path):
+    async def test(setup):
+        store = setup.store
+        revision = await store.map("x", int).set("a", 1)
+        watches = [make(store) for make in WATCHES.values()]
+        watches.append(store.watch(revision=revision))
+        watches.append(setup.other.watch(revision=revision, max_staleness_seconds=600))
+        for each in watches:
+            async with each as watch:
+                await anext(watch)
+            with pytest.raises((StopAsyncIteration, ParticipantClosedError)):
+                await anext(watch)
+        await store.delete_range("")
+
+    contract.run(kind, tmp_path, test)

@@ -35,7 +35,14 @@ Consistency = Literal["linearizable", "local"]
 
 
 class WatchStream(Protocol):
-    """An iterator of revisions with their events. It ends when it is closed or dropped."""
+    """An iterator of revisions with their events.
+
+    It ends on ``aclose``, at the end of its ``async with`` block, or when it is dropped.
+    """
+
+    async def __aenter__(self) -> WatchStream: ...
+
+    async def __aexit__(self, *details: object) -> None: ...
 
     def __aiter__(self) -> WatchStream: ...
 

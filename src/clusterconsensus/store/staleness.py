@@ -9,12 +9,13 @@ from typing import Any
 
 from clusterconsensus.errors import ReadFailedError
 from clusterconsensus.participant import Participant
+from clusterconsensus.store.closing import AsyncClosing
 from clusterconsensus.store.errors import InvalidOperationError, StaleWatchError
 from clusterconsensus.store.history import Revision
 from clusterconsensus.store.watch import Watch
 
 
-class BoundedStalenessWatch:
+class BoundedStalenessWatch(AsyncClosing):
     """Wraps a watch, and proves regularly while it waits that the member is up to date.
 
     The allowed staleness has three equal parts: the age of a proof that is reused, the wait for

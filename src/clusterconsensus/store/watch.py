@@ -19,6 +19,7 @@ from copy import copy
 from itertools import islice
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
+from clusterconsensus.store.closing import AsyncClosing
 from clusterconsensus.store.errors import CompactedError
 from clusterconsensus.store.history import Revision, by_revision, events_bytes
 from clusterconsensus.store.interval_tree import Interval, IntervalTree
@@ -38,7 +39,7 @@ GATHERED_BYTES = 1024 * 1024
 _AFTER_ALL_KEYS = b"\xff" * (MAX_KEY_BYTES + 1)
 
 
-class Watch:
+class Watch(AsyncClosing):
     """An asynchronous iterator of ``(revision, events)``.
 
     To serve many watches from one task, set ``on_ready`` and call ``poll`` instead of iterating.

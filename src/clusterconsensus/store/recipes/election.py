@@ -50,7 +50,7 @@ class Election:
         first, _ = await read_queue(self._store, self._prefix, 1)
         return first[0].value if first else None
 
-    def observe(self) -> AsyncGenerator[bytes | None, None]:
+    def observe(self) -> Resumable[bytes | None]:
         """Yield the value of the current leader and of each later one; None while there is none.
 
         A very short term may be skipped. Reading can continue after a cancelled read or an outage.

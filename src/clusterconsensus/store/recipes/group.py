@@ -58,7 +58,7 @@ class Group:
         found = await self._store.range(self._prefix)
         return {self._name(kv.key): kv.value for kv in found.kvs}
 
-    def watch(self) -> AsyncGenerator[dict[str, bytes], None]:
+    def watch(self) -> Resumable[dict[str, bytes]]:
         """Yield the members now and after each change.
 
         After a cancelled read or an outage, the next read continues at the same position.

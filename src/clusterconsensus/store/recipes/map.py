@@ -130,7 +130,7 @@ class Map(Generic[ValueT]):
         """
         return Mirror(self._store, self._prefix, self._decode, max_staleness_seconds)
 
-    def watch(self) -> AsyncGenerator[MapChange[ValueT], None]:
+    def watch(self) -> Resumable[MapChange[ValueT]]:
         """Yield the current values, and then every change.
 
         After a cancelled read or an outage, the next read continues at the same position.

@@ -7,15 +7,22 @@ from collections.abc import AsyncGenerator, Callable
 from typing import Any, TypeVar
 
 from clusterconsensus.errors import ConsensusError
+from clusterconsensus.store.closing import AsyncClosing
 
 ItemT = TypeVar("ItemT")
 
+LINGER_SECONDS = 1.0
+"""How long a read continues after a caller that polls has timed out."""
 
-class Resumable(AsyncGenerator[ItemT, None]):
+
+class Resumable(AsyncGenerator[ItemT, None], AsyncClosing):
     """An async generator that can be read again after a timeout or an outage.
 
     Any exception finishes a plain generator, so after ``wait_for(anext(...))`` has timed out once,
     it would report no further changes.
+
+    A caller that reads again after a cancellation is polling. Its reads run in a task that the next
+    read takes over, so that it makes progress even if its timeout is shorter than a round trip.
 
     Arguments:
         resume: Returns a generator that continues after the last item of the previous one.
@@ -24,17 +31,51 @@ class Resumable(AsyncGenerator[ItemT, None]):
     def __init__(self, resume: Callable[[], AsyncGenerator[ItemT, None]]) -> None:
         self._resume = resume
         self._generator = resume()
+        self._is_polled = False
+        self._lingering: tuple[asyncio.Task[ItemT], asyncio.TimerHandle] | None = None
 
     async def asend(self, value: None, /) -> ItemT:
+        while self._is_polled:
+            task = self._take_over() or self._start_read(value)
+            try:
+                if not task.done():
+                    await asyncio.wait([task])
+            except asyncio.CancelledError:
+                self._lingering = task, task.get_loop().call_later(LINGER_SECONDS, task.cancel)
+                raise
+            if not task.cancelled():
+                return task.result()
+        return await self._read(value)
+
+    def _start_read(self, value: None) -> asyncio.Task[ItemT]:
+        task = asyncio.create_task(self._read(value), name="store watch read")
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # may go unread
+        return task
+
+    def _take_over(self) -> asyncio.Task[ItemT] | None:
+        if self._lingering is None:
+            return None
+        (task, timer), self._lingering = self._lingering, None
+        timer.cancel()
+        return task
+
+    async def _stop_lingering(self) -> None:
+        if (task := self._take_over()) is not None and task.cancel():
+            await asyncio.wait([task])
+
+    async def _read(self, value: None) -> ItemT:
         try:
             return await self._generator.asend(value)
         except (asyncio.CancelledError, ConsensusError) as error:
+            self._is_polled |= isinstance(error, asyncio.CancelledError)
             if isinstance(error, asyncio.CancelledError) or error.retryable:
                 self._generator = self._resume()
             raise
 
     async def athrow(self, *details: Any) -> ItemT:
+        await self._stop_lingering()
         return await self._generator.athrow(*details)
 
     async def aclose(self) -> None:
+        await self._stop_lingering()
         await self._generator.aclose()

@@ -14,6 +14,7 @@ from copy import copy
 from typing import Self
 
 from clusterconsensus.errors import ConsensusError, OverloadedError, ParticipantClosedError
+from clusterconsensus.store.closing import AsyncClosing
 from clusterconsensus.store.operations import Event, Range
 from clusterconsensus.store.remote import wire
 
@@ -119,7 +120,7 @@ class Subscriptions:
             cursor.changed.set()
 
 
-class RemoteWatch:
+class RemoteWatch(AsyncClosing):
     """An asynchronous iterator of ``(revision, events)``. A cancelled read loses nothing.
 
     Arguments:
