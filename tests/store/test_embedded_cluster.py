@@ -117,6 +117,21 @@ def test_new_operation_stays_out_of_the_log_while_a_member_is_older(stores, monk
     run(main())
 
 
+def test_rise_of_the_feature_level_is_logged_once_per_member(stores, monkeypatch, caplog):
+    caplog.set_level("INFO", "clusterconsensus")
+
+    async def main():
+        for level in (3, 4):
+            monkeypatch.setattr("clusterconsensus.consensus.acceptor.FEATURE_LEVEL", level)
+            async with stores("ab") as members:
+                for store in members:
+                    await store.put("k", "v")
+                    await store.get("k")
+
+    run(main())
+    assert caplog.text.count("rose from") == caplog.text.count("rose from 3 to 4") == 2
+
+
 def test_members_with_tls_replicate_over_encrypted_connections(stores, tmp_path):
     async def main():
         tls = write(tmp_path / "certificates", names_of("a", "b"))

@@ -7,8 +7,9 @@ import pytest
 
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.state import whole
+from clusterconsensus.store.errors import QuotaExceededError
 from clusterconsensus.store.housekeeping import HistoryRetention, Housekeeping
-from clusterconsensus.store.operations import Compact, Delete, GrantLease, Put, RenewLease
+from clusterconsensus.store.operations import Compact, Delete, GrantLease, Put, RenewLease, SetQuota
 from tests.store.test_state import Store
 
 
@@ -149,3 +150,16 @@ def test_history_is_limited_by_revisions_alone_or_not_at_all(run, revisions, com
         assert master.proposed == compactions
 
     run(main)
+
+
+def test_refusals_by_the_quota_are_logged_once_a_minute(run, caplog):
+    async def main(master):
+        master.store(SetQuota(100))
+        for _ in range(90):
+            with pytest.raises(QuotaExceededError):
+                master.store(Put(b"k"))
+            await asyncio.sleep(1)
+        await asyncio.sleep(120)
+
+    run(main)
+    assert caplog.text.count("above its quota of 100") == 2

@@ -93,19 +93,6 @@ def test_snapshot_keeps_the_old_format_while_older_members_may_read_it():
     assert copy.space.history[-1][1][0].kv is copy.space.keys.get(b"a")
 
 
-def test_batch_with_thousands_of_large_results_is_applied_with_few_of_them():
-    state, returned = StoreState(), 0
-    state.apply(Put(b"k", bytes(1_000_000)), OLD)
-    change = Transaction((), (Range(b"k"), Put(b"x")))
-    for position in range(3_000):
-        with suppress(ResultTooLargeError):
-            state.apply(change, Context(1, position, 0.0, 1, level=3, position=position))
-            returned += 1
-    assert 256 < returned < 275
-    assert state.query(Range(b"x")).kvs[0].version == 3_000
-    assert state.apply(change, OLD).succeeded
-
-
 @pytest.mark.parametrize("limit", [-1, -2])
 @pytest.mark.parametrize("revision", [0, 2, 3])
 def test_negative_limit_fails_only_where_it_failed_in_the_release(limit, revision):

@@ -5,6 +5,7 @@ import pytest
 from clusterconsensus.errors import DeniedError
 from clusterconsensus.state import Context
 from clusterconsensus.store import errors, limits
+from clusterconsensus.store.atomic.operations import Claim, QueuePut
 from clusterconsensus.store.operations import (
     Announce,
     CheckpointLeases,
@@ -97,7 +98,7 @@ def test_page_at_a_revision_does_not_examine_the_whole_range(order):
 def test_changes_of_one_batch_or_entry_share_a_result_budget():
     state = filled(1, LARGEST).state
     change = Put(b"k00000", LARGEST, want_previous=True)
-    for sequence, step, fitting in ((10, 1, 5), (11, 0, 42)):
+    for sequence, step, fitting in ((10, 1, 5), (11, 0, 10)):
         for index in range(fitting):
             state.apply(change, Context(sequence, index, 0.0, 1, position=step * index))
         last, revision = Context(sequence, fitting, 0.0, 1, position=step), state.space.revision
@@ -195,3 +196,14 @@ def test_a_large_lease_deletes_only_its_own_keys(other):
         store(change)
     store(RevokeLease(1))
     assert [kv.key for kv in store.state.query(ALL).kvs] == [other]
+
+
+def test_waiting_consumers_exceed_the_quota_only_by_their_reserve():
+    store, name = Store(), b"q" * 60_000
+    store(QueuePut(b"work", b"entry"))
+    store(SetQuota(1))
+    waiters = limits.CONSUMER_RESERVE_BYTES // (len(name) + 700)
+    for lease in range(1, waiters + 1):
+        assert store(Claim(name, 1, lease, 10, True)).position
+    assert_refused(store, Claim(name, 1, 1_000, 10, True), errors.QuotaExceededError, "quota")
+    assert store(Claim(b"work", 1, 1_000, 10, True)).value == b"entry"

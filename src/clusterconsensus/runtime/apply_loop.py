@@ -113,7 +113,7 @@ class ApplyLoop:
         if applier.installing:
             self.busy = False
             return
-        before, began = applier.applied, self._clock()
+        before, level, began = applier.applied, applier.level, self._clock()
         try:
             finished = applier.run(local.log.entry, local.apply_asked)
         except ReplayError as error:
@@ -131,6 +131,10 @@ class ApplyLoop:
         seconds = self._clock() - began
         self.slice_seconds.add(seconds)
         self._monitor.on_slice(seconds, applier.applied)
+        if 0 < level < applier.level:
+            self._host.parts.logger.info(
+                "the feature level of the cluster rose from %d to %d", level, applier.level
+            )
         if applier.applied > before:
             # The core is not waiting for this, so it needs no wake-up.
             self._host.enter(events.Applied(applier.applied, applier.checksum, applier.level))

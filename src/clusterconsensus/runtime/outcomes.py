@@ -38,7 +38,12 @@ def failure(error: Exception) -> bytes:
         detail = str(error)[:MAX_DETAIL_CHARACTERS]
     except Exception as unspeakable:
         detail = f"(str() of the exception failed: {type(unspeakable).__name__})"
-    parts = (type(error).__name__, detail)
+    return named_failure(type(error).__name__, detail)
+
+
+def named_failure(kind: str, detail: str) -> bytes:
+    """Encode a failure from the name of an exception class and a text."""
+    parts = (kind, detail)
     # Encoding must not fail, even for lone surrogates such as those in undecodable file names.
     return FAILURE + _encode([part.encode("utf-8", "backslashreplace") for part in parts])
 
@@ -46,6 +51,11 @@ def failure(error: Exception) -> bytes:
 def batch(outcomes: list[bytes]) -> bytes:
     """Encode the outcome of an atomic batch."""
     return BATCH + _encode(outcomes)
+
+
+def parts_of(outcome: bytes) -> list[bytes]:
+    """Return the outcomes of the changes of an atomic batch."""
+    return _decode_batch(memoryview(outcome)[1:])
 
 
 def unpack(outcome: bytes, decode_result: Callable[[bytes], Any]) -> Any:
@@ -67,7 +77,7 @@ def unpack(outcome: bytes, decode_result: Callable[[bytes], Any]) -> Any:
 def unpack_batch(outcome: bytes, decode_result: Callable[[bytes], Any]) -> list[Any]:
     """Decode the results of an atomic batch, with an ``ApplyError`` for each failed change."""
     results: list[Any] = []
-    for part in _decode_batch(outcome[1:]):
+    for part in parts_of(outcome):
         try:
             results.append(unpack(part, decode_result))
         except ApplyError as error:

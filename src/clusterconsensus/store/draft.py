@@ -6,6 +6,7 @@ state machine rolls the draft back, and the change has no effect.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, field
@@ -52,7 +53,7 @@ class LeaseRecord:
 class Draft:
     """The uncommitted effects of one change."""
 
-    __slots__ = ("_has_put", "_is_exempt", "context", "cost", "leases", "saved_leases", "space")
+    __slots__ = ("_has_put", "_reserve", "context", "cost", "leases", "saved_leases", "space")
 
     def __init__(
         self, space: Keyspace, leases: dict[int, LeaseRecord], context: Context, cost: Cost
@@ -63,7 +64,8 @@ class Draft:
         self.cost = cost
         self.saved_leases: dict[int, LeaseRecord | None] = {}
         """The original of each lease that was changed; None for a new lease."""
-        self._has_put = self._is_exempt = False
+        self._has_put = False
+        self._reserve = 0.0
 
     @property
     def time(self) -> float:
@@ -213,17 +215,15 @@ class Draft:
 
     # -- finishing
 
-    def ignore_quota(self) -> None:
-        """Allow this change in a full store, because emptying the store depends on it."""
-        self._is_exempt = True
+    def ignore_quota(self, up_to_bytes: float = math.inf) -> None:
+        """Allow this change to exceed the quota, because emptying a full store depends on it."""
+        self._reserve = up_to_bytes
 
     def check_quota(self, quota: int) -> None:
         """Raise ``QuotaExceededError`` if this change makes the store grow beyond its quota."""
-        if self._is_exempt:
-            return
         space = self.space
         size = space.size_bytes + space.growth_bytes + ENTRY_BYTES * len(self.leases)
-        if size > quota:
+        if size > quota + self._reserve:
             saved = self.saved_leases.items()
             new_leases = sum((id in self.leases) - (lease is not None) for id, lease in saved)
             if space.growth_bytes + ENTRY_BYTES * new_leases > 0:
@@ -231,6 +231,8 @@ class Draft:
                     f"the store would grow to {size} bytes, above its quota of {quota}; delete "
                     "keys or raise the quota"
                 )
+        if self._reserve:
+            return
         history = space.history.compactable_bytes
         if history > quota and history > MIN_HISTORY_QUOTA_BYTES and self._has_put:
             raise QuotaExceededError(

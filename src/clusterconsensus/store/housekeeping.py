@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -20,6 +21,11 @@ from clusterconsensus.store.state import StoreState
 
 INTERVAL_SECONDS = 1.0
 """How often the history and the quota are checked."""
+
+QUOTA_LOG_SECONDS = 60.0
+"""The minimum time between two warnings about the quota."""
+
+logger = logging.getLogger("clusterconsensus.store")
 
 
 class HistoryRetention(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,7 +86,7 @@ class Housekeeping:
         self._aged_revision = -1
         """The newest sampled revision that is older than the retention time."""
         self._compacted_at = clock()
-        self._check_at = self._wake_at = -math.inf
+        self._check_at = self._wake_at = self._warn_at = -math.inf
         self._woken = asyncio.Event()
 
     def _on_lease(self, id: int) -> None:
@@ -95,6 +101,7 @@ class Housekeeping:
 
     async def run(self) -> None:
         """Run until cancelled."""
+        self._state.quota_refusal = ""  # from the replay of the log
         while True:
             self._woken.clear()
             is_master = self._leads()
@@ -108,6 +115,7 @@ class Housekeeping:
                 self._check_at = self._clock() + INTERVAL_SECONDS
                 self._state.watches.trim()
                 self._sample_revision()
+                self._log_quota_refusal()
                 if is_master:
                     changes += self._compaction()
             await asyncio.gather(*map(self._try, changes))
@@ -115,6 +123,12 @@ class Housekeeping:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(0.001, self._wake_at - self._clock())):
                     await self._woken.wait()
+
+    def _log_quota_refusal(self) -> None:
+        reason, self._state.quota_refusal = self._state.quota_refusal, ""
+        if reason and self._clock() >= self._warn_at:
+            self._warn_at = self._clock() + QUOTA_LOG_SECONDS
+            logger.warning("a change was refused: %s", reason)
 
     def _sample_revision(self) -> None:
         now, seconds, marks = self._clock(), self._retention.seconds, self._marks

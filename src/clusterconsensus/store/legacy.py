@@ -7,8 +7,8 @@ compare errors by class name.
 * There is no quota and no cost limit. Values are limited to 1 MiB, and lease ids are positive.
 * A change with a result above 1 MiB takes effect and then fails with ``ResultTooLargeError``. Such
   a result is never built here, so an entry that exhausted the memory of older members is harmless.
-* One deviation: the results of a batch can be too large together (``MAX_BATCH_SURPLUS_BYTES``).
-  The changes still have the same effect.
+* Many results can be too large together (``MAX_SURPLUS_BYTES``). The applier then drops some of
+  them, which changes neither the data nor the checksum.
 * A range with an extreme limit raises ``ValueError`` in the middle of its transaction. The earlier
   writes stay, and become part of the next revision.
 """
@@ -52,9 +52,8 @@ CHANGES = frozenset(
 
 MAX_VALUE_BYTES = MIB
 MAX_RESULT_BYTES = MIB
-MAX_BATCH_SURPLUS_BYTES = 256 * MIB
-"""By how much the results of one batch may exceed the store and its history. Only a batch that
-reads the same keys hundreds of times gets there, and older members needed gigabytes for it."""
+MAX_SURPLUS_BYTES = 128 * MIB
+"""By how much the unacknowledged results may exceed the size of the store and its history."""
 
 _UNTIL_UPGRADED = f"until all members support feature level {LIMITS_LEVEL}"
 
@@ -98,23 +97,17 @@ def _has_extreme_limit(query: Range) -> bool:
 
 
 class LegacyDraft(Draft):
-    """A draft that reads as older members do. ``batch_bytes`` counts the batch's results so far."""
+    """A draft that reads as older members do."""
 
-    __slots__ = ("_comparisons", "_max_result_bytes")
+    __slots__ = ("_comparisons",)
 
-    def __init__(
-        self, space: Keyspace, leases: dict[int, LeaseRecord], context: Context, batch_bytes: int
-    ) -> None:
+    def __init__(self, space: Keyspace, leases: dict[int, LeaseRecord], context: Context) -> None:
         super().__init__(space, leases, context, Cost(math.inf, math.inf))
         self._comparisons: dict[Compare, bool] = {}
-        # A snapshot does not preserve ``size_bytes`` alone while writes are pending, only this sum.
-        stored = space.size_bytes + space.growth_bytes + space.history_bytes
-        is_exhausted = batch_bytes > stored + MAX_BATCH_SURPLUS_BYTES
-        self._max_result_bytes = 0 if is_exhausted else MAX_RESULT_BYTES
 
     @property
     def _is_too_large(self) -> bool:
-        return self.cost.result_bytes > self._max_result_bytes
+        return self.cost.result_bytes > MAX_RESULT_BYTES
 
     def holds(self, compare: Compare) -> bool:
         if compare not in self._comparisons:
@@ -146,11 +139,6 @@ class LegacyDraft(Draft):
 
     def check_result(self) -> None:
         """Fail after the change has taken effect, if its result is too large."""
-        if self._is_too_large and not self._max_result_bytes:
-            raise ResultTooLargeError(
-                "the change was applied, but the results of its batch exceed the size of the store "
-                f"by more than {MAX_BATCH_SURPLUS_BYTES} bytes"
-            )
         if self._is_too_large:
             raise ResultTooLargeError(
                 f"the change was applied, but its result exceeds the limit of {MAX_RESULT_BYTES} "

@@ -63,13 +63,16 @@ MAX_BATCH_STEPS = 700_000
 """A batch that has taken this many steps starts no further change."""
 
 MAX_BATCH_RESULT_BYTES = 8 * MIB
-MAX_ENTRY_RESULT_BYTES = 64 * MIB
+MAX_ENTRY_RESULT_BYTES = 16 * MIB
 SMALL_RESULT_BYTES = 256
 """Results up to this size do not count against the budget of their batch or log entry."""
 
 DEFAULT_QUOTA_BYTES = 2048 * MIB
 MIN_HISTORY_QUOTA_BYTES = 256 * MIB
 """History may grow to the size of the quota, and at least to this size."""
+
+CONSUMER_RESERVE_BYTES = 16 * MIB
+"""By how much consumers that wait for a queue entry may take the store beyond its quota."""
 
 ENTRY_BYTES = 300
 """The approximate memory overhead of a key or a lease, which counts against the quota."""
@@ -186,6 +189,13 @@ class SharedBudget:
 
     def charge_result(self, size: int, context: Context) -> None:
         """Count an encoded result, or raise ``BatchLimitError``."""
+        if size > SMALL_RESULT_BYTES:
+            self.check_result(size, context)
+            self._batch_bytes += size
+            self._entry_bytes += size
+
+    def check_result(self, size: int, context: Context) -> None:
+        """Raise ``BatchLimitError`` if there is no room for a result of this size."""
         if size <= SMALL_RESULT_BYTES:
             return
         if context.sequence != self._sequence:
@@ -198,5 +208,3 @@ class SharedBudget:
                 f"the results exceeded the limit of {MAX_BATCH_RESULT_BYTES} bytes per batch or "
                 f"{MAX_ENTRY_RESULT_BYTES} bytes per log entry; submit the change again"
             )
-        self._batch_bytes += size
-        self._entry_bytes += size

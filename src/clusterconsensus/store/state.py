@@ -23,7 +23,11 @@ from clusterconsensus.store import legacy
 from clusterconsensus.store import snapshot as snapshots
 from clusterconsensus.store.codec import to_change
 from clusterconsensus.store.draft import Draft, LeaseRecord
-from clusterconsensus.store.errors import InvalidOperationError, TooManyOperationsError
+from clusterconsensus.store.errors import (
+    InvalidOperationError,
+    QuotaExceededError,
+    TooManyOperationsError,
+)
 from clusterconsensus.store.execution import EXECUTORS, run_transaction
 from clusterconsensus.store.history import History, Revision
 from clusterconsensus.store.keys import end_of
@@ -90,7 +94,8 @@ class StoreState:
         self.read_steps = 0
         """The work of local reads since their last pause; see ``pacing``."""
         self._budget = SharedBudget()
-        self._legacy_batch_bytes = 0
+        self.quota_refusal = ""
+        """The latest error of the quota that ``housekeeping`` has not logged yet."""
 
     @property
     def size_bytes(self) -> int:
@@ -193,14 +198,18 @@ class StoreState:
         try:
             check(change, cost)
             result = EXECUTORS[type(change)](draft, change)
+            if cost.result_bytes:  # a lower bound, which can save the encoding
+                self._budget.check_result(cost.result_bytes, context)
             size = len(_encode(result))
             cost.steps += size // BYTES_PER_STEP
             cost.check_result(size)
             self._budget.charge_result(size, context)
             draft.check_quota(self.quota_bytes)
             committed = self.space.commit()
-        except BaseException:
+        except BaseException as error:
             draft.roll_back()
+            if isinstance(error, QuotaExceededError):
+                self.quota_refusal = str(error)
             raise
         finally:
             self._budget.steps += cost.steps
@@ -236,17 +245,18 @@ class StoreState:
             self.quota_bytes = 0
             for id, lease in self.leases.items():
                 self.leases[id] = replace(lease, granted=0, age_ms=0)
-        if not context.position:
-            self._legacy_batch_bytes = 0
         legacy.check(change)
         if isinstance(change, (Compact, Announce)):
             return self._maintain(change)
-        draft = legacy.LegacyDraft(self.space, self.leases, context, self._legacy_batch_bytes)
+        draft = legacy.LegacyDraft(self.space, self.leases, context)
         result = EXECUTORS[type(change)](draft, change)
         self._notify(self.space.commit() if draft.commits(change) else None, draft)
         draft.check_result()
-        self._legacy_batch_bytes += draft.cost.result_bytes
         return result
+
+    def _max_legacy_result_bytes(self) -> int:
+        """Return how many bytes of results the applier may cache below feature level 4."""
+        return self.size_bytes + self.space.history_bytes + legacy.MAX_SURPLUS_BYTES
 
     def _upgrade(self) -> None:
         """Start to enforce a quota, which leaves an existing large store room to grow."""

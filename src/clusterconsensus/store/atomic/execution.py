@@ -32,6 +32,7 @@ from clusterconsensus.store.atomic.operations import (
 )
 from clusterconsensus.store.draft import Draft
 from clusterconsensus.store.errors import InvalidOperationError
+from clusterconsensus.store.limits import CONSUMER_RESERVE_BYTES
 
 MAX_WAITERS = 100_000
 """Keys below the prefix of a wait queue. This bounds the time that it takes to index them."""
@@ -144,6 +145,7 @@ def claim(draft: Draft, change: Claim) -> ClaimResult:
     if not available and not timers:
         position = None
         if change.wait:
+            draft.ignore_quota(CONSUMER_RESERVE_BYTES)  # no entry bounds the number of waiters
             name = layout.waiter_name(change.lease)
             position = enqueue(draft, Enqueue(queue.consumers, name, b"", change.lease, change.ttl))
         return ClaimResult(draft.revision, position=position, due=next_due)

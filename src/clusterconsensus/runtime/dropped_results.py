@@ -1,0 +1,68 @@
+"""Bounds the memory of results in entries that were written without a limit for it.
+
+Sessions cache each result until its submitter acknowledges it. A log from below feature level 4 can
+hold thousands of small requests with a large result each, and would then exhaust the memory at
+every start. Above a limit, such a result is replaced with an error that records its length and CRC.
+
+That is enough to compute the same rolling checksum (R9) as a member that kept the result, also when
+the request is repeated. So members need not agree on which results they drop.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterator
+
+from clusterconsensus.checksum import crc32
+from clusterconsensus.consensus.sessions import SessionTable
+from clusterconsensus.runtime import outcomes
+
+SMALL_BYTES = 1024
+"""Results up to this size are never dropped."""
+
+MARKER = b"bytes were dropped, CRC"
+_RECORD = re.compile(rb"\((\d+) %s ([0-9a-f]{8})\)\Z" % MARKER)
+_KIND = "ResultTooLargeError"
+
+
+class ResultLimiter:
+    """Decides which results to keep. ``max_bytes`` returns the limit for all sessions together."""
+
+    def __init__(self, max_bytes: Callable[[], int]) -> None:
+        self._max_bytes = max_bytes
+        self._cached_bytes = math.inf
+        self._sequence = 0
+
+    def limit(self, outcome: bytes, sequence: int, sessions: SessionTable) -> bytes:
+        """Return the outcome of a successful change, or the error that replaces it."""
+        size, limit = len(outcome), self._max_bytes()
+        if sequence != self._sequence and self._cached_bytes > limit / 8:
+            self._cached_bytes = sessions.outcome_bytes()  # some may have been acknowledged
+        self._sequence = sequence
+        if self._cached_bytes + size <= limit:
+            self._cached_bytes += size
+            return outcome
+        return outcomes.named_failure(
+            _KIND,
+            f"the change was applied, but unacknowledged results exceed the limit of {limit} bytes "
+            f"({size} {MARKER.decode()} {crc32(outcome) ^ crc32(bytes(size)):08x})",
+        )
+
+
+def checksum_parts(outcome: bytes, level: int) -> Iterator[tuple[bytes, int]]:
+    """Yield the data to add to a checksum, each with a value to XOR into the checksum afterwards.
+
+    A CRC is linear: replacing data with zeros changes it by a value that depends on that data only.
+    """
+    kind = outcome[:1]
+    if kind == outcomes.BATCH:
+        yield kind, 0
+        for part in outcomes.parts_of(outcome):
+            yield from checksum_parts(part, level)
+        return
+    compared = outcomes.comparable(outcome, level)
+    if compared == outcomes.FAILURE + _KIND.encode() and (record := _RECORD.search(outcome)):
+        yield bytes(int(record[1])), int(record[2], 16)
+    else:
+        yield compared, 0
