@@ -140,6 +140,30 @@ def test_unread_responses_are_dropped_at_a_limit(tmp_path, monkeypatch, module, 
     run(main())
 
 
+def test_unread_results_of_writes_hold_back_only_writes_that_return_data(tmp_path, monkeypatch):
+    monkeypatch.setattr(dispatch, "RESULT_BYTES", 100_000)
+    monkeypatch.setattr(dispatch, "RESULT_WAIT_SECONDS", 0.01)
+    monkeypatch.setattr(grpc, "UNREAD_SECONDS", 1000)
+    put = messages.PutRequest(key=b"k", prev_kv=True)
+
+    async def main():
+        async with ours(tmp_path) as here:
+            results = here.front._dispatcher.results
+            await here.store.put("k", bytes(500_000))
+            async with sending(here, PREFACE + grpc_call(1, "/etcdserverpb.KV/Put", put)):
+                await until(lambda: results.used)
+                _, document = await here("/kv/put", key=text(b"k"), prev_kv=True)
+                assert "too many requests" in document["error"]
+                await here("/kv/put", key=text(b"k"))
+                monkeypatch.setattr(dispatch, "RESULT_WAIT_SECONDS", 1000)
+                waiting = asyncio.create_task(here("/kv/put", key=text(b"k"), prev_kv=True))
+                await until(lambda: results.is_contended)
+            assert (await waiting)[1]["prev_kv"]["version"] == "3"
+            assert results.used == 0
+
+    run(main())
+
+
 @pytest.mark.parametrize("steps_per_slice", [1, 30])
 def test_pacer_fills_one_slice_per_loop_iteration(monkeypatch, steps_per_slice):
     monkeypatch.setattr(budget, "SLICE_SECONDS", steps_per_slice)

@@ -9,7 +9,7 @@ import pytest
 from clusterconsensus import calls
 from clusterconsensus.errors import OverloadedError, ReadFailedError
 from clusterconsensus.store import pacing
-from clusterconsensus.store.operations import Put, Range
+from clusterconsensus.store.operations import Put, Range, Transaction
 from clusterconsensus.store.remote import service, watch_server, wire
 from clusterconsensus.transport.responder import Caller
 from tests.remote.rig import simulate
@@ -73,6 +73,29 @@ def test_results_that_wait_to_be_encoded_have_a_budget(monkeypatch):
             await unread.pop().aclose()
         assert (await client.range()).count == 100
         assert port._unsent_entries == 0
+
+    simulate(main)
+
+
+def test_unread_results_of_changes_hold_back_only_changes_that_return_data(monkeypatch):
+    async def main(rig):
+        monkeypatch.setattr(service, "MAX_UNSENT_RESULT_BYTES", 10_000)
+        monkeypatch.setattr(wire, "SLICE_BYTES", 500)
+        store, client = await filled(rig), await rig.client()
+        change = Transaction((), (Put(b"x"), Range(b"k", b"l")))
+        port, call = store.participant.client_access.service, calls.Submit(changes=[change])
+        caller = Caller("", frozenset(calls.Permission))
+        unread = (await port.submit(call, caller)).content
+        with pytest.raises(OverloadedError, match="10000 bytes"):
+            await port.submit(call, caller)
+        with pytest.raises(OverloadedError, match="10000 bytes"):
+            await client.change(change)
+        await client.put("y", "")
+        await anext(unread)
+        await unread.aclose()
+        await client.change(change)
+        assert (await client.ask(Range(b"x"))).kvs[0].version == 2
+        assert port._unsent_result_bytes == 0
 
     simulate(main)
 

@@ -45,6 +45,17 @@ class Budget:
         """Whether a call waits for this budget or its parent."""
         return self._queue.locked() or (self._parent is not None and self._parent.is_contended)
 
+    @property
+    def is_overdrawn(self) -> bool:
+        """Whether this budget or its parent is above its limit."""
+        return self.used > self._limit or (self._parent is not None and self._parent.is_overdrawn)
+
+    def overdraw(self, size: int) -> None:
+        """Borrow bytes that can neither wait nor be refused."""
+        self.used += size
+        if self._parent is not None:
+            self._parent.overdraw(size)
+
     def take(self, size: int, code: Code = Code.RESOURCE_EXHAUSTED) -> None:
         """Borrow bytes that are already in use, and therefore cannot wait.
 

@@ -11,13 +11,16 @@ from contextlib import aclosing
 
 from google.protobuf.message import Message
 
-from clusterconsensus.errors import ConsensusError
+from clusterconsensus.errors import ConsensusError, OverloadedError
 from clusterconsensus.etcd.access import Identity
 from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.budget import Budget
 from clusterconsensus.etcd.errors import NO_LEADER, SERVER_STOPPED, Code, EtcdError, translated
 from clusterconsensus.etcd.methods import READ_AND_SUBMIT, Method
 from clusterconsensus.etcd.responses import Response, Sliced
+from clusterconsensus.store.operations import Change
+from clusterconsensus.store.pacing import wait_for_reader
+from clusterconsensus.store.permissions import returns_entries
 
 MIB = 1024 * 1024
 
@@ -28,6 +31,12 @@ ENCODING_BYTES_PER_CONNECTION = 32 * MIB
 BACKLOG_BYTES = 256 * MIB
 """Memory for unprocessed requests and for responses that wait. Further calls fail."""
 BACKLOG_BYTES_PER_CONNECTION = 128 * MIB
+
+RESULT_BYTES = 128 * MIB
+"""Memory for the unread results of writes. Unlike those of reads, they are copies of the data."""
+RESULT_BYTES_PER_CONNECTION = 32 * MIB
+RESULT_WAIT_SECONDS = 5.0
+"""How long a write that returns data waits for that memory, before it is refused."""
 
 LEADERLESS_ELECTIONS = 4
 """How many election timeouts a stream that requires a leader survives without one."""
@@ -49,6 +58,7 @@ class Dispatcher:
         self.methods = {method.grpc.encode(): method for method in methods}
         self.encoding = Budget(ENCODING_BYTES, "encoded responses")
         self.backlog = Budget(BACKLOG_BYTES, "the buffered requests and unread responses")
+        self.results = Budget(RESULT_BYTES, "the unread results of writes")
         self.running: dict[asyncio.Task[None], Call] = {}
         self.is_stopping = False
 
@@ -72,6 +82,19 @@ class Peer:
         self.identity = identity
         self.encoding = dispatcher.encoding.share(ENCODING_BYTES_PER_CONNECTION)
         self.backlog = dispatcher.backlog.share(BACKLOG_BYTES_PER_CONNECTION)
+        self.results = dispatcher.results.share(RESULT_BYTES_PER_CONNECTION)
+
+    async def wait_for_room(self, change: Change) -> None:
+        """Delay a change until its result may be kept: once applied, it must get a response."""
+        if self.results.is_overdrawn and returns_entries(change):
+            try:
+                async with asyncio.timeout(RESULT_WAIT_SECONDS):
+                    await self.results.acquire(0)
+            except TimeoutError:
+                raise OverloadedError(
+                    f"unread results exceed the limit of {RESULT_BYTES_PER_CONNECTION} bytes per "
+                    f"connection, or {RESULT_BYTES} for all"
+                ) from None
 
 
 class Call(ABC):
@@ -181,6 +204,15 @@ class Call(ABC):
                 async for response in responses:
                     await self._send(response)
                     del response  # an idle stream must not keep its last response
+        elif callable(method.permissions):  # Put, DeleteRange or Txn
+            wait_for_reader.set(self._peer.wait_for_room)
+            response = await method.handler(request)
+            size = response.buffer_bytes if isinstance(response, Sliced) else 0
+            self._peer.results.overdraw(size)
+            try:
+                await self._send(response)
+            finally:
+                self._peer.results.release(size)
         else:
             await self._send(await method.handler(request))
 

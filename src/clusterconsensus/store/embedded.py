@@ -39,7 +39,7 @@ from clusterconsensus.store.inspection.inspector import Inspector
 from clusterconsensus.store.keys import Text, end_of
 from clusterconsensus.store.limits import LIMITS_LEVEL, MAX_INTEGER
 from clusterconsensus.store.operations import Announce, Change, Range, RangeResult, Result, SetQuota
-from clusterconsensus.store.pacing import ReadPacer
+from clusterconsensus.store.pacing import ReadPacer, wait_for_reader
 from clusterconsensus.store.remote.service import StoreService
 from clusterconsensus.store.staleness import BoundedStalenessWatch
 from clusterconsensus.store.state import StoreState
@@ -214,6 +214,8 @@ class StoreOnParticipant(BaseStore):
         if not self._has_formed and timeout is None:
             await self._until_formed()
         started = self._clock()
+        if (wait := wait_for_reader.get()) is not None:
+            await wait(change)
         try:
             return self._acknowledged(await self.participant.submit(change, timeout=timeout))
         except ApplyError as error:
@@ -235,7 +237,11 @@ class StoreOnParticipant(BaseStore):
         """Submit a change again that was refused without effect, for a reason that passes."""
         if timeout is None:
             timeout = self.participant._settings.submit_timeout_seconds
-        while (left := started + timeout - self._clock()) > 0:
+        while True:
+            if (wait := wait_for_reader.get()) is not None:
+                await wait(change)
+            if (left := started + timeout - self._clock()) <= 0:
+                break
             try:
                 return self._acknowledged(await self.participant.submit(change, timeout=left))
             except ApplyError as error:

@@ -7,11 +7,13 @@ work limit, but without pauses between them they would delay heartbeats and caus
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from clusterconsensus.errors import ReadFailedError
 from clusterconsensus.participant import Participant
+from clusterconsensus.store.operations import Change
 from clusterconsensus.store.state import StoreState
 
 T = TypeVar("T")
@@ -19,6 +21,11 @@ T = TypeVar("T")
 SLICE_STEPS = 100_000
 """The work of reads after which the member gets a pause."""
 PAUSE_SECONDS = 0.002
+
+wait_for_reader: ContextVar[Callable[[Change], Awaitable[None]] | None] = ContextVar(
+    "wait_for_reader", default=None
+)
+"""Set by a port: delays a change until the client has read the results of its earlier ones."""
 
 
 class ReadPacer:

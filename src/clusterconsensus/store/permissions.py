@@ -47,6 +47,13 @@ def required_permissions(request: Change | Question) -> frozenset[Permission]:
     return _SUBMIT | _READ if any(map(_reveals_data, walk(request))) else _SUBMIT
 
 
+def returns_entries(change: Change) -> bool:
+    """Return whether the result of a change can contain ranges or previous values."""
+    return any(
+        isinstance(part, (Put, Delete, Range)) and _reveals_data(part) for part in walk(change)
+    )
+
+
 def _reveals_data(part: Change | Range | Compare) -> bool:
     if isinstance(part, (Put, Delete)):
         return part.want_previous

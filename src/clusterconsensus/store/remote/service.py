@@ -7,7 +7,7 @@ encoded after the read, one slice at a time and only as fast as the client takes
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from inspect import isawaitable
 from typing import Any
 from weakref import finalize
@@ -18,13 +18,23 @@ from clusterconsensus import calls
 from clusterconsensus.calls import Permission
 from clusterconsensus.errors import ApplyError, InvalidChangeError, OverloadedError
 from clusterconsensus.participant import Participant
+from clusterconsensus.runtime.requests.client_sessions import unknown
 from clusterconsensus.store.codec import to_change
 from clusterconsensus.store.errors import StoreError, TooManyOperationsError
 from clusterconsensus.store.inspection.inspector import Inspector
 from clusterconsensus.store.limits import MAX_TOTAL_OPERATIONS
-from clusterconsensus.store.operations import Change, RangeResult, Transaction, TransactionResult
+from clusterconsensus.store.operations import (
+    Change,
+    DeleteResult,
+    KeyValue,
+    PutResult,
+    RangeResult,
+    Transaction,
+    TransactionResult,
+)
 from clusterconsensus.store.pacing import ReadPacer
-from clusterconsensus.store.permissions import required_permissions
+from clusterconsensus.store.permissions import required_permissions, returns_entries
+from clusterconsensus.store.queries import payload_bytes
 from clusterconsensus.store.remote import wire
 from clusterconsensus.store.remote.json_results import encode_json
 from clusterconsensus.store.remote.watch_server import WatchServer
@@ -39,6 +49,9 @@ MAX_UNSENT_ENTRIES = 4_000_000
 refers to, as with ``keys_only``, takes about 70 bytes."""
 SMALL_ENTRIES = 1_000
 """A result with up to this many entries is neither counted nor refused."""
+MAX_UNSENT_RESULT_BYTES = 128 * 1024 * 1024
+"""Results of changes that clients have not taken yet. They share no memory with the store."""
+COPIED_ENTRY_BYTES = 200
 
 
 class StoreService:
@@ -53,7 +66,7 @@ class StoreService:
     ) -> None:
         self.inspector = inspector
         self._reads = reads
-        self._unsent_entries = 0
+        self._unsent_entries = self._unsent_result_bytes = 0
         self._access = participant.client_access
         self._state = state
         self.watches = WatchServer(participant, state)
@@ -81,25 +94,36 @@ class StoreService:
                 await asyncio.sleep(0)
         first = changes[0]
         is_single = len(changes) == 1 and not call.session
-        entries = 0  # the results of changes are small, and must not be refused
+        entries = 0  # the result of an applied change must not be refused
+        copies: Sequence[object] = ()
         if is_single and isinstance(first, Transaction) and not changes_something(first):
             results = [await self._look(first, call.timeout_seconds)]
             entries = _entries_in(results)
         else:
             calls.demand_all({Permission.SUBMIT}, caller.permissions)  # it takes room in the log
             call = msgspec.structs.replace(call, changes=changes)
-            results = await self._access.submit(call, caller.name)
+            self._check_unsent_results(call)
+            copies = results = await self._access.submit(call, caller.name)
         if caller.accepts_frames:
             framed = [
                 wire.Failed(calls.failure(each)) if isinstance(each, ApplyError) else each
                 for each in results
             ]
-            return Body(self._content(wire.encode_results(framed), entries), FRAMES_TYPE)
+            return Body(self._content(wire.encode_results(framed), entries, copies), FRAMES_TYPE)
         named = [
             {"error": calls.failure(each)} if isinstance(each, ApplyError) else {"value": each}
             for each in results
         ]
-        return Body(self._content(encode_json(named), entries), is_read_only=entries > 0)
+        return Body(self._content(encode_json(named), entries, copies), is_read_only=entries > 0)
+
+    def _check_unsent_results(self, call: calls.Submit) -> None:
+        """Refuse changes that return data, while clients are not reading earlier results."""
+        limit = MAX_UNSENT_RESULT_BYTES
+        if self._unsent_result_bytes > limit and any(map(returns_entries, call.changes)):
+            refusal = OverloadedError(
+                f"unread results of changes exceed the limit of {limit} bytes at this member"
+            )
+            raise unknown(call.number, refusal) if call.session else refusal
 
     async def _look(self, transaction: Transaction, timeout: float | None) -> object:
         """Execute a read-only transaction without the log."""
@@ -130,7 +154,9 @@ class StoreService:
     async def watch(self, request: bytes, caller: Caller) -> Body:
         return await self.watches.handle(request, caller.name)
 
-    def _content(self, parts: Iterator[bytes], entries: int) -> Content:
+    def _content(
+        self, parts: Iterator[bytes], entries: int, copies: Sequence[object] = ()
+    ) -> Content:
         """Return a small body whole, and a large one as chunks that are encoded on demand."""
         if entries > SMALL_ENTRIES and self._unsent_entries > MAX_UNSENT_ENTRIES:
             raise OverloadedError(
@@ -139,13 +165,15 @@ class StoreService:
         chunk = _next_chunk(parts)
         if len(chunk) < wire.SLICE_BYTES:
             return chunk
-        if entries > SMALL_ENTRIES:
-            self._unsent_entries += entries
-            finalize(parts, self._on_freed, entries)  # also if the body is never started
+        entries, size = entries if entries > SMALL_ENTRIES else 0, sum(map(_copied_bytes, copies))
+        self._unsent_entries += entries
+        self._unsent_result_bytes += size
+        finalize(parts, self._on_freed, entries, size)  # also if the body is never started
         return _chunks(chunk, parts)
 
-    def _on_freed(self, entries: int) -> None:
+    def _on_freed(self, entries: int, size: int) -> None:
         self._unsent_entries -= entries
+        self._unsent_result_bytes -= size
 
 
 def inspector_of(participant: Participant[Any]) -> Inspector | None:
@@ -160,6 +188,20 @@ def _entries_in(result: object) -> int:
     if isinstance(result, list | tuple):
         return sum(map(_entries_in, result))
     return len(result.kvs) if isinstance(result, RangeResult) else 0
+
+
+def _copied_bytes(result: object) -> int:
+    """Estimate the memory that the result of a change occupies."""
+    if isinstance(result, TransactionResult):
+        return sum(map(_copied_bytes, result.responses))
+    entries: Sequence[KeyValue] = ()
+    if isinstance(result, RangeResult):
+        entries = result.kvs
+    elif isinstance(result, DeleteResult):
+        entries = result.previous
+    elif isinstance(result, PutResult) and result.previous is not None:
+        entries = (result.previous,)
+    return COPIED_ENTRY_BYTES * len(entries) + payload_bytes(entries)
 
 
 async def _chunks(chunk: bytes, parts: Iterator[bytes]) -> AsyncGenerator[bytes, None]:
