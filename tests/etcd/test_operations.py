@@ -189,9 +189,15 @@ def test_repeated_grants_replace_those_of_the_environment(monkeypatch):
         ("--etcd=127.0.0.1:0 --etcd-allow=a=read", "require TLS"),
         ("--etcd=127.0.0.1:0 --etcd-advertise=localhost:1", "must be http://HOST:PORT"),
         ("--etcd=127.0.0.1:0 --etcd-progress-interval=0", "at least 0.01 s"),
-        ("--quota=0", "from 1 to"),
+        ("--quota=9223372036854775808", "from 1 to"),
     ],
 )
 def test_serve_refuses_invalid_options(tmp_path, capsys, options, reason):
     assert command([*SERVE, f"--directory={tmp_path}", *options.split()]) == 2
     assert reason in capsys.readouterr().err
+
+
+def test_serve_refuses_a_quota_of_zero(tmp_path, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        command([*SERVE, f"--directory={tmp_path}", "--quota=0"])
+    assert "must be more than 0" in capsys.readouterr().err
