@@ -316,7 +316,7 @@ def test_unchanged_nondeterministic_program_starts_and_logs_an_error(tmp_path, c
         await reopen(tmp_path, returning(compute), vars)
 
     run(main())
-    assert "it is not deterministic" in caplog.text
+    assert "the state machine is not deterministic" in caplog.text
 
 
 def test_diverged_member_starts_with_the_correct_program(tmp_path):
