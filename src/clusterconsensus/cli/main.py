@@ -7,6 +7,7 @@ its own optional dependencies.
 from __future__ import annotations
 
 import argparse
+import gc
 import os
 import shutil
 import sys
@@ -89,7 +90,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if _lacks_name(options, sys.argv[1:] if arguments is None else arguments):
         parser.error(f"{options.command} needs a name before '--'")
     try:
-        status: int = import_module(f"clusterconsensus.cli.commands.{options.command}").run(options)
+        command = import_module(f"clusterconsensus.cli.commands.{options.command}")
+        if arguments is None:
+            gc.freeze()  # modules live as long as the process: do not scan them, even at exit
+        status: int = command.run(options)
         sys.stdout.flush()
         return status
     except ModuleNotFoundError as error:
