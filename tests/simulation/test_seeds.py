@@ -202,7 +202,7 @@ def test_election_during_active_lease_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def soon(self: ReplicaState) -> float:
-        return self.settings.election_timeout_seconds * (0.3 + 0.1 * self.chance)
+        return self.settings.election_timeout_seconds * (0.3 + 0.1 * self.random_value)
 
     monkeypatch.setattr(ReplicaState, "has_active_master", lambda self: self.leads)
     monkeypatch.setattr(ReplicaState, "election_delay", soon)

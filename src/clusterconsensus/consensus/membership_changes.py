@@ -186,7 +186,7 @@ def _same_disk_and_address(change: MembershipChange, facts: PlanInput, seat: Sea
     if facts.disk_id and seat.disk_id != facts.disk_id:
         return Refuse(
             f"member {seat.id!r} is known with another disk: its directory is new or foreign; to "
-            "have it take the place of the old one, replace it"
+            "readmit it with this directory, replace it"
         )
     if seat.address != change.member.address:
         return Refuse(

@@ -29,7 +29,7 @@ DECODE_ERRORS = (msgspec.MsgspecError, TypeError, ValueError, KeyError)
 
 
 class Metadata(msgspec.Struct, omit_defaults=True):
-    """What a snapshot records about an attribute besides its value."""
+    """The metadata that a snapshot stores with an attribute."""
 
     fields: Fields | None = None
     repairs: list[bytes] = []
@@ -38,7 +38,7 @@ class Metadata(msgspec.Struct, omit_defaults=True):
 
 
 class Loaded(msgspec.Struct, frozen=True):
-    """What a machine remembers of the snapshot that it installed last."""
+    """Data retained from the snapshot that a machine installed last."""
 
     names: frozenset[str] = frozenset()
     removed: dict[str, tuple[bytes, Metadata]] = {}

@@ -38,7 +38,7 @@ Arguments = tuple[Sequence[Any], Mapping[str, Any]]
 
 
 class Signature(msgspec.Struct, frozen=True, array_like=True):
-    """What a call leaves implicit: parameter order, encoded defaults, and record fields."""
+    """The implicit parts of a call: parameter order, encoded defaults, and record fields."""
 
     positional: list[str]
     defaults: dict[str, bytes]

@@ -100,7 +100,7 @@ class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RecoveryReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What can be recovered from a directory, and what cannot.
+    """A report of the recoverable and the lost data in a directory.
 
     Arguments:
         last_seq: The sequence of the last recoverable entry.

@@ -63,7 +63,7 @@ class Restored(msgspec.Struct, frozen=True):
     remembered: tuple[Seat, ...] = ()
     """The members according to the readable parts of a corrupt journal."""
     lost: LostLog | None = None
-    """What is known about the end of the log in a corrupt journal."""
+    """Information about the end of the log in a corrupt journal."""
 
 
 def restore(

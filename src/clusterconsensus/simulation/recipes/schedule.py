@@ -21,7 +21,7 @@ class ScheduleActors(RecipeActors):
     """Simulated processes that compete for the ticks of one schedule.
 
     No tick may be claimed twice or early, or while an earlier one is held (T9). An overdue tick
-    must be claimed if a runner waits and nobody is ahead of it (T7).
+    must be claimed if a runner waits and none is ahead of it (T7).
     """
 
     def __init__(self, cluster: Cluster, clocks_agree: bool) -> None:

@@ -1,6 +1,6 @@
 """How a runner obtains a tick of a schedule.
 
-An idle runner has no key and no lease, so its death delays nobody. When a tick is due and
+An idle runner has no key and no lease, so its death delays no other. When a tick is due and
 unclaimed, the runner joins the schedule's wait queue, which excludes overlapping jobs and tells it
 the replicated time. Once admitted, it advances the record with a compare-and-set. That comparison
 alone ensures that no tick is claimed twice (T9); it depends on neither clocks nor leases.

@@ -65,7 +65,7 @@ connection.
 
 
 class ClusterInfo(NamedTuple):
-    """What a member reports about its cluster. The defaults stand for "unknown"."""
+    """Cluster details reported by a member. The defaults stand for "unknown"."""
 
     cluster_id: str = ""
     feature_level: int = 0
