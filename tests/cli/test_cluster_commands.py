@@ -285,3 +285,19 @@ def test_top_shows_master_change(
             assert "became master with ballot" in last
 
     run(run_all())
+
+
+def test_top_json_prints_updates_until_its_reader_closes_the_pipe(tmp_path, monkeypatch):
+    async def run_all():
+        async with administered(tmp_path, "a", monkeypatch):
+            options = build_parser().parse_args(["top", "--json"])
+            with pytest.raises(BrokenPipeError):
+                await asyncio.to_thread(top.run, options)
+
+    def read_until_master(**update):
+        assert set(update) == {"cluster", "findings", "members", "error"}
+        if update["members"]["a"].get("role") == "master":
+            raise BrokenPipeError
+
+    monkeypatch.setattr(top, "print_json", read_until_master)
+    run(run_all())

@@ -116,7 +116,7 @@ def test_join_timeout_includes_reason() -> None:
         newcomer.flush(None)
         newcomer.joins.on_reply(MembershipReply(FIRST + 1, "it sleeps", True))
         newcomer.later(1.5)
-        for future, why in ((silent, "nobody answered"), (reported, "it sleeps")):
+        for future, why in ((silent, "no member responded"), (reported, "it sleeps")):
             error = failure(future)
             assert isinstance(error, MembershipPendingError)
             assert why in str(error)

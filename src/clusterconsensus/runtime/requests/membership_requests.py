@@ -144,8 +144,8 @@ class JoinRequest(AwaitedRequest):
         """Whether the local configuration is known to be that of the contacted cluster. Always true
         for a member that had no cluster.
         """
-        self.last_refusal = "no member of its cluster" if belongs else "nobody"
-        self.last_refusal += " answered there"
+        self.last_refusal = "no member of its cluster" if belongs else "no member"
+        self.last_refusal += " responded at that address"
 
 
 class JoinRequests(PendingRequests[JoinRequest]):
