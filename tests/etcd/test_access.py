@@ -1,4 +1,4 @@
-"""Who may use the etcd port: web pages, certificates, common names and TLS versions."""
+"""Access control on the etcd port: web pages, certificates, common names and TLS versions."""
 
 import ssl
 

@@ -1,4 +1,4 @@
-"""What operators use: backups, alarms, hashes, probes, discovery, migration and options."""
+"""Operator tools: backups, alarms, hashes, probes, discovery, migration and options."""
 
 import asyncio
 import re

@@ -1,4 +1,4 @@
-"""What a client concludes from each sequence of responses, and which session it then uses."""
+"""The outcome and the next session of a client, for each sequence of responses."""
 
 import asyncio
 import inspect

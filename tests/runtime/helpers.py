@@ -1,4 +1,4 @@
-"""What the runtime tests share: states, log entries, and a bench on which ``SubmitQueue``
+"""Runtime test fixtures: states, log entries, and a bench on which ``SubmitQueue``
 stands."""
 
 from __future__ import annotations

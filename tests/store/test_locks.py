@@ -1,4 +1,4 @@
-"""Who holds a lock: among processes, and among the tasks that share a lock object."""
+"""Lock ownership among processes, and among the tasks that share a lock object."""
 
 import asyncio
 import contextlib

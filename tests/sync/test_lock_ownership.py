@@ -1,4 +1,4 @@
-"""What a thread may do with a lock that it holds, or has lost."""
+"""Operations of a thread on a held or lost lock."""
 
 import pytest
 

@@ -40,7 +40,7 @@ class EtcdListener(Listener):
         self._make_peer = make_peer
         self._detectors: set[_ProtocolDetector] = set()
 
-    def _connection(self) -> asyncio.Protocol:  # type: ignore[override]
+    def _connection(self) -> asyncio.Protocol:  # type: ignore[override]  # may become HTTP/2
         return _ProtocolDetector(self._protocol, self._detectors, self._max_connections)
 
     def _protocol(self, transport: asyncio.Transport, is_grpc: bool) -> asyncio.Protocol:

@@ -76,7 +76,7 @@ class Line:
         network, machine = self.simulated.network, self.simulated.machines[address]
         await asyncio.sleep(network.delay_seconds + self._rng.random() * network.jitter_seconds)
         if self.is_cut(self.host, address) and self._rng.random() < 0.5:  # no pooled connection
-            while self.is_cut(self.host, address):  # noqa: ASYNC110
+            while self.is_cut(self.host, address):  # noqa: ASYNC110 - simulated
                 await asyncio.sleep(RETRANSMIT_SECONDS)
         if machine.participant is None and not self.is_cut(self.host, address):
             raise ConnectError(f"{address} is down")
@@ -145,7 +145,7 @@ class _Response:
 
     async def read(self) -> bytes:
         chunk, line = await self.chunks.get(), self._line
-        while self in line.responses and line.is_cut(self.address, line.host):  # noqa: ASYNC110
+        while self in line.responses and line.is_cut(self.address, line.host):  # noqa: ASYNC110 - simulated
             await asyncio.sleep(RETRANSMIT_SECONDS)
         if isinstance(chunk, BaseException):
             raise chunk

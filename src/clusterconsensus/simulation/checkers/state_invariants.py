@@ -418,7 +418,7 @@ class InstrumentedState:
 
     def query(self, question: Any) -> Any:
         """Serve an external client's query."""
-        return self.state.query(question)  # type: ignore[attr-defined]  # such states are asked
+        return self.state.query(question)  # type: ignore[attr-defined]  # only Queryable states
 
     def snapshot(self) -> bytes | Iterable[bytes]:
         """Return the state's snapshot, prefixed with the number of changes that it contains."""

@@ -168,7 +168,7 @@ class RecipeActors(ABC):
         while not (self.is_over or process.is_closing):
             with contextlib.suppress(ConsensusError):
                 async with process.store.lease(process.rng.choice((3, 5, 10))) as lease:
-                    while not (lease.was_lost or self.is_over):  # noqa: ASYNC110
+                    while not (lease.was_lost or self.is_over):  # noqa: ASYNC110 - simulated
                         await asyncio.sleep(0.5)
             await asyncio.sleep(0.5)
 
