@@ -8,12 +8,15 @@
 #include <fcntl.h>
 #include <math.h>
 #include <pthread.h>
+#include <sched.h>
 #include <signal.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/eventfd.h>
+#include <sys/prctl.h>
 #include <sys/stat.h>
+#include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -90,9 +93,33 @@ static int write_durably(const struct disk *disk)
     return disk->has_links && is_deleted(disk->file) ? ENOENT : 0;
 }
 
+/* Request a short time slice for this thread. Linux 6.12 and later then let it preempt a busy
+   thread when it wakes. Its priority and its share of the CPU stay the same.
+
+   A seccomp filter may kill the process for this call, so it is skipped under any filter. */
+static void shorten_time_slice(void)
+{
+#if defined SYS_sched_getattr && defined SYS_sched_setattr
+    struct {
+        uint32_t size, policy;
+        uint64_t flags;
+        int32_t nice;
+        uint32_t priority;
+        uint64_t runtime, deadline, period;
+    } attributes;
+    if (prctl(PR_GET_SECCOMP, 0, 0, 0, 0) == 0 &&
+        syscall(SYS_sched_getattr, 0, &attributes, sizeof attributes, 0) == 0 &&
+        attributes.policy == SCHED_OTHER) {
+        attributes.runtime = 100 * 1000; /* nanoseconds; the minimum */
+        syscall(SYS_sched_setattr, 0, &attributes, 0);
+    }
+#endif
+}
+
 static void *run(void *argument)
 {
     struct disk *disk = argument;
+    shorten_time_slice();
     pthread_mutex_lock(&disk->lock);
     while (!disk->closed) {
         if (disk->state != PENDING) {
