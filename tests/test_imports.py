@@ -37,7 +37,9 @@ def test_kv_commands_load_no_member_code_and_no_slow_package(tmp_path):
     )
     with Served(tmp_path, "a") as served:
         loaded = modules_after(program, served.environment)
-    assert "clusterconsensus.store.client" in loaded
+    assert "clusterconsensus.store.remote.key_client" in loaded
+    unused = ("store.recipes", "cli.parsers.serve", "consensus.messages")
+    assert not loaded & {f"clusterconsensus.{name}" for name in unused}
     assert not loaded & (MEMBER_ONLY | SLOW_PACKAGES)
 
 

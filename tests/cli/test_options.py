@@ -2,7 +2,7 @@
 
 import pytest
 
-from clusterconsensus.cli.main import build_parser
+from clusterconsensus.cli.main import PARSERS, build_parser
 from clusterconsensus.cli.parsers.connection import addresses
 from clusterconsensus.errors import SettingsError
 
@@ -69,3 +69,14 @@ def test_values_that_only_etcd_accepts_are_explained(option, message, capsys):
     with pytest.raises(SystemExit):
         parse(f"{SERVE} {option}")
     assert message in capsys.readouterr().err
+
+
+def test_a_command_has_the_same_help_when_only_its_parser_is_built():
+    def commands(parser):
+        return parser._subparsers._group_actions[0].choices
+
+    complete = commands(build_parser())
+    assert list(complete) == [name for names in PARSERS.values() for name in names]
+    for name, parser in complete.items():
+        assert commands(build_parser(name))[name].format_help() == parser.format_help()
+    assert list(commands(build_parser("typo"))) == list(complete)

@@ -5,13 +5,16 @@ from __future__ import annotations
 import argparse
 import asyncio
 from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 from clusterconsensus.cli.exit_status import explain
 from clusterconsensus.cli.parsers.connection import addresses
 from clusterconsensus.client.admin import AdminClient
 from clusterconsensus.errors import ConsensusError, SettingsError
-from clusterconsensus.store.client import StoreClient
+from clusterconsensus.store.remote.key_client import KeyClient
 from clusterconsensus.transport.tls import Tls
+
+ClientT = TypeVar("ClientT", bound=KeyClient)
 
 
 def admin_client(options: argparse.Namespace) -> AdminClient:
@@ -47,13 +50,13 @@ def run_with_admin(
 
 
 def run_with_store(
-    options: argparse.Namespace, command: Callable[[StoreClient], Awaitable[int]]
+    options: argparse.Namespace, kind: type[ClientT], command: Callable[[ClientT], Awaitable[int]]
 ) -> int:
-    """Run a command with a store client, print any error, and return the exit status."""
+    """Run a command with a client of this kind, print any error, and return the exit status."""
 
     async def main(admin: AdminClient) -> int:
         cluster, timeout = await admin.cluster_and_timeout()
-        async with StoreClient(admin.addresses, cluster, tls=admin.tls, timeout=timeout) as store:
+        async with kind(admin.addresses, cluster, tls=admin.tls, timeout=timeout) as store:
             return await command(store)
 
     return run_with_admin(options, main)

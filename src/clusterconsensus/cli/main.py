@@ -11,24 +11,27 @@ import gc
 import os
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from importlib import import_module
 from typing import NoReturn
 
 from clusterconsensus import __version__
 from clusterconsensus.cli.exit_status import BROKEN_PIPE, INTERRUPTED, INVALID_OPTIONS
-from clusterconsensus.cli.parsers import (
-    certs,
-    cluster,
-    demo,
-    explore,
-    kv,
-    lock,
-    serve,
-    simulate,
-    snapshot,
-    store,
-)
+
+PARSERS = {
+    "demo": ("demo",),
+    "serve": ("serve",),
+    "kv": ("kv",),
+    "lock": ("lock", "once"),
+    "store": ("store",),
+    "cluster": ("status", "top", "member", "master"),
+    "snapshot": ("inspect", "snapshot", "recover"),
+    "certs": ("certs",),
+    "simulate": ("simulate",),
+    "explore": ("explore",),
+}
+"""The commands that each module of ``parsers`` defines, in the order of the help text."""
 
 EXTRAS = {
     "rich": "cli",
@@ -51,8 +54,8 @@ class OneLineParser(argparse.ArgumentParser):
         self.exit(INVALID_OPTIONS, f"{self.prog}: {message} (see --help)\n")
 
 
-def build_parser() -> argparse.ArgumentParser:
-    """Build the parser for all commands."""
+def build_parser(command: str = "") -> argparse.ArgumentParser:
+    """Build the parser for one command, or for all if ``command`` is not the name of one."""
     parser = OneLineParser(
         prog="clusterconsensus",
         description="Run, use and administer a cluster that replicates state across hosts.",
@@ -60,8 +63,8 @@ def build_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action="version", version=f"clusterconsensus {__version__}")
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
-    for module in (demo, serve, kv, lock, store, cluster, snapshot, certs, simulate, explore):
-        module.add_to(commands)
+    for module in [name for name, names in PARSERS.items() if command in names] or PARSERS:
+        import_module(f"clusterconsensus.cli.parsers.{module}").add_to(commands)
     return parser
 
 
@@ -71,6 +74,19 @@ def _lacks_name(options: argparse.Namespace, arguments: Sequence[str]) -> bool:
         return False
     after = list(arguments[arguments.index("--") + 1 :])
     return after[1:] == options.program and shutil.which(after[0]) is not None
+
+
+@contextmanager
+def _without_collection() -> Iterator[None]:
+    """Keep the garbage collector from scanning what a block imports, now or at exit."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        if was_enabled:
+            gc.enable()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -85,14 +101,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     Raises:
         SystemExit: after ``--help`` and ``--version``, and with status 2 for invalid options.
     """
-    parser = build_parser()
+    importing = _without_collection if arguments is None else nullcontext
+    arguments = sys.argv[1:] if arguments is None else list(arguments)
+    with importing():
+        parser = build_parser(*arguments[:1])
     options = parser.parse_args(arguments)
-    if _lacks_name(options, sys.argv[1:] if arguments is None else arguments):
+    if _lacks_name(options, arguments):
         parser.error(f"{options.command} needs a name before '--'")
     try:
-        command = import_module(f"clusterconsensus.cli.commands.{options.command}")
-        if arguments is None:
-            gc.freeze()  # modules live as long as the process: do not scan them, even at exit
+        with importing():
+            command = import_module(f"clusterconsensus.cli.commands.{options.command}")
         status: int = command.run(options)
         sys.stdout.flush()
         return status

@@ -15,7 +15,7 @@ import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.client.failover import PATIENCE, Answer, Failover
-from clusterconsensus.consensus.sessions import FIRST_SECRET_NUMBER
+from clusterconsensus.consensus.types import FIRST_SECRET_NUMBER
 from clusterconsensus.errors import (
     ConsensusError,
     NoMasterError,

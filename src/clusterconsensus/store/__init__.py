@@ -13,9 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from clusterconsensus.lazy import lazy_attributes
-from clusterconsensus.store.api import BaseStore
 from clusterconsensus.store.atomic.operations import AddResult
-from clusterconsensus.store.codec import StoreCodec
 from clusterconsensus.store.connection import WatchStream
 from clusterconsensus.store.errors import (
     BatchLimitError,
@@ -54,49 +52,75 @@ from clusterconsensus.store.operations import (
     Transaction,
     TransactionResult,
 )
-from clusterconsensus.store.recipes import (
-    Barrier,
-    BaseLock,
-    Contender,
-    Counter,
-    DoubleBarrier,
-    Election,
-    Entry,
-    Group,
-    Lock,
-    Map,
-    MapChange,
-    Mirror,
-    Presence,
-    Queue,
-    QueueClaim,
-    ReadLock,
-    Schedule,
-    Semaphore,
-    Term,
-    Tick,
-    WriteLock,
-)
 
 if TYPE_CHECKING:
+    from clusterconsensus.store.api import BaseStore, Verbs
     from clusterconsensus.store.client import StoreClient
+    from clusterconsensus.store.codec import StoreCodec
     from clusterconsensus.store.embedded import Store, StoreOnParticipant
     from clusterconsensus.store.housekeeping import HistoryRetention, Window
+    from clusterconsensus.store.recipes import (
+        Barrier,
+        BaseLock,
+        Contender,
+        Counter,
+        DoubleBarrier,
+        Election,
+        Entry,
+        Group,
+        Lock,
+        Map,
+        MapChange,
+        Mirror,
+        Presence,
+        Queue,
+        QueueClaim,
+        ReadLock,
+        Schedule,
+        Semaphore,
+        Term,
+        Tick,
+        WriteLock,
+    )
     from clusterconsensus.store.shared import SharedStore
     from clusterconsensus.store.state import StoreState
 else:
     __getattr__, __dir__ = lazy_attributes(
         __name__,
         {
+            "api": ["BaseStore", "Verbs"],
             "client": ["StoreClient"],
+            "codec": ["StoreCodec"],
             "embedded": ["Store", "StoreOnParticipant"],
             "housekeeping": ["HistoryRetention", "Window"],
+            "recipes": [
+                "Barrier",
+                "BaseLock",
+                "Contender",
+                "Counter",
+                "DoubleBarrier",
+                "Election",
+                "Entry",
+                "Group",
+                "Lock",
+                "Map",
+                "MapChange",
+                "Mirror",
+                "Presence",
+                "Queue",
+                "QueueClaim",
+                "ReadLock",
+                "Schedule",
+                "Semaphore",
+                "Term",
+                "Tick",
+                "WriteLock",
+            ],
             "shared": ["SharedStore"],
             "state": ["StoreState"],
         },
     )
 
-Verbs = BaseStore  # a released name
 
 __all__ = [
     "AddResult",

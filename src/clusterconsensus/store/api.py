@@ -18,7 +18,7 @@ from clusterconsensus.store.recipes.map import Map
 from clusterconsensus.store.recipes.queue import Queue
 from clusterconsensus.store.recipes.schedule import Schedule
 
-__all__ = ["BaseStore", "Consistency", "WatchStream"]
+__all__ = ["BaseStore", "Consistency", "Verbs", "WatchStream"]
 
 ValueT = TypeVar("ValueT")
 
@@ -125,3 +125,6 @@ class BaseStore(KeyStore):
     ) -> DoubleBarrier:
         """Return a block that ``count`` processes enter together and leave together."""
         return DoubleBarrier(self, barrier, count, name, ttl, timeout=timeout)
+
+
+Verbs = BaseStore  # a released name

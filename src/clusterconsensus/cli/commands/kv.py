@@ -11,19 +11,19 @@ from base64 import b64encode
 from clusterconsensus.cli.connection import run_with_store
 from clusterconsensus.cli.output import print_json
 from clusterconsensus.printable import printable
-from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.keys import prefix_range
 from clusterconsensus.store.operations import Event, KeyValue
+from clusterconsensus.store.remote.key_client import KeyClient
 
 NO_KEY = 1
 
 
 def run(options: argparse.Namespace) -> int:
     """Run the command and return its exit status."""
-    return run_with_store(options, lambda store: _perform(store, options))
+    return run_with_store(options, KeyClient, lambda store: _perform(store, options))
 
 
-async def _perform(store: StoreClient, options: argparse.Namespace) -> int:
+async def _perform(store: KeyClient, options: argparse.Namespace) -> int:
     """Perform the requested action and return the exit status."""
     key = _argument_bytes(options.named)
     match options.action:
@@ -51,7 +51,7 @@ def _argument_bytes(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
-async def _get(store: StoreClient, key: bytes, options: argparse.Namespace) -> int:
+async def _get(store: KeyClient, key: bytes, options: argparse.Namespace) -> int:
     if options.prefix:
         found = (await store.ask(prefix_range(key))).kvs
     else:
@@ -65,7 +65,7 @@ async def _get(store: StoreClient, key: bytes, options: argparse.Namespace) -> i
     return 0 if found else NO_KEY
 
 
-async def _watch(store: StoreClient, key: bytes, options: argparse.Namespace) -> int:
+async def _watch(store: KeyClient, key: bytes, options: argparse.Namespace) -> int:
     async with contextlib.aclosing(store.watch(key, prefix=options.prefix)) as watch:
         async for _, events in watch:
             for event in events:

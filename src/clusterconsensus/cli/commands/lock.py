@@ -26,7 +26,7 @@ def run(options: argparse.Namespace) -> int:
     """Run the command and return its exit status."""
     if not check_grace(options):
         return INVALID_OPTIONS
-    return run_with_store(options, lambda store: _hold(store, options))
+    return run_with_store(options, StoreClient, lambda store: _hold(store, options))
 
 
 async def _hold(store: StoreClient, options: argparse.Namespace) -> int:

@@ -37,7 +37,7 @@ def run(options: argparse.Namespace) -> int:
             return NOT_EXECUTABLE
         report(f"command {command!r} was not found")
         return NOT_FOUND
-    return run_with_store(options, lambda store: _claim_and_run(store, options))
+    return run_with_store(options, StoreClient, lambda store: _claim_and_run(store, options))
 
 
 async def _claim_and_run(store: StoreClient, options: argparse.Namespace) -> int:

@@ -26,9 +26,9 @@ def run(options: argparse.Namespace) -> int:
     """Run the command and return its exit status."""
     match options.action:
         case "break-lock":
-            return run_with_store(options, lambda store: _break(store, options))
+            return run_with_store(options, StoreClient, lambda store: _break(store, options))
         case "requeue":
-            return run_with_store(options, lambda store: _requeue(store, options))
+            return run_with_store(options, StoreClient, lambda store: _requeue(store, options))
         case "overview":
             return run_with_admin(options, lambda admin: _overview(admin, options))
         case _:

@@ -22,12 +22,10 @@ from clusterconsensus.consensus.master import SECRETS_LEVEL
 from clusterconsensus.consensus.messages import CloseSession
 from clusterconsensus.consensus.sessions import (
     CLIENT,
-    FIRST_SECRET_NUMBER,
-    SECRET_BITS,
     Request,
     Session,
 )
-from clusterconsensus.consensus.types import ITSELF
+from clusterconsensus.consensus.types import FIRST_SECRET_NUMBER, ITSELF, SECRET_BITS
 from clusterconsensus.errors import (
     ConsensusError,
     DeniedError,

@@ -10,8 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 
-from clusterconsensus.consensus.sessions import FIRST_SECRET_NUMBER
-from clusterconsensus.consensus.types import EntryKind
+from clusterconsensus.consensus.types import FIRST_SECRET_NUMBER, EntryKind
 from clusterconsensus.errors import ApplyError, ConsensusError, Outcome
 from clusterconsensus.simulation.checkers.member_view import decode_configuration
 from clusterconsensus.simulation.clients import Clients
