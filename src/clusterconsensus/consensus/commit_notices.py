@@ -5,7 +5,8 @@ batch carries the commit for free, but a quiet cluster has no next batch. So the
 *notice*, an Accept without entries, at once.
 
 During a *burst* the next batch follows so soon that notices would only take CPU time from the
-writer. The master then holds the notice back, and sends it only if no batch comes.
+writer. The master then holds the notice back, and sends it only if no batch comes. Sessions that
+take turns, as the waiters of a lock do, are no burst: the next one may be waiting for the notice.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ MAX_WEIGHT = 4
 """A large batch counts as several small ones, because its callers take longer to come back."""
 
 BURST_BATCHES = 16
-"""How many batches in quick succession begin a burst. Writers that wait for each other's commits,
-as in a lock queue, look like a burst too; they lose ``HOLD_SECONDS`` once per this many batches."""
+"""How many batches in quick succession begin a burst. Writers of one session that wait for each
+other's commits look like a burst too; they lose ``HOLD_SECONDS`` once per this many batches."""
 
 
 class CommitNotices:
@@ -39,22 +40,27 @@ class CommitNotices:
         self._burst_ends = -math.inf
         self._batches = 0
         self._weight = 1
+        self._session = 0
 
     def on_commit(self, now: float) -> None:
         """Schedule a notice for a new commit."""
         self._burst_ends = now + self._weight * HOLD_SECONDS
         self.due_at = min(self.due_at, self._burst_ends if self._batches >= BURST_BATCHES else now)
 
-    def on_batch(self, now: float, requests: int, *, overlaps: bool) -> None:
+    def on_batch(self, now: float, requests: int, session: int, *, overlaps: bool) -> None:
         """Cancel the notice, because a new batch carries the commit.
 
         Arguments:
             requests: The number of requests in the batch.
+            session: The session of its last request.
             overlaps: Whether an earlier batch is still uncommitted.
         """
         self.due_at = math.inf
         self._weight = min(1 + requests // REQUESTS_PER_WEIGHT, MAX_WEIGHT)
-        if overlaps or now < self._burst_ends:
+        previous, self._session = self._session, session
+        if session != previous and self._weight == 1 and not overlaps:
+            self._batches = 0
+        elif overlaps or now < self._burst_ends:
             self._batches = min(self._batches + self._weight, 2 * BURST_BATCHES)
         elif now < self._burst_ends + STALL_SECONDS:
             self._batches = max(self._batches - BURST_BATCHES, 0)
