@@ -234,6 +234,8 @@ def demand_few(text: bytes | bytearray) -> None:
     Raises:
         InvalidChangeError: it exceeds ``MAX_NESTED`` or ``MAX_FIELDS``.
     """
+    if len(text) <= MAX_NESTED and len(text) <= MAX_FIELDS:
+        return
     for marks, limit, what in (
         (b"[{", MAX_NESTED, "lists and objects"),
         (b":", MAX_FIELDS, "fields"),

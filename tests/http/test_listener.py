@@ -481,7 +481,7 @@ def test_stop_aborts_requests_after_grace_period(monkeypatch: pytest.MonkeyPatch
 
 
 def test_joined_response_takes_one_write_and_pipelined_responses_stay_in_order(monkeypatch):
-    writes = []
+    writes, sent = [], []
     connection_made = connection.HttpConnection.connection_made
 
     def record_writes(self, transport):
@@ -490,8 +490,11 @@ def test_joined_response_takes_one_write_and_pipelined_responses_stay_in_order(m
         connection_made(self, transport)
 
     async def app(scope, receive, send):
-        connection.join_head_and_body(scope)
-        await echo(scope, receive, send)
+        body = b"/" + (await receive())["body"]
+        sent.append(connection.respond_at_once(send, 200, {"x-a": "b"}, body))
+        if not sent[-1]:
+            await send({"type": "http.response.start", "status": 200})
+            await send({"type": "http.response.body"})
 
     async def main():
         async with listening(app) as held, raw(held.address) as client:
@@ -502,7 +505,10 @@ def test_joined_response_takes_one_write_and_pipelined_responses_stay_in_order(m
                     assert await client.reader.readexactly(2) == b"/" + body
             await client.say(GET.replace(b"GET", b"HEAD"))
             assert (await client.head()).startswith("HTTP/1.1 200")
+            await client.say(b"GET / HTTP/1.1\r\nconnection: close\r\n\r\n")
+            assert (await client.reader.read()).startswith(b"HTTP/1.1 200")
 
     monkeypatch.setattr(connection.HttpConnection, "connection_made", record_writes)
     run(main())
-    assert writes[0].endswith(b"\r\n\r\n/a")
+    assert writes[0].endswith(b"x-a: b\r\ncontent-length: 2\r\n\r\n/a")
+    assert sent == [True] * 4 + [False] * 2

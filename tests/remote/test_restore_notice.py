@@ -24,7 +24,7 @@ def replace_cluster(monkeypatch):
         def info(self, original=ClientAccess.info):
             old, fresh = original(self), "f" * 32
             id = descendant_id(old.cluster_id, fresh) if related else fresh
-            return old._replace(cluster_id=id, era=era)
+            return replace(old, cluster_id=id, era=era)
 
         monkeypatch.setattr(ClientAccess, "info", info)
 

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -63,7 +63,7 @@ _SHAPES: dict[str, Any] = {"submit": list[dict[str, msgspec.Raw]], "session": in
 """The types of JSON responses, as far as the endpoint determines them."""
 
 
-class Answer(NamedTuple):
+class Answer(msgspec.Struct, frozen=True):
     """A successful response."""
 
     body: bytes
@@ -196,7 +196,6 @@ class Failover:
         clock = asyncio.get_running_loop().time
         stays = isinstance(call, MEMBER_CALLS)
         is_once = stays or (isinstance(call, calls.Submit) and not (call.number or idempotent))
-        has_effect = calls.permission(call) is not Permission.READ
         limit = patience * self.election_seconds + len(body) / UPLOAD_BYTES_PER_SECOND
         failures: dict[str, Exception] = {}  # each member's last error, or why it sent none
         last: Exception
@@ -217,7 +216,7 @@ class Failover:
                 except ConnectError as failure:
                     last = failure
                 except ResponseLostError as failure:
-                    last, was_lost = failure, has_effect
+                    last, was_lost = failure, calls.permission(call) is not Permission.READ
                     if after_loss is not None:
                         headers, body = _encode(after_loss())
                 except ConsensusError as failure:
@@ -320,10 +319,10 @@ class Failover:
     def check(self, address: str, response: Response, body: bytes) -> Answer:
         """Raise the error that a response reports, or else record its cluster information."""
         header = response.headers.get(paths.INFO_HEADER.lower(), "")
-        if response.status == HTTPStatus.MISDIRECTED_REQUEST:
-            with suppress(ValueError):
-                self._note_foreign(ClusterInfo.parse(header))
         if response.status != HTTPStatus.OK:
+            if response.status == HTTPStatus.MISDIRECTED_REQUEST:
+                with suppress(ValueError):
+                    self._note_foreign(ClusterInfo.parse(header))
             raise _error_of(address, response.status, body)
         if header != self._info_header:
             try:
@@ -344,7 +343,7 @@ def _is_frames(response: Response) -> bool:
 
 def _check_shape(endpoint: str, response: Response, body: bytes) -> None:
     """Refuse a success that is truncated or not from a member, such as a proxy's own page."""
-    if response.status == HTTPStatus.OK and not _is_frames(response):
+    if not _is_frames(response) and response.status == HTTPStatus.OK:
         try:
             msgspec.json.decode(body.decode(), type=_SHAPES.get(endpoint, msgspec.Raw))
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

@@ -207,7 +207,10 @@ class Call(ABC):
         elif callable(method.permissions):  # Put, DeleteRange or Txn
             wait_for_reader.set(self._peer.wait_for_room)
             response = await method.handler(request)
-            size = response.buffer_bytes if isinstance(response, Sliced) else 0
+            if not isinstance(response, Sliced):
+                await self._send(response)
+                return
+            size = response.buffer_bytes
             self._peer.results.overdraw(size)
             try:
                 await self._send(response)

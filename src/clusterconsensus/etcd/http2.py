@@ -213,7 +213,7 @@ class Stream:
         self._connection.write_headers(self.id, headers, END_HEADERS | END_STREAM)
         if not self.is_complete:
             self._connection.reset(self.id, Code.NO_ERROR)
-        self._connection.streams.pop(self.id, None)
+        self._connection.on_stream_ended(self.id)
 
 
 class Connection(asyncio.Protocol):
@@ -302,6 +302,12 @@ class Connection(asyncio.Protocol):
     def reset(self, id: int, code: Code) -> None:
         """Reset a stream."""
         self.write(frame(FrameType.RST_STREAM, 0, id, code.to_bytes(4, "big")))
+
+    def on_stream_ended(self, id: int) -> None:
+        """Forget a stream. The response of the last one need not wait for others."""
+        self.streams.pop(id, None)
+        if not self.streams:
+            self._flush()
 
     def _flush(self) -> None:
         parts, self._parts, self._queued_bytes = self._parts, [], 0

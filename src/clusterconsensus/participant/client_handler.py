@@ -109,7 +109,7 @@ class ParticipantClientHandler(Responder):
         service = self._access.service
         if service is None and isinstance(call, calls.Submit):
             return Body(msgspec.json.encode(await self._submit(call, caller)))
-        if service is None or not isinstance(call, calls.Submit | calls.Read):
+        if service is None or not isinstance(call, (calls.Submit, calls.Read)):
             return await super().respond(call, caller)
         _check_timeout(call)
         if isinstance(call, calls.Submit):

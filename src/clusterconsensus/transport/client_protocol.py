@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from functools import lru_cache
+from typing import Any
 
 import msgspec
 
@@ -50,6 +51,10 @@ RETRY_SECONDS = 1
 """The value of ``Retry-After``."""
 LONG_BYTES = 256 * 1024
 """The event loop runs between the steps of decoding a longer body."""
+
+_CLUSTER_ID = paths.CLUSTER_ID_HEADER.lower()
+_INFO = paths.INFO_HEADER.lower()
+_info_header = lru_cache(maxsize=256)(paths.ClusterInfo.header)
 
 _FIELD_HEADERS: tuple[tuple[str, str, Callable[[str], object]], ...] = (
     (paths.TIMEOUT_HEADER, "timeout_seconds", float),
@@ -91,7 +96,7 @@ _STATUS: dict[type[ConsensusError], int] = {
 """A subclass that is not listed has the status of its base."""
 
 
-class Reply(NamedTuple):
+class Reply(msgspec.Struct, frozen=True):
     """An HTTP response."""
 
     status: int
@@ -128,10 +133,10 @@ async def respond(
         ConsensusError: it failed; ``error_reply`` makes the response.
     """
     try:
-        check_cluster_id(responder, headers.get(paths.CLUSTER_ID_HEADER.lower(), ""))
+        check_cluster_id(responder, headers.get(_CLUSTER_ID, ""))
     except WrongClusterError as error:
         refusal = error_reply(error)
-        refusal.headers[paths.INFO_HEADER.lower()] = responder.info().header()
+        refusal.headers[_INFO] = responder.info().header()
         return refusal
     if paths.FRAMES_TYPE in headers.get("accept", ""):
         caller = Caller(caller.name, caller.permissions, accepts_frames=True)
@@ -142,10 +147,8 @@ async def respond(
         call = await _decode(endpoint, headers, body)
         logger.debug("%s %.2000r", endpoint, call)
         result = await responder.respond(call, caller)
-    info = responder.info().header()
-    return Reply(
-        200, {"content-type": result.media_type, paths.INFO_HEADER.lower(): info}, result.content
-    )
+    info = _info_header(responder.info())
+    return Reply(200, {"content-type": result.media_type, _INFO: info}, result.content)
 
 
 def check_cluster_id(responder: Responder, expected: str) -> None:

@@ -7,7 +7,6 @@ can produce a large one in slices, and it checks permissions against the content
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from typing import NamedTuple
 
 import msgspec
 
@@ -27,7 +26,7 @@ class BadRequestError(ConsensusError):
     """A request is malformed."""
 
 
-class Caller(NamedTuple):
+class Caller(msgspec.Struct, frozen=True):
     """The client that sent a request."""
 
     name: str = ""
@@ -37,7 +36,7 @@ class Caller(NamedTuple):
     """Whether it can decode a store's binary responses."""
 
 
-class Body(NamedTuple):
+class Body(msgspec.Struct, frozen=True):
     """The body of a successful response."""
 
     content: Content

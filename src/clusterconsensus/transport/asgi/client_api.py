@@ -14,10 +14,10 @@ from clusterconsensus.errors import ConsensusError, OutcomeUnknownError, Partici
 from clusterconsensus.printable import printable
 from clusterconsensus.transport.asgi.connection import (
     caller_of,
-    join_head_and_body,
     logger,
     mark_endless,
     names_of,
+    respond_at_once,
 )
 from clusterconsensus.transport.asgi.origin_check import demand_no_page
 from clusterconsensus.transport.base import ClientHandler
@@ -90,12 +90,16 @@ class ClientApi:
         except asyncio.CancelledError:  # the server is stopping, and would log this as a bug
             kind = OutcomeUnknownError if endpoint == "submit" else ParticipantClosedError
             reply = error_reply(kind("the listener is closed"))
+        if (
+            isinstance(reply.content, bytes)
+            and len(reply.content) <= SMALL_BODY_BYTES
+            and respond_at_once(send, reply.status, reply.headers, reply.content)
+        ):
+            return
         headers = [(name.encode(), value.encode()) for name, value in reply.headers.items()]
         start = {"type": "http.response.start", "status": reply.status, "headers": headers}
         if isinstance(reply.content, bytes):
             headers.append((b"content-length", b"%d" % len(reply.content)))
-            if len(reply.content) <= SMALL_BODY_BYTES:
-                join_head_and_body(scope)
             await send(start)
             await send({"type": "http.response.body", "body": reply.content})
             return

@@ -13,6 +13,7 @@ import random
 import select
 import socket
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, cast
 
@@ -58,6 +59,8 @@ UNREAD_SECONDS = 20.0
 LINGER_SECONDS = 2.0
 """After a refusal the connection is closed by the client, or after this long."""
 
+_CLOSE = (b"connection", b"close")
+
 
 def names_of(scope: Mapping[str, Any]) -> frozenset[str]:
     """Return the DNS names in the client's certificate; none without TLS or under another ASGI
@@ -92,33 +95,38 @@ def mark_endless(scope: Mapping[str, Any]) -> bool:
     return True
 
 
-def join_head_and_body(scope: Mapping[str, Any]) -> None:
-    """Send the head of this response together with its body, which must follow at once.
+def respond_at_once(send: object, status: int, headers: Mapping[str, str], body: bytes) -> bool:
+    """Send a whole response in one write, which saves a system call and a wake-up of the client.
 
-    This saves a system call and a wake-up of the client. Other ASGI servers ignore it.
+    The headers are not validated. Returns False, without sending, unless ``send`` leads directly to
+    an ``HttpConnection`` that is writable and stays open.
     """
-    extension = (scope.get("extensions") or {}).get(EXTENSION) or {}
-    if "join_head_and_body" in extension:
-        extension["join_head_and_body"](scope)
+    cycle = getattr(send, "__self__", None)
+    if (
+        type(cycle) is not RequestResponseCycle
+        or cycle.logger is not logger
+        or not cycle.keep_alive
+        or _CLOSE in cycle.default_headers
+        or cycle.disconnected
+        or cycle.flow.write_paused
+        or cycle.scope["method"] == "HEAD"
+    ):
+        return False
+    head = _head(status, tuple(cycle.default_headers), tuple(headers.items()))
+    cycle.response_started = cycle.response_complete = True
+    cycle.waiting_for_100_continue = False
+    cycle.transport.write(b"%bcontent-length: %d\r\n\r\n%b" % (head, len(body), body))
+    cycle.message_event.set()
+    cycle.on_response()
+    return True
 
 
-class _HeldHead:
-    """A temporary stand-in for a response's transport, which joins its first two writes."""
-
-    def __init__(self, cycle: RequestResponseCycle) -> None:
-        self._cycle: RequestResponseCycle = cycle
-        self._transport = cycle.transport
-        self._head = b""
-
-    def write(self, data: bytes) -> None:
-        if self._head:
-            self._cycle.transport = self._transport
-            self._transport.write(self._head + data)
-        else:
-            self._head = data
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._transport, name)
+@lru_cache(maxsize=64)
+def _head(
+    status: int, defaults: tuple[tuple[bytes, bytes], ...], headers: tuple[tuple[str, str], ...]
+) -> bytes:
+    fields = [*defaults, *((name.encode(), value.encode()) for name, value in headers)]
+    return STATUS_LINE[status] + b"".join(b"%b: %b\r\n" % field for field in fields)
 
 
 class HttpConnection(HttpToolsProtocol):
@@ -202,7 +210,6 @@ class HttpConnection(HttpToolsProtocol):
             "caller": caller_in(common_names_in(certificate), names),
             "on_next_request": self._call_on_next,
             "mark_endless": self._mark_endless,
-            "join_head_and_body": self._join_head_and_body,
         }
         self._extensions = {EXTENSION: extension}
         self._admission.enter(self)
@@ -213,11 +220,6 @@ class HttpConnection(HttpToolsProtocol):
 
     def _mark_endless(self) -> None:
         self._endless = self.cycle
-
-    def _join_head_and_body(self, scope: object) -> None:
-        cycle = self.cycle  # with pipelining it may belong to a later request
-        if cycle.scope is scope and cycle.scope["method"] != "HEAD":
-            cycle.transport = cast(asyncio.Transport, _HeldHead(cycle))
 
     def _call_on_next(self, call: Callable[[], None] | None) -> None:
         self._on_next = call
@@ -308,7 +310,7 @@ class HttpConnection(HttpToolsProtocol):
         """Close after this response, and announce that in it. Otherwise the client might send a
         request that is never read.
         """
-        self.cycle.default_headers = [*self.cycle.default_headers, (b"connection", b"close")]
+        self.cycle.default_headers = [*self.cycle.default_headers, _CLOSE]
 
     # -- misbehaving clients
 

@@ -43,7 +43,7 @@ def demand_no_page(method: str, headers: Headers) -> None:
     Raises:
         DeniedError: a web page sent it.
     """
-    if method not in ("GET", "HEAD") and any(name == b"origin" for name, _ in headers):
+    if method not in ("GET", "HEAD") and b"origin" in dict(headers):
         raise DeniedError("a browser sent this on behalf of a page, which is not allowed")
 
 

@@ -6,8 +6,10 @@ JSON object. Some fields may be sent as headers instead.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import quote
+
+import msgspec
 
 from clusterconsensus import calls
 
@@ -64,7 +66,7 @@ connection.
 """
 
 
-class ClusterInfo(NamedTuple):
+class ClusterInfo(msgspec.Struct, frozen=True):
     """Cluster details reported by a member. The defaults stand for "unknown"."""
 
     cluster_id: str = ""
