@@ -36,5 +36,5 @@ def majority_value(
     """
     if not voters:
         return missing
-    reached = sorted((values.get(voter, missing) for voter in voters), reverse=True)
+    reached = sorted([values.get(voter, missing) for voter in voters], reverse=True)
     return reached[majority_size(len(voters)) - 1]

@@ -20,7 +20,7 @@ import asyncio
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from itertools import islice, takewhile
+from itertools import takewhile
 
 from clusterconsensus.consensus import events, messages
 from clusterconsensus.consensus.messages import Group
@@ -232,7 +232,7 @@ class ClientRequests:
         if leader is None or not self._waiting:
             return
         now = self._clock()
-        due = _due(self._refused, now)
+        due = _due(self._refused, now) if self._refused else []
         if now >= self._sent_again_at:
             due = self._take_unanswered(leader, now) + due
         if due:
@@ -264,7 +264,7 @@ class ClientRequests:
     @property
     def _sent_again_at(self) -> float:
         """The time of the next retransmission."""
-        for waiting in islice(self._sent.values(), 1):
+        for waiting in self._sent.values():
             return self._timer.expires(waiting.number, waiting.since)
         return math.inf
 
@@ -355,8 +355,8 @@ class ClientRequests:
         soonest = self._next_deadline
         if self._host.leader is not None:
             soonest = min(soonest, self._sent_again_at)
-            for waiting in islice(self._refused.values(), 1):
-                soonest = min(soonest, waiting.since)
+            if self._refused:
+                soonest = min(soonest, next(iter(self._refused.values())).since)
         return soonest
 
     def on_tick(self, now: float) -> None:

@@ -16,6 +16,7 @@ no effect (``OutcomeUnknownError.refusal``).
 from __future__ import annotations
 
 from collections import OrderedDict
+from functools import lru_cache
 from hashlib import blake2b
 
 from clusterconsensus.consensus.master import SECRETS_LEVEL
@@ -51,6 +52,11 @@ def _digest(data: bytes, key: bytes = b"") -> int:
     """Hash data to ``SECRET_BITS`` bits."""
     found = blake2b(data, key=key, digest_size=8).digest()
     return int.from_bytes(found, "big") >> (64 - SECRET_BITS)
+
+
+@lru_cache(maxsize=256)
+def _mask_of(cluster_id: str) -> int:
+    return _digest(cluster_id.encode())
 
 
 class ClientSessions:
@@ -205,7 +211,7 @@ class ClientSessions:
     @property
     def _mask(self) -> int:
         """The mask that makes one cluster's session numbers meaningless in another."""
-        return _digest(self._envelopes.cluster_id.encode())
+        return _mask_of(self._envelopes.cluster_id)
 
     def _draw(self) -> int:
         """Return a new secret. The generator's raw output would let a client predict later ones."""

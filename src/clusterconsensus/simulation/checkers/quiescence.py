@@ -39,6 +39,7 @@ MEMORY = frozenset(
 KEPT = frozenset(
     (
         # dispatch tables
+        "Driver._active",  # the request queues in it are checked through their own attributes
         "Driver._answers",
         "Driver._perform",
         "Replica._events",
