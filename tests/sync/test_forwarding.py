@@ -7,12 +7,12 @@ import pytest
 
 from clusterconsensus import client
 from clusterconsensus.store import api, base, embedded, shared
-from clusterconsensus.store import client as store_client
+from clusterconsensus.store.remote import key_client
 from clusterconsensus.sync import client as sync_client
 from clusterconsensus.sync import lock, mirror, participant, recipes, schedule
 from clusterconsensus.sync import store as sync_store
 
-MODULES = [client, store_client, api, base, embedded, shared]
+MODULES = [client, key_client, api, base, embedded, shared]
 MODULES += [sync_client, sync_store, lock, mirror, participant, recipes, schedule]
 
 

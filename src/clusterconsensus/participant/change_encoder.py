@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any
 
 from clusterconsensus import machine
@@ -36,7 +36,7 @@ class ChangeEncoder:
     def __init__(
         self, state: State, codec: Codec, max_bytes: int, feature_level: Callable[[], int]
     ) -> None:
-        self._state = state
+        self._machine = state if isinstance(state, machine.Machine) else None
         self._codec = codec
         self._max_bytes = max_bytes
         self._feature_level = feature_level
@@ -44,6 +44,7 @@ class ChangeEncoder:
         """Lets the store refuse changes that members of an older version cannot apply."""
         # Each MessagePack container takes a byte, so short changes cannot be nested too deeply.
         self._shallow_bytes = MAX_NESTING if type(self._codec) is MsgpackCodec else 0
+        self._shallow_types: Container[type] = getattr(codec, "_shallow_changes", ())
 
     def encode(self, change: Any, what: str) -> bytes:
         """Validate and encode one change; ``what`` names it in error messages."""
@@ -67,13 +68,13 @@ class ChangeEncoder:
             ) from error
         if self._admit is not None:
             self._admit(decoded, self._feature_level())
-        if len(data) > self._shallow_bytes:
+        if type(decoded) not in self._shallow_types and len(data) > self._shallow_bytes:
             try:
                 check_nesting(decoded)
             except NestingError as error:
                 raise InvalidChangeError(f"{what}: {error}: {_shortened(change)}") from error
-        if isinstance(self._state, machine.Machine):
-            return machine.screen(self._state, self._codec, data)
+        if self._machine is not None:
+            return machine.screen(self._machine, self._codec, data)
         return data
 
     def encode_batch(self, changes: Sequence[Any]) -> tuple[Request, int]:

@@ -15,7 +15,7 @@ Duration = float | timedelta
 
 def seconds(what: str, value: float) -> float:
     """Return a duration after checking that it is finite and not negative."""
-    if not isinstance(value, int | float):
+    if not isinstance(value, (int, float)):
         raise TypeError(f"{what} must be a number of seconds, got {value!r:.80}")
     if not 0 <= value < math.inf:
         raise ValueError(f"{what} must be finite and not negative, got {value}")
@@ -45,7 +45,7 @@ def wait_timeout(timeout: float | None) -> float | None:
     """Return the timeout of a wait: None for no limit, and 0 if the time is already up."""
     if timeout is None or timeout == math.inf:
         return None
-    is_number = isinstance(timeout, int | float)
+    is_number = isinstance(timeout, (int, float))
     return seconds("timeout", min(max(timeout, 0), MAX_TTL_SECONDS) if is_number else timeout)
 
 

@@ -8,7 +8,7 @@ from its change.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, cast
+from typing import Any, cast, get_args
 
 import msgspec
 
@@ -57,12 +57,15 @@ def to_change(change: Any) -> Change:
 class StoreCodec(MsgpackCodec):
     """The codec of a store. It accepts changes as structs or as plain data."""
 
+    _shallow_changes = frozenset(get_args(Change)) - {Transaction}
+    """The changes whose type already limits their nesting."""
+
     def __init__(self) -> None:
         super().__init__(Change, Result)
 
     def encode_change(self, change: Any) -> bytes:
         """Encode a change."""
-        if not isinstance(change, msgspec.Struct):
+        if type(change) not in self._shallow_changes:
             change = to_change(change)
         return _encode(change)
 

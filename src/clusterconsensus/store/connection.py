@@ -60,6 +60,9 @@ class Connection(ABC):
     chance: random.Random = random.SystemRandom()
     """The source of lease ids."""
 
+    _is_remote = False
+    """Whether starting a watch takes a request."""
+
     _owner: str | None = None
     """Identifies this process to operators; by default its host name and process id."""
 
@@ -130,6 +133,10 @@ class Connection(ABC):
         atomic operation with ``UnsupportedOperationError``.
         """
         return ATOMIC_LEVEL
+
+    def _is_first_waiter(self, key: bytes, token: int) -> bool:
+        """Return whether a key is known, without a request, to be the first of its wait queue."""
+        return False
 
     def spawn(self, work: Coroutine[Any, Any, ValueT]) -> asyncio.Task[ValueT]:
         """Run work that must outlive its caller, such as the cleanup after a cancelled call."""

@@ -262,8 +262,11 @@ class StoreOnParticipant(BaseStore):
             raise refusal(failure) from None
 
     def _acknowledged(self, result: Result) -> Result:
-        self._acknowledged_revision = max(self._acknowledged_revision, result.revision)
-        self._lag.observe(self._acknowledged_revision, self.state.space.revision, self._clock())
+        applied = self.state.space.revision
+        if result.revision > self._acknowledged_revision:
+            self._acknowledged_revision = result.revision
+        if self._acknowledged_revision > applied or self._lag.is_lagging:
+            self._lag.observe(self._acknowledged_revision, applied, self._clock())
         return result
 
     async def ask_all(
@@ -280,6 +283,9 @@ class StoreOnParticipant(BaseStore):
         return await self._reads.read(
             lambda: self.state.read_ranges(questions), timeout, consistency=consistency
         )
+
+    def _is_first_waiter(self, key: bytes, token: int) -> bool:
+        return self.state.space.first_waiter(key) == (key, token)
 
     def watch_range(self, question: Range) -> Watch:
         self._check_loop()

@@ -77,6 +77,8 @@ class History:
     """A sequence of revisions, oldest first."""
 
     def __init__(self) -> None:
+        self.size_bytes = 0
+        """The approximate memory that history takes in addition to the current keys."""
         self._revisions: list[Revision] = []
         self._totals = [0]
         """The running total of bytes before each revision, and after the last one."""
@@ -84,6 +86,8 @@ class History:
         self._tail: list[Event] = []
         """The events after the last segment."""
         self._tail_index: _Segment | None = None
+        self._scanned = 0
+        """Tail events that were searched since the last append. An index must save that much."""
 
     def __len__(self) -> int:
         return len(self._revisions)
@@ -95,11 +99,6 @@ class History:
         return iter(self._revisions)
 
     @property
-    def size_bytes(self) -> int:
-        """The approximate memory that history takes in addition to the current keys."""
-        return self._totals[-1] - self._totals[0]
-
-    @property
     def compactable_bytes(self) -> int:
         """The part of ``size_bytes`` that compaction can free: the newest revision always stays."""
         return self._totals[-2] - self._totals[0] if self._revisions else 0
@@ -107,20 +106,28 @@ class History:
     def append(self, revision: Revision) -> None:
         """Add the next revision."""
         events = revision[1]
-        total = self._totals[-1] + EVENT_BYTES * len(events)
+        size = 0
         for event in events:
-            if event.previous is not None:
-                total += len(event.previous.value) + len(event.previous.key)
-        if len(self._tail) + len(events) > SEGMENT_EVENTS and self._tail:
+            size += EVENT_BYTES
+            if (previous := event.previous) is not None:
+                size += len(previous.value) + len(previous.key)
+        if len(self._tail) + len(events) <= SEGMENT_EVENTS:
+            self._tail += events
+        else:
+            self._start_segment(events)
+        self._tail_index, self._scanned = None, 0
+        self._revisions.append(revision)
+        self._totals.append(self._totals[-1] + size)
+        self.size_bytes += size
+
+    def _start_segment(self, events: Sequence[Event]) -> None:
+        if self._tail:
             self._segments.append(_Segment(self._tail))
             self._tail = []
         if len(events) > SEGMENT_EVENTS:
             self._segments.append(_Segment(events))
         else:
             self._tail += events
-        self._tail_index = None
-        self._revisions.append(revision)
-        self._totals.append(total)
 
     def discard_before(self, revision: int) -> None:
         """Remove all revisions below this one."""
@@ -131,6 +138,7 @@ class History:
         del self._tail[: bisect_left(self._tail, revision, key=_revision)]
         count = bisect_left(self._revisions, revision, key=_number)
         del self._revisions[:count], self._totals[:count]
+        self.size_bytes = self._totals[-1] - self._totals[0]
 
     def revision_within(self, size: int) -> int:
         """Return the revision to compact at so that at most ``size`` bytes remain, if possible."""
@@ -147,7 +155,9 @@ class History:
             if events := self._segments[index].select(first, end, since):
                 yield events
         start = bisect_left(self._tail, since, key=_revision)
-        if len(self._tail) - start <= SCANNED_EVENTS:
+        count = len(self._tail) - start
+        self._scanned += count
+        if count <= SCANNED_EVENTS or self._scanned <= len(self._tail):
             events = events_in(self._tail[start:], first, end)
         else:
             self._tail_index = self._tail_index or _Segment(self._tail)
@@ -162,5 +172,5 @@ class History:
 def events_in(events: Iterable[Event], first: bytes, end: bytes | None) -> tuple[Event, ...]:
     """Return the events of a key range."""
     return tuple(
-        each for each in events if first <= each.kv.key and (end is None or each.kv.key < end)
+        [each for each in events if first <= each.kv.key and (end is None or each.kv.key < end)]
     )

@@ -25,9 +25,11 @@ _TEXTS = ("key", "range_end", "value")
 
 def encoded(text: Text) -> bytes:
     """Return a key or a value as bytes."""
+    if type(text) is bytes:
+        return text
     if isinstance(text, str):
         return text.encode()
-    if isinstance(text, bytes | bytearray | memoryview):
+    if isinstance(text, (bytes, bytearray, memoryview)):
         return bytes(text)
     raise TypeError(f"keys, values and names must be str or bytes, got {text!r:.80}")
 

@@ -69,6 +69,30 @@ class Keyspace:
         self.pending.append(Event(kv, previous))
         self.keys.set(kv.key, kv)
 
+    def commit_put(self, key: bytes, value: bytes) -> Revision | None:
+        """Set a key without a lease, as a revision of its own. No write may be pending.
+
+        Returns None if the key has a lease. Then, or if this raises, nothing has changed.
+        """
+        slot = self.keys.slot(key)
+        if slot is None:
+            try:
+                self.put(key, value, 0, None)
+                return self.commit()
+            except BaseException:
+                self.roll_back()
+                raise
+        values, index = slot
+        previous, revision = values[index], self.revision + 1
+        if previous.lease:
+            return None
+        kv = KeyValue(previous.key, value, previous.create_revision, revision, previous.version + 1)
+        committed = (revision, (Event(kv, previous),))
+        self._record(committed)
+        values[index] = kv
+        self.size_bytes += len(value) - len(previous.value)
+        return committed
+
     def delete(self, key: bytes) -> KeyValue | None:
         """Remove a key and return its entry, if it exists."""
         previous = self.keys.get(key)
@@ -95,16 +119,19 @@ class Keyspace:
         if not self.pending:
             return None
         committed = (self.revision + 1, tuple(self.pending))
+        self._record(committed)
+        self.size_bytes += self.growth_bytes
+        self.pending, self.growth_bytes, self._savepoint = [], 0, None
+        return committed
+
+    def _record(self, committed: Revision) -> None:
         try:
             self.indexes.on_revision(committed[1])
             self.history.append(committed)
         except BaseException:
             self.indexes = Indexes()  # only caches, which must not keep rolled-back events
             raise
-        self.revision += 1
-        self.size_bytes += self.growth_bytes
-        self.pending, self.growth_bytes, self._savepoint = [], 0, None
-        return committed
+        self.revision = committed[0]
 
     def roll_back(self) -> None:
         """Undo the uncommitted writes, including one that was recorded but did not take effect."""
@@ -181,6 +208,15 @@ class Keyspace:
         view = RangeView(SortedMap(sorted((kv.key, kv) for kv in found)), *end_of(query))
         view.count = self.keys.count(*end_of(query))
         return select(view, query, self.revision, Cost())
+
+    def first_waiter(self, key: bytes) -> tuple[bytes, int] | None:
+        """Return the first key and token of the wait queue that ``key`` is or was in, if known.
+
+        Like ``indexed_range``, this must not be used by changes.
+        """
+        prefix = key[: key.rfind(b"/") + 1]
+        first = self.indexes.oldest(self.keys, prefix) if prefix and not self.pending else None
+        return None if first is None else (first.key, first.create_revision)
 
     def _written_since(self, first: bytes, end: bytes | None, since: int) -> list[KeyValue] | None:
         """Return the entries written from a revision on, or None if a scan is cheaper."""

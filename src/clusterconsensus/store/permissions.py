@@ -36,6 +36,8 @@ def required_permissions(request: Change | Question) -> frozenset[Permission]:
         DeniedError: only members may send the request.
         InvalidOperationError: a transaction is too large or too deeply nested.
     """
+    if type(request) is Put and not request.want_previous:
+        return _SUBMIT
     if isinstance(request, (Range, Follow)):
         return _READ
     if isinstance(request, (Announce, CheckpointLeases)):

@@ -17,6 +17,8 @@ V = TypeVar("V")
 BLOCK = 512
 """A block of twice as many entries is split into two."""
 
+FIRST_VALUES = 20
+
 
 class _Block(Generic[V]):
     __slots__ = ("keys", "shared", "values")
@@ -86,6 +88,19 @@ class SortedMap(Generic[V]):
         index = bisect_left(block.keys, key)
         if index < len(block.keys) and block.keys[index] == key:
             return block.values[index]
+        return None
+
+    def slot(self, key: bytes) -> tuple[list[V], int] | None:
+        """Return the list and the index that hold a key's value, or None if the key is missing.
+
+        The caller may replace the value there, until the map is changed or copied.
+        """
+        position = bisect_right(self._firsts, key) - 1
+        if position >= 0:
+            block = self._own(position)
+            index = bisect_right(block.keys, key) - 1
+            if block.keys[index] == key:
+                return block.values, index
         return None
 
     def set(self, key: bytes, value: V) -> None:
@@ -182,8 +197,14 @@ class SortedMap(Generic[V]):
         positions = self._overlapping(first, end)
         for position in reversed(positions) if reverse else positions:
             block = self._blocks[position]
-            values = block.values[block.span(first, end)]
-            yield reversed(values) if reverse else values
+            span = block.span(first, end)
+            if reverse:
+                yield reversed(block.values[span])
+            else:
+                # Many callers want only the first few, and copying touches every value.
+                middle = min(span.start + FIRST_VALUES, span.stop)
+                yield block.values[span.start : middle]
+                yield block.values[middle : span.stop]
 
     def _overlapping(self, first: bytes, end: bytes | None) -> range:
         """Return the positions of the blocks that can hold keys of a range."""
@@ -196,6 +217,9 @@ class SortedMap(Generic[V]):
             return 0
         low = max(0, bisect_right(self._firsts, first) - 1)
         high = len(self._blocks) if end is None else bisect_left(self._firsts, end)
+        if high == low + 1 and end is not None:
+            keys = self._blocks[low].keys
+            return bisect_left(keys, end) - bisect_left(keys, first)
         found = sum([len(block.keys) for block in self._blocks[low:high]])
         if high > low:
             found -= bisect_left(self._blocks[low].keys, first)

@@ -161,7 +161,7 @@ class StoreState:
         self._budget.begin(context)
         if type(change) is Put and (result := self._put_directly(change)) is not None:
             return result
-        if isinstance(change, (Compact, Announce, SetQuota)):
+        if type(change) not in EXECUTORS and isinstance(change, (Compact, Announce, SetQuota)):
             check(change)
             self._budget.steps += MAINTENANCE_STEPS
             return self._maintain(change)
@@ -176,16 +176,11 @@ class StoreState:
             return None
         check(put)
         space, key, value = self.space, put.key, put.value
-        previous = space.keys.get(key)
         size = space.size_bytes + ENTRY_BYTES * (len(self.leases) + 1) + len(key) + len(value)
-        if size + space.history.size_bytes > self.quota_bytes or (previous and previous.lease):
+        if size + space.history.size_bytes > self.quota_bytes:
             return None
-        try:
-            space.put(key, value, 0, previous)
-            committed = space.commit()
-        except BaseException:
-            space.roll_back()
-            raise
+        if (committed := space.commit_put(key, value)) is None:
+            return None
         self._budget.steps += PLAIN_PUT_STEPS
         self._notify(committed)
         return PutResult(space.revision)
@@ -219,8 +214,9 @@ class StoreState:
     def _notify(self, committed: Revision | None, draft: Draft | None = None) -> None:
         """Notify local observers. Their failure must not turn an applied change into an error."""
         try:
-            for id in draft.saved_leases if draft else ():
-                self.on_lease(id)
+            if draft is not None:
+                for id in draft.saved_leases:
+                    self.on_lease(id)
             if committed is not None:
                 self.watches.on_revision(committed)
         except Exception as error:

@@ -10,8 +10,7 @@ import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 
-from clusterconsensus.store.atomic.operations import AtomicChange
-from clusterconsensus.store.atomic.validation import check_atomic
+from clusterconsensus.store.atomic.validation import ATOMIC_CHECKS
 from clusterconsensus.store.errors import (
     DuplicateKeyError,
     InvalidOperationError,
@@ -65,6 +64,8 @@ def check(change: Change, cost: Cost | None = None) -> None:
     if type(change) is Put and not (change.ignore_value or change.ignore_lease):  # the usual case
         if not 0 < len(change.key) <= MAX_KEY_BYTES or len(change.value) > MAX_VALUE_BYTES:
             check_fields(change)
+    elif (check_atomic := ATOMIC_CHECKS.get(type(change))) is not None:
+        check_atomic(change)
     elif isinstance(change, Transaction):
         for part in walk(change):
             if cost is not None:
@@ -131,8 +132,6 @@ def check_fields(part: Change | Range | Compare) -> None:
         check_key(part.key, part.range_end)
     elif isinstance(part, GrantLease):
         check_lease(part.id, part.ttl)
-    elif isinstance(part, AtomicChange):
-        check_atomic(part)
     else:
         _check_maintenance(part)
 

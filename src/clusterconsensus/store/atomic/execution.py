@@ -95,11 +95,7 @@ def enqueue(draft: Draft, change: Enqueue) -> Position:
     may_scan = change.nested or existing is not None
     draft.cost.charge(count // (2 if may_scan else 16) + min(count, change.limit))
     token = existing.create_revision if existing else draft.next_revision
-    conflicting = draft.space.indexes.conflicting(
-        draft.keys, prefix, shared=change.shared, nested=change.nested
-    )
-    ahead = (kv for kv in conflicting if kv.create_revision < token)
-    blockers, horizon = layout.blockers_among(ahead, change.limit)
+    blockers, horizon = _blockers(draft, change, token) if count else ((), 0)
     if existing is None:
         _use_lease(draft, change.lease, change.ttl)
         draft.put(key, change.value, change.lease)
@@ -107,6 +103,14 @@ def enqueue(draft: Draft, change: Enqueue) -> Position:
             record = msgspec.json.encode(layout.OwnerRecord(change.owner, draft.time, change.limit))
             draft.put(layout.owner_key(change.lease), record, change.lease)
     return Position(draft.revision, token, blockers, horizon, draft.time, existing is None)
+
+
+def _blockers(draft: Draft, change: Enqueue, token: int) -> tuple[tuple[bytes, ...], int]:
+    conflicting = draft.space.indexes.conflicting(
+        draft.keys, change.prefix, shared=change.shared, nested=change.nested
+    )
+    ahead = (kv for kv in conflicting if kv.create_revision < token)
+    return layout.blockers_among(ahead, change.limit)
 
 
 def release(draft: Draft, change: Release) -> Applied:

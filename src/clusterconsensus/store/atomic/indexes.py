@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
-from itertools import takewhile
+from itertools import islice, takewhile
 from operator import attrgetter
 
 from clusterconsensus.store.atomic.layout import READER, QueueKeys, end_of_directory, is_child
@@ -110,6 +110,15 @@ class Indexes:
             return (kv for kv in queue if not shared or kv.value != READER)
         return (waiters.writers if shared else waiters.all).values(reverse=True)
 
+    def oldest(self, keys: SortedMap[KeyValue], prefix: bytes) -> KeyValue | None:
+        """Return the oldest key below a prefix; None if there is none, or it needs a long scan."""
+        end = end_of_directory(prefix)
+        waiters = self._waiters.get(prefix)
+        if waiters is not None and len(waiters.all) == keys.count(prefix, end):
+            return next(waiters.all.values(), None)
+        found = list(islice(keys.values(prefix, end), WORTH_INDEXING + 1))
+        return min(found, key=_token) if 0 < len(found) <= WORTH_INDEXING else None
+
     def created_until(
         self, keys: SortedMap[KeyValue], first: bytes, end: bytes, revision: int
     ) -> list[KeyValue] | None:
@@ -126,7 +135,8 @@ class Indexes:
 
     def available(self, keys: SortedMap[KeyValue], queue: QueueKeys, count: int) -> list[bytes]:
         """Return the names of the first ``count`` entries of a work queue that have no claim."""
-        cursor = self._cursor(keys, queue)
+        claims = keys.count(queue.claims, end_of_directory(queue.claims))
+        cursor = self._cursor(queue, claims)
         found: list[bytes] = []
         while cursor.candidates and len(found) < count:
             name = heappop(cursor.candidates)
@@ -138,15 +148,14 @@ class Indexes:
                 break
             name = kv.key[len(queue.entries) :]
             cursor.start = name + b"\0"
-            if name and keys.get(queue.claims + name) is None:
+            if name and (not claims or keys.get(queue.claims + name) is None):
                 found.append(name)
         for name in found:
             heappush(cursor.candidates, name)
         return found
 
-    def _cursor(self, keys: SortedMap[KeyValue], queue: QueueKeys) -> _Cursor:
+    def _cursor(self, queue: QueueKeys, claims: int) -> _Cursor:
         cursor = self._cursors.pop(queue.top, None) or _Cursor()
-        claims = keys.count(queue.claims, end_of_directory(queue.claims))
         if claims >= WORTH_INDEXING:
             self._cursors[queue.top] = cursor
             if len(self._cursors) > MAX_INDEXES:

@@ -14,17 +14,16 @@ from clusterconsensus.store.errors import KeyNotFoundError, LeaseLostError, Leas
 from clusterconsensus.store.keeper import CLOSED
 from clusterconsensus.store.lease import BRIEF_SECONDS, Lease
 from clusterconsensus.store.operations import Range
-from clusterconsensus.store.recipes.waiting import any_deletion, next_change_or_lag, read_at_least
+from clusterconsensus.store.recipes.waiting import (
+    any_deletion,
+    next_change_or_lag,
+    read_at_least,
+    watch_delay,
+)
 
 logger = logging.getLogger("clusterconsensus.store")
 
 ValueT = TypeVar("ValueT")
-
-MONITOR_AFTER_SECONDS = 0.05
-"""The longest delay before a key is watched. Holding it briefly therefore costs no watch."""
-
-MONITOR_GRID_SECONDS = 0.025
-"""Watches start at multiples of this time, so that a client adds many in one request."""
 
 DELETED = "its key was deleted, or its lease was revoked"
 
@@ -134,5 +133,4 @@ def monitor_key(store: KeyStore, lease: Lease, key: bytes, written: int) -> None
         else:
             lease._lose(DELETED)
 
-    early = asyncio.get_running_loop().time() % MONITOR_GRID_SECONDS
-    lease._while_alive(MONITOR_AFTER_SECONDS - early, monitor)
+    lease._while_alive(watch_delay(), monitor)

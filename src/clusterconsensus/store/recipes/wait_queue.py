@@ -6,11 +6,13 @@ decide from any view that contains its own key, however stale, and stays admitte
 
 A waiter watches only its *blockers*: the ``limit`` conflicting keys directly ahead, one of which
 must go before it can be admitted. Releasing a lock thus wakes one waiter, however many there are.
+That waiter usually learns with the event that it is now first. Otherwise it reads its position.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
 from clusterconsensus.store.atomic import layout
 from clusterconsensus.store.atomic.layout import end_of_directory
@@ -23,7 +25,16 @@ from clusterconsensus.store.recipes.waiting import (
     first_of,
     next_change_or_lag,
     read_at_least,
+    watch_delay,
 )
+
+
+class _LocalWaiter(asyncio.Event):
+    """A waiter of this store object. It is set when the waiter is admitted or gives up."""
+
+    def __init__(self, token: int) -> None:
+        super().__init__()
+        self.token = token
 
 
 async def read_queue(
@@ -48,15 +59,29 @@ async def wait_until_admitted(store: KeyStore, waiter: Enqueue, position: Positi
     Raises:
         KeyNotFoundError: the waiter's own key was deleted.
     """
-    over = asyncio.Event()
+    if not position.blockers:
+        return
+    state, own, previous = store._recipe_state, _LocalWaiter(position.token), None
     if waiter.limit > 1:
-        store._recipe_state["waiter", waiter.prefix + waiter.name, waiter.limit] = over
+        state["waiter", waiter.prefix + waiter.name, waiter.limit] = own
+    elif store._is_remote:
+        previous, state["last waiter", waiter.prefix] = (
+            state.get(("last waiter", waiter.prefix)),
+            own,
+        )
     try:
+        if previous is not None and previous.token <= position.horizon:
+            # This waiter is not next, so its watch can share a request with others.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(watch_delay()):
+                    await previous.wait()
         while position.blockers:
             revision = await _blocker_leaves(store, waiter, position)
+            if revision and store._is_first_waiter(waiter.prefix + waiter.name, position.token):
+                return
             position = await _locate(store, waiter, position, revision)
     finally:
-        over.set()
+        own.set()
 
 
 async def _blocker_leaves(store: KeyStore, waiter: Enqueue, position: Position) -> int:

@@ -29,6 +29,17 @@ RETRY_SECONDS = 0.1
 OUTAGE_RETRY_SECONDS = 0.5
 """The pause after an error in a loop that outlasts outages."""
 
+WATCH_AFTER_SECONDS = 0.05
+"""The longest delay of a watch that is not urgent. Holding a key briefly thus costs no watch."""
+
+WATCH_GRID_SECONDS = 0.025
+"""Such watches start at multiples of this time, so that a client adds many in one request."""
+
+
+def watch_delay() -> float:
+    """Return the seconds after which to start a watch that is not urgent."""
+    return WATCH_AFTER_SECONDS - asyncio.get_running_loop().time() % WATCH_GRID_SECONDS
+
 
 def is_transient(error: ConsensusError) -> bool:
     """Return whether a request failed because the cluster was unavailable."""
@@ -59,8 +70,10 @@ class Deadline:
         """The timeout for a request that is sent now."""
         return None if self._when is None else max(self._when - self._loop.time(), REQUEST_SECONDS)
 
-    def limit(self) -> asyncio.Timeout:
+    def limit(self) -> contextlib.AbstractAsyncContextManager[object]:
         """Return a block that raises ``TimeoutError`` at the deadline."""
+        if self._when is None:
+            return contextlib.nullcontext()
         if self.has_passed:
             raise TimeoutError
         return asyncio.timeout_at(self._when)

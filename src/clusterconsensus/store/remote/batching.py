@@ -28,7 +28,6 @@ class BatchedCall:
     """One call. Its ``outcome`` is a result, an exception or ``PENDING``."""
 
     __slots__ = ("alone", "batch", "deadline", "outcome", "payload", "timer", "waiter")
-    timer: asyncio.TimerHandle
     waiter: asyncio.Future[None]
 
     def __init__(self, payload: bytes, alone: bool) -> None:
@@ -37,6 +36,16 @@ class BatchedCall:
         self.deadline = 0.0
         self.outcome: Any = PENDING
         self.batch: _Batch | None = None
+        self.timer: asyncio.TimerHandle | None = None
+
+    def start_timer(self) -> None:
+        if self.timer is None:
+            self.timer = self.waiter.get_loop().call_at(self.deadline, self.wake)
+
+    def stop_timer(self) -> None:
+        if self.timer is not None:
+            self.timer.cancel()
+            self.timer = None
 
     def wake(self) -> None:
         if not self.waiter.done():
@@ -65,6 +74,8 @@ class Batcher:
         self._send = send
         self._max_in_flight = max_in_flight
         self._queue: OrderedDict[BatchedCall, None] = OrderedDict()
+        self._untimed: list[BatchedCall] = []
+        """New calls, which get a timer if the next batch leaves them in the queue."""
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._starting: asyncio.Task[None] | None = None
 
@@ -80,7 +91,11 @@ class Batcher:
             return call.outcome
         loop = asyncio.get_running_loop()
         call.deadline, call.waiter = deadline, loop.create_future()
-        call.timer = loop.call_at(deadline, call.wake)
+        # A call that is about to be sent usually needs no timer besides that of its request.
+        if call.batch is not None or len(self._tasks) >= self._max_in_flight:
+            call.start_timer()
+        else:
+            self._untimed.append(call)
         if call.batch is None:
             self._queue[call] = None
             self._start()
@@ -93,7 +108,7 @@ class Batcher:
                     batch.task.cancel()
             raise
         finally:
-            call.timer.cancel()
+            call.stop_timer()
             self._queue.pop(call, None)
         if call.batch is None and call.outcome is PENDING:
             raise OverloadedError(
@@ -137,6 +152,10 @@ class Batcher:
             del self._queue[call]
             if not call.waiter.done():
                 taken.append(call)
+        for call in self._untimed:
+            if call in self._queue:
+                call.start_timer()
+        self._untimed.clear()
         return taken
 
     async def _send_next(self) -> None:
@@ -151,7 +170,9 @@ class Batcher:
         for call in taken:
             call.batch = batch
             if deadline - call.deadline <= GRACE_SECONDS:
-                call.timer.cancel()
+                call.stop_timer()
+            else:
+                call.start_timer()
         try:
             outcomes = await self._send([call.payload for call in taken], deadline)
             for call, outcome in zip(taken, outcomes, strict=True):

@@ -45,6 +45,8 @@ _REVISION_ONLY = Range(b"\0", count_only=True)
 class KeyClient(KeyStore):
     """A ``StoreClient`` without the recipes, which short commands need not import."""
 
+    _is_remote = True
+
     def __init__(
         self,
         addresses: str | Sequence[str],
@@ -180,6 +182,9 @@ class KeyClient(KeyStore):
                 )
 
         return RemoteWatch(feed.subscriptions, question, self._find_start, check_usable)
+
+    def _is_first_waiter(self, key: bytes, token: int) -> bool:
+        return (key, token) in self._feed.first_waiters
 
     def _find_start(self) -> asyncio.Task[int]:
         """Return a task that reads the next revision. Watches share it only until it is sent."""

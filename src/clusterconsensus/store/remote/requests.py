@@ -259,6 +259,8 @@ async def _outcomes(answer: Answer) -> list[Any]:
         )
     except (ResponseLostError, msgspec.DecodeError) as error:
         raise OutcomeUnknownError(f"cannot decode the response: {error}") from error
+    if answer.is_frames and wire.Failed not in map(type, decoded):
+        return decoded
     results = (calls.error(each.failure) if type(each) is wire.Failed else each for each in decoded)
     return [refusal(each) if isinstance(each, ApplyError) else each for each in results]
 

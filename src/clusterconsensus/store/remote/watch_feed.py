@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import closing
 from http import HTTPStatus
@@ -39,6 +40,8 @@ MAX_REQUEST_BYTES = 4 * 1024 * 1024
 """The size of the watches in one request; the rest follow as updates."""
 MAX_UNWANTED_FRAMES = 16
 """Frames for closed watches after which their removal is worth a request of its own."""
+MAX_FIRST_WAITERS = 64
+"""If more waiters are admitted at once, the others read their positions."""
 POLL_SECONDS = 300.0
 """How long an address without streams is polled before a stream is tried again."""
 
@@ -55,6 +58,8 @@ class WatchFeed:
         self, failover: Failover, outage_seconds: float, random_bits: Callable[[int], int]
     ) -> None:
         self.subscriptions = Subscriptions(self._on_added)
+        self.first_waiters: deque[tuple[bytes, int]] = deque(maxlen=MAX_FIRST_WAITERS)
+        """The keys and tokens that were recently reported to be first in their wait queues."""
         self._failover = failover
         self._outage_seconds = outage_seconds
         self._random_bits = random_bits
@@ -209,6 +214,8 @@ class WatchFeed:
                         unwanted += 1
                         if frame.more or unwanted % MAX_UNWANTED_FRAMES == 0:
                             self._has_updates.set()  # its removal should not wait for a heartbeat
+                    if frame.first_waiter is not None:
+                        self.first_waiters.appendleft(frame.first_waiter)
                     if not frame.more:
                         subscriptions.deliver(frame.watch, frame.revision, tuple(events))
                         events.clear()

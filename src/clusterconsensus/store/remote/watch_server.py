@@ -20,7 +20,7 @@ from clusterconsensus.client.failover import MIN_ELECTION_SECONDS
 from clusterconsensus.errors import ConsensusError, OverloadedError
 from clusterconsensus.participant import Participant
 from clusterconsensus.store.errors import StoreError
-from clusterconsensus.store.operations import Range
+from clusterconsensus.store.operations import Event, Range
 from clusterconsensus.store.remote import wire
 from clusterconsensus.store.state import StoreState
 from clusterconsensus.store.validation import check_question, end_of
@@ -227,6 +227,14 @@ class _Stream:
                 self._remove(id)
                 continue
             if polled is not None:
-                self._frames = wire.encode_events(id, *polled)
+                first = self._first_waiter(self._watches[id], polled[1][0])
+                self._frames = wire.encode_events(id, *polled, first)
                 self._ready[id] = None
         return chunk
+
+    def _first_waiter(self, watch: Watch, event: Event) -> tuple[bytes, int] | None:
+        """Save a waiter the read that would follow the deletion of its blocker."""
+        is_release = event.deleted and event.previous is not None and event.previous.lease
+        if is_release and watch.end == watch.first + b"\0":
+            return self._hub.space.first_waiter(watch.first)
+        return None

@@ -80,6 +80,8 @@ class Events(_Frame, frozen=True):
     revision: int
     events: tuple[Event, ...]
     more: bool = False
+    first_waiter: tuple[bytes, int] | None = None
+    """If the watch's only key was deleted: the key and token now first in its wait queue."""
 
 
 class Progress(_Frame, frozen=True):
@@ -92,6 +94,8 @@ class Progress(_Frame, frozen=True):
 
 Frame = Failed | Keys | Results | Events | Progress
 
+_WITH_RANGES = frozenset({RangeResult, TransactionResult})
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Frame).decode
 
@@ -100,6 +104,14 @@ def encode(frame: Frame) -> bytes:
     """Return a frame with its length."""
     data = _encode(frame)
     return len(data).to_bytes(4, "big") + data
+
+
+def _decode_frame(data: bytes | bytearray) -> Frame:
+    try:
+        frame: Frame = _decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ResponseLostError(f"corrupt frame: {error}") from None
+    return frame
 
 
 class FrameReader:
@@ -118,10 +130,7 @@ class FrameReader:
                 raise ResponseLostError(f"a frame of {end} bytes exceeds {MAX_FRAME_BYTES}")
             if len(buffer) < end:
                 return
-            try:
-                frame = _decode(buffer[4:end])
-            except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-                raise ResponseLostError(f"corrupt frame: {error}") from None
+            frame = _decode_frame(buffer[4:end])
             del buffer[:end]
             yield frame
 
@@ -150,16 +159,24 @@ def slices(
         yield items[start:]
 
 
-def encode_events(watch: int, revision: int, events: tuple[Event, ...]) -> Iterator[bytes]:
+def encode_events(
+    watch: int,
+    revision: int,
+    events: tuple[Event, ...],
+    first_waiter: tuple[bytes, int] | None = None,
+) -> Iterator[bytes]:
     """Yield the frames of one revision."""
     left = len(events)
     for part in slices(events, event_bytes):
         left -= len(part)
-        yield encode(Events(watch, revision, part, left > 0))
+        yield encode(Events(watch, revision, part, left > 0, first_waiter))
 
 
 def encode_results(results: Sequence[Any]) -> Iterator[bytes]:
     """Yield the frames of a response."""
+    if _WITH_RANGES.isdisjoint(map(type, results)):
+        yield encode(Results(list(results)))
+        return
     ranges: list[tuple[KeyValue, ...]] = []
 
     def detach(result: RangeResult) -> RangeResult:
@@ -175,6 +192,9 @@ def encode_results(results: Sequence[Any]) -> Iterator[bytes]:
 
 async def decode_results(body: bytes) -> list[Any]:
     """Decode a response; raises ``ResponseLostError`` if it is corrupt or incomplete."""
+    is_one_frame = int.from_bytes(body[:4], "big") + 4 == len(body) <= SLICE_BYTES
+    if is_one_frame and type(only := _decode_frame(body[4:])) is Results:
+        return only.results
     reader, numbers = FrameReader(), count()
     ranges: dict[int, list[KeyValue]] = {}
 
@@ -185,9 +205,9 @@ async def decode_results(body: bytes) -> list[Any]:
         if start:
             await asyncio.sleep(0)
         for frame in reader.feed(body[start : start + SLICE_BYTES]):
-            if isinstance(frame, Keys):
+            if type(frame) is Keys:
                 ranges.setdefault(frame.range, []).extend(frame.kvs)
-            elif isinstance(frame, Results):
+            elif type(frame) is Results:
                 return [_map_ranges(result, attach) for result in frame.results]
     raise ResponseLostError("the response is incomplete")
 
