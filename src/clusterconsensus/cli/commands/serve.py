@@ -87,13 +87,23 @@ def run(options: argparse.Namespace) -> int:
         return INVALID_OPTIONS
     deadline = ExitDeadline(STOP_SECONDS, FAILED)
     try:
-        asyncio.run(_serve(store, admin, front, deadline))
+        with asyncio.Runner(loop_factory=_new_event_loop) as runner:
+            runner.run(_serve(store, admin, front, deadline))
     except ConsensusError as error:
         _log.error("the member stopped: %s", error)
         return FAILED
     finally:
         deadline.cancel()
     return 0
+
+
+def _new_event_loop() -> asyncio.AbstractEventLoop:
+    """Return a uvloop loop if the extra ``fast`` is installed, or else the standard loop."""
+    try:
+        import uvloop
+    except ImportError:
+        return asyncio.new_event_loop()
+    return uvloop.new_event_loop()
 
 
 def _check_ports(options: argparse.Namespace) -> None:
