@@ -72,6 +72,14 @@ def test_writers_that_wait_for_each_notice_are_rarely_delayed():
     assert delayed <= 10
 
 
+def test_sessions_that_take_turns_are_never_delayed():
+    one = master()
+    for number in range(3 * BURST_BATCHES):
+        one.now += HOLD_SECONDS / 10
+        one.turn(events.SubmitLocal(1, Group(1 + number % 2, 1, 1, 1, encode_requests([b"x"]))))
+        assert sent(ack(one, one.local.log.last_seq), Accept)
+
+
 def test_burst_of_large_batches_tolerates_longer_pauses():
     one, notified = master(), []
     for _ in range(20):

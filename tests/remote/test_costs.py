@@ -7,7 +7,7 @@ from clusterconsensus.consensus.master import Master
 from tests.remote.rig import simulate
 
 
-def test_contended_lock_needs_little_more_than_one_watch_request_per_handover():
+def test_contended_lock_needs_no_reads_and_fewer_watch_requests_than_handovers():
     async def main(rig):
         await rig.cluster("a")
         client = await rig.client()
@@ -18,7 +18,8 @@ def test_contended_lock_needs_little_more_than_one_watch_request_per_handover():
                     pass
 
         await asyncio.gather(*(contend() for _ in range(20)))
-        assert client.sent["watch"] <= 135
+        assert client.sent["watch"] <= 60
+        assert client.sent["read"] == 0
 
     simulate(main)
 

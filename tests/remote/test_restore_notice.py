@@ -2,6 +2,7 @@
 
 import asyncio
 
+import msgspec
 import pytest
 
 from clusterconsensus import WrongClusterError, sync
@@ -24,7 +25,7 @@ def replace_cluster(monkeypatch):
         def info(self, original=ClientAccess.info):
             old, fresh = original(self), "f" * 32
             id = descendant_id(old.cluster_id, fresh) if related else fresh
-            return replace(old, cluster_id=id, era=era)
+            return msgspec.structs.replace(old, cluster_id=id, era=era)
 
         monkeypatch.setattr(ClientAccess, "info", info)
 

@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -62,6 +63,24 @@ def test_disk_thread_writes_at_offset_and_reports_duration(tmp_path: Path) -> No
 
     run(main())
     assert (tmp_path / "f").read_bytes() == b"abc\0d" + b"X" * 300_000 + b"end"
+
+
+@compiled
+def test_disk_thread_keeps_the_priority_of_its_creator(tmp_path):
+    async def main():
+        os.nice(1)  # affects only this thread
+        before = set(os.listdir("/proc/self/task"))
+        file = opened(tmp_path / "f")
+        disk, outcomes = started()
+        [thread] = set(os.listdir("/proc/self/task")) - before
+        await written(disk, outcomes, file, b"x", 0)
+        priority = os.getpriority(os.PRIO_PROCESS, int(thread))
+        disk.close()
+        file.close()
+        assert priority == os.nice(0)
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(run, main()).result()
 
 
 @compiled

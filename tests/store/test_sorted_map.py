@@ -21,7 +21,12 @@ def test_sorted_map_behaves_like_a_sorted_dict(seed):
         if key in held and rng.random() < (0.2 if number < len(keys) else 0.9):
             del held[key]
             found.remove(key)
+        elif number % 2 and (slot := found.slot(key)):
+            values, index = slot
+            assert values[index] == held[key]
+            held[key] = values[index] = number
         else:
+            assert not (number % 2 and key in held)
             held[key] = number
             found.set(key, number)
         if number % 997 == 0:

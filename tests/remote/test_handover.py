@@ -1,0 +1,70 @@
+"""A waiter learns from the event of a release that it is first, and only if that is true."""
+
+import asyncio
+
+import pytest
+
+from clusterconsensus.store.atomic.indexes import WORTH_INDEXING
+from clusterconsensus.store.remote.watch_feed import MAX_FIRST_WAITERS
+from tests.remote.rig import simulate
+
+SETTLE_SECONDS = 0.2  # of virtual time
+
+
+async def join(store, name="x"):
+    lock = store.lock(name, ttl=60)
+    task = asyncio.create_task(lock.acquire())
+    await asyncio.sleep(SETTLE_SECONDS)
+    return lock, task
+
+
+async def admitted(waiters):
+    await asyncio.sleep(SETTLE_SECONDS)
+    return [task.done() and not task.cancelled() and task.result() for _, task in waiters]
+
+
+@pytest.mark.parametrize("nested", [0, 1, 2 * WORTH_INDEXING])
+@pytest.mark.parametrize("count", [4, WORTH_INDEXING + 4])
+@pytest.mark.parametrize("remote", [False, True])
+def test_waiter_that_gives_up_does_not_admit_its_successor(remote, count, nested):
+    async def main(rig):
+        [member] = await rig.cluster("a")
+        store = await rig.client() if remote else member
+        for number in range(nested):
+            await member.put(f"lock/x/nested/{number}", "")
+        waiters = [await join(store) for _ in range(count)]
+        waiters.pop(1)[1].cancel()
+        while waiters:
+            assert await admitted(waiters) == [True] + [False] * (len(waiters) - 1)
+            await waiters.pop(0)[0].release()
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("remote", [False, True])
+def test_waiter_that_is_deleted_with_its_blocker_joins_again(remote):
+    async def main(rig):
+        [member] = await rig.cluster("a")
+        await join(member)
+        lock, task = await join(await rig.client() if remote else member)
+        await member.delete_range("lock/")
+        deleted_in = member.known_revision
+        assert await task
+        assert lock.token > deleted_in
+
+    simulate(main)
+
+
+def test_more_waiters_are_admitted_at_once_than_a_client_remembers():
+    async def main(rig):
+        [member] = await rig.cluster("a")
+        client, lease = await rig.client(), await member.lease(60).start()
+        names = [str(number) for number in range(2 * MAX_FIRST_WAITERS)]
+        await asyncio.gather(*(member.put(f"lock/{name}/0", "", lease=lease) for name in names))
+        waiters = await asyncio.gather(*(join(client, name) for name in names))
+        assert not any(await admitted(waiters))
+        await lease.end()
+        assert all(await admitted(waiters))
+        assert 0 < client.sent["read"] < len(names)
+
+    simulate(main)
