@@ -127,6 +127,9 @@ class Messenger:
 
     def reply(self, name: Incarnation, attempt: int, found: Sequence[bytes | None]) -> None:
         """Send a member the outcomes of its requests, split into messages of bounded size."""
+        if len(found) == 1:
+            self.send(name, SubmitReply(attempt, Refusal.NONE, tuple(found)))
+            return
         start = size = 0
         for index, outcome in enumerate((*found, None)):
             full = index > start and size + len(outcome or b"") > self._max_reply_bytes

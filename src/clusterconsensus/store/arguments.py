@@ -26,6 +26,8 @@ def seconds(what: str, value: float) -> float:
 
 def duration(what: str, value: Duration) -> float:
     """Like ``seconds``, but also accept a ``timedelta``."""
+    if type(value) is float and 0 <= value <= MAX_TTL_SECONDS:
+        return value
     return seconds(what, value.total_seconds() if isinstance(value, timedelta) else value)
 
 

@@ -5,7 +5,7 @@ A client reports a restore only once, so it must not count such a request as the
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar, copy_context
 
 is_background = ContextVar("clusterconsensus.is_background", default=False)
 
@@ -22,3 +22,10 @@ def background(value: bool = True) -> Iterator[None]:
         raise
     finally:
         is_background.set(previous)
+
+
+def background_context() -> Context:
+    """Return a copy of the current context for a task whose errors the program does not see."""
+    context = copy_context()
+    context.run(is_background.set, True)
+    return context

@@ -9,7 +9,6 @@ import socket
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
-from contextvars import Context, copy_context
 from typing import Any, Literal, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
@@ -22,7 +21,7 @@ from clusterconsensus.store.atomic.operations import (
     RenewResult,
 )
 from clusterconsensus.store.atomic.validation import check_atomic
-from clusterconsensus.store.background import is_background
+from clusterconsensus.store.background import background_context
 from clusterconsensus.store.errors import UnsupportedOperationError
 from clusterconsensus.store.keeper import LeaseKeeper
 from clusterconsensus.store.lag import LagDetector
@@ -140,14 +139,7 @@ class Connection(ABC):
 
     def spawn(self, work: Coroutine[Any, Any, ValueT]) -> asyncio.Task[ValueT]:
         """Run work that must outlive its caller, such as the cleanup after a cancelled call."""
-        context = copy_context()
-        context.run(is_background.set, True)
-        return self._spawn_in(context, work)
-
-    def _spawn_in(
-        self, context: Context, work: Coroutine[Any, Any, ValueT]
-    ) -> asyncio.Task[ValueT]:
-        task = asyncio.create_task(work, context=context)
+        task = asyncio.create_task(work, context=background_context())
         self._spawned[task] = None
         task.add_done_callback(self._spawned.pop)
         return task

@@ -11,6 +11,7 @@ import asyncio
 import os
 from collections.abc import Callable, Coroutine
 from contextvars import copy_context
+from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -29,11 +30,11 @@ from clusterconsensus.store.atomic.operations import (
     RenewResult,
     Settle,
 )
-from clusterconsensus.store.background import is_background
+from clusterconsensus.store.background import background_context, is_background
 from clusterconsensus.store.connection import Connection
+from clusterconsensus.store.detached import Detached
 from clusterconsensus.store.errors import LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.keeper import CLOSED, RETRY_AFTER, LeaseState
-from clusterconsensus.store.limits import MAX_INTEGER
 from clusterconsensus.store.operations import GrantLease, RevokeLease
 
 ValueT = TypeVar("ValueT")
@@ -68,7 +69,7 @@ class Lease(LeaseState):
         self._in_flight: asyncio.Task[Any] | None = None
         """The latest request, unless it is known that the lease was never granted."""
         self._sent_at = 0.0
-        self._ending: asyncio.Task[bool | ConsensusError] | None = None
+        self._ending: Detached[bool | ConsensusError] | None = None
         self._bodies: dict[asyncio.Future[None], asyncio.Task[Any]] = {}
         """The blocks that rely on the lease: a future for the end of each, and its task."""
 
@@ -119,18 +120,17 @@ class Lease(LeaseState):
         if self._keeper.is_closing:
             await asyncio.sleep(REFUSAL_SECONDS)
         self._keeper.register(self)
-        self._proposed = self._store.chance.randint(1, MAX_INTEGER)
+        self._proposed = self._store.chance.getrandbits(63) or 1
         return self._proposed
 
     async def _request(self, send: Callable[[], Coroutine[Any, Any, ValueT]]) -> ValueT:
         """Send a request that may grant the lease or attach keys to it."""
         self._sent_at = self._store.now()
         context = copy_context()
-        task = self._store._spawn_in(context, send())
-        self._in_flight = task
-        task.add_done_callback(_retrieve_exception)
+        request = Detached(send, context, self._store._spawned)
+        task = self._in_flight = request.task
         try:
-            await asyncio.wait([task])
+            await request.wait()
         except asyncio.CancelledError:
             context.run(is_background.set, True)  # the request continues without its caller
             raise
@@ -165,11 +165,12 @@ class Lease(LeaseState):
         if not self._is_stopped:
             self._on_stop.append(asyncio.get_running_loop().call_later(delay, begin).cancel)
 
-    def _finish(self) -> asyncio.Task[bool | ConsensusError]:
+    def _finish(self) -> Detached[bool | ConsensusError]:
         """Begin to end the lease. The task returns whether it was still held, or the error."""
         if self._ending is None:
             undo = self._undo or RevokeLease(self._proposed)
-            self._ending = self._store.spawn(self._clean_up(self._in_flight, undo))
+            clean_up = partial(self._clean_up, self._in_flight, undo)
+            self._ending = Detached(clean_up, background_context(), self._store._spawned)
             self._stop()
         return self._ending
 
@@ -178,8 +179,9 @@ class Lease(LeaseState):
         if self._pid != os.getpid():
             return False  # the lease belongs to the parent of this process
         seconds = max(self.seconds_left, BRIEF_SECONDS)
-        task = self._finish()
-        await asyncio.wait([task], timeout=seconds if timeout is None else min(seconds, timeout))
+        ending = self._finish()
+        await ending.wait(seconds if timeout is None else min(seconds, timeout))
+        task = ending.task
         if not task.done() or task.cancelled():
             return OutcomeUnknownError(f"the release of lease {self.id:x} was not confirmed")
         outcome = task.result()
@@ -222,8 +224,3 @@ class Lease(LeaseState):
 def patience_after(error: BaseException | None) -> float | None:
     """Return how long a block that ended with an error waits for its release to be confirmed."""
     return None if error is None or isinstance(error, Exception) else BRIEF_SECONDS
-
-
-def _retrieve_exception(task: asyncio.Task[Any]) -> None:
-    if not task.cancelled():
-        task.exception()  # the caller may have left

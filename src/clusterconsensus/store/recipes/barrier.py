@@ -143,7 +143,7 @@ class DoubleBarrier:
             if error is None:
                 raise self._timed_out("leave") from None
         except asyncio.CancelledError:
-            self._store.spawn(self._tidy_after(lease._finish()))
+            self._store.spawn(self._tidy_after(lease._finish().task))
             raise
 
     def _timed_out(self, action: str) -> WaitTimeoutError:
@@ -152,7 +152,7 @@ class DoubleBarrier:
         )
 
     def _abandon(self) -> asyncio.Task[None]:
-        return self._store.spawn(self._tidy_after(self._presence._leave()._finish()))
+        return self._store.spawn(self._tidy_after(self._presence._leave()._finish().task))
 
     async def _tidy_after(self, leaving: asyncio.Task[Any]) -> None:
         await asyncio.wait([leaving])
