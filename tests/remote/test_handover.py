@@ -68,3 +68,26 @@ def test_more_waiters_are_admitted_at_once_than_a_client_remembers():
         assert 0 < client.sent["read"] < len(names)
 
     simulate(main)
+
+
+def test_cleanup_of_cancelled_task_can_wait_after_another_local_waiter():
+    """Before Python 3.11.3, an expired ``asyncio.timeout`` cancels such a task again."""
+
+    async def main(rig):
+        await rig.cluster("a")
+        client = await rig.client()
+        ahead = [await join(client) for _ in range(2)]
+
+        async def acquire_in_cleanup():
+            asyncio.current_task().cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            return await client.lock("x").acquire()
+
+        last = [(None, asyncio.create_task(acquire_in_cleanup()))]
+        for lock, _ in ahead:
+            assert await admitted(last) == [False]
+            await lock.release()
+        assert await admitted(last) == [True]
+
+    simulate(main)

@@ -12,7 +12,6 @@ That waiter usually learns with the event that it is now first. Otherwise it rea
 from __future__ import annotations
 
 import asyncio
-import contextlib
 
 from clusterconsensus.store.atomic import layout
 from clusterconsensus.store.atomic.layout import end_of_directory
@@ -30,11 +29,20 @@ from clusterconsensus.store.recipes.waiting import (
 
 
 class _LocalWaiter(asyncio.Event):
-    """A waiter of this store object. It is set when the waiter is admitted or gives up."""
+    """A waiter of this store object. It is set when the next one should start to watch."""
 
     def __init__(self, token: int) -> None:
         super().__init__()
         self.token = token
+
+    async def wait_briefly(self) -> None:
+        """Wait until this waiter is admitted or gives up, but at most for ``watch_delay``."""
+        # Before Python 3.11.3, ``asyncio.timeout`` would abort the cleanup of a cancelled task.
+        timer = asyncio.get_running_loop().call_later(watch_delay(), self.set)
+        try:
+            await self.wait()
+        finally:
+            timer.cancel()
 
 
 async def read_queue(
@@ -65,16 +73,12 @@ async def wait_until_admitted(store: KeyStore, waiter: Enqueue, position: Positi
     if waiter.limit > 1:
         state["waiter", waiter.prefix + waiter.name, waiter.limit] = own
     elif store._is_remote:
-        previous, state["last waiter", waiter.prefix] = (
-            state.get(("last waiter", waiter.prefix)),
-            own,
-        )
+        previous = state.get(("last waiter", waiter.prefix))
+        state["last waiter", waiter.prefix] = own
     try:
         if previous is not None and previous.token <= position.horizon:
             # This waiter is not next, so its watch can share a request with others.
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(watch_delay()):
-                    await previous.wait()
+            await previous.wait_briefly()
         while position.blockers:
             revision = await _blocker_leaves(store, waiter, position)
             if revision and store._is_first_waiter(waiter.prefix + waiter.name, position.token):
