@@ -23,7 +23,7 @@ class Detached(Generic[ValueT]):
         context: Context,
         running: dict[asyncio.Task[Any], None],
     ) -> None:
-        self._waiters: list[asyncio.Future[None]] = []
+        self._waiters: dict[asyncio.Future[None], None] = {}
         self._running = running
         self.task = asyncio.get_running_loop().create_task(self._run(work), context=context)
         running[self.task] = None
@@ -31,15 +31,17 @@ class Detached(Generic[ValueT]):
 
     async def wait(self, timeout: float | None = None) -> None:
         """Wait until the task is done, or for the timeout. Cancellation ends only the wait."""
-        if self.task.done():
+        # Yield even if an eager task is already done, or a retry loop would block the event loop.
+        if self.task not in self._running:
             return
         loop = asyncio.get_running_loop()
         waiter = loop.create_future()
-        self._waiters.append(waiter)
+        self._waiters[waiter] = None
         timer = None if timeout is None else loop.call_later(timeout, _wake, waiter)
         try:
             await waiter
         finally:
+            del self._waiters[waiter]
             if timer is not None:
                 timer.cancel()
 
@@ -55,8 +57,8 @@ class Detached(Generic[ValueT]):
         self._wake_all()
 
     def _wake_all(self) -> None:
-        while self._waiters:
-            _wake(self._waiters.pop())
+        for waiter in self._waiters:
+            _wake(waiter)
 
 
 def _wake(waiter: asyncio.Future[None]) -> None:
