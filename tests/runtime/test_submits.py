@@ -6,6 +6,7 @@ import asyncio
 import random
 import sys
 from collections.abc import Sequence
+from unittest.mock import Mock
 
 import pytest
 
@@ -282,6 +283,20 @@ def test_submit_known_to_be_unapplied_is_resent_in_new_session() -> None:
         assert isinstance(failure(unharmed), SessionExpiredError)
         bench.submits.on_session(bench.submits.nonce, 9)
         assert bench.flush() == []
+
+    run(main())
+
+
+def test_submit_wakes_driver_after_expired_session_failed_all_queued_requests() -> None:
+    async def main() -> None:
+        bench = Bench().serve()
+        (number,) = unknown(bench)
+        queued = bench.submits.retry(number, None)
+        bench.submits.on_session_ended()
+        assert isinstance(failure(queued), SessionExpiredError)
+        wake = bench.submits._wake = Mock()
+        bench.submit()
+        wake.assert_called_once()
 
     run(main())
 

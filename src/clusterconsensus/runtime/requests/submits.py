@@ -426,8 +426,8 @@ class SubmitQueue:
         self._retried.clear()
         self._skipped.clear()
         self.forget_session()
+        self._queue = list(self._pending)  # a stale number would suppress the next wake-up
         if self._pending:
-            self._queue = list(self._pending)
             self._wake()
 
     def _settle(self, number: int, error: ConsensusError) -> None:
