@@ -18,6 +18,7 @@ BLOCK = 512
 """A block of twice as many entries is split into two."""
 
 FIRST_VALUES = 20
+"""An iteration copies this many values of a block before it copies the rest."""
 
 
 class _Block(Generic[V]):
