@@ -19,6 +19,7 @@ BLOCK = 512
 
 FIRST_VALUES = 20
 """An iteration copies this many values of a block before it copies the rest."""
+"""An iteration copies this many values of a block before it copies the rest."""
 
 
 class _Block(Generic[V]):
@@ -109,7 +110,7 @@ class SortedMap(Generic[V]):
         if not self._blocks:
             self._add_block([key], [value])
             return
-        position = bisect_right(self._firsts, key, 1) - 1
+        position = max(0, bisect_right(self._firsts, key) - 1)
         block = self._own(position)
         keys = block.keys
         index = bisect_left(keys, key)
@@ -209,14 +210,14 @@ class SortedMap(Generic[V]):
 
     def _overlapping(self, first: bytes, end: bytes | None) -> range:
         """Return the positions of the blocks that can hold keys of a range."""
-        low = bisect_right(self._firsts, first, 1) - 1
+        low = max(0, bisect_right(self._firsts, first) - 1)
         return range(low, len(self._blocks) if end is None else bisect_left(self._firsts, end))
 
     def count(self, first: bytes = b"", end: bytes | None = None) -> int:
         """Return the number of entries in a range."""
         if not self._blocks or (end is not None and end <= first):
             return 0
-        low = bisect_right(self._firsts, first, 1) - 1
+        low = max(0, bisect_right(self._firsts, first) - 1)
         high = len(self._blocks) if end is None else bisect_left(self._firsts, end)
         if high == low + 1 and end is not None:
             keys = self._blocks[low].keys

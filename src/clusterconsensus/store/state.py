@@ -161,7 +161,7 @@ class StoreState:
         self._budget.begin(context)
         if type(change) is Put and (result := self._put_directly(change)) is not None:
             return result
-        if type(change) not in EXECUTORS and isinstance(change, (Compact, Announce, SetQuota)):
+        if isinstance(change, (Compact, Announce, SetQuota)):
             check(change)
             self._budget.steps += MAINTENANCE_STEPS
             return self._maintain(change)

@@ -192,7 +192,7 @@ def encode_results(results: Sequence[Any]) -> Iterator[bytes]:
 
 async def decode_results(body: bytes) -> list[Any]:
     """Decode a response; raises ``ResponseLostError`` if it is corrupt or incomplete."""
-    is_one_frame = int.from_bytes(body[:4], "big") + 4 == len(body) <= SLICE_BYTES
+    is_one_frame = int.from_bytes(body[:4], "big") + 4 == len(body) and len(body) <= SLICE_BYTES
     if is_one_frame and type(only := _decode_frame(body[4:])) is Results:
         return only.results
     reader, numbers = FrameReader(), count()
