@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import os
 import signal
@@ -47,3 +48,13 @@ def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
     spent = sum(os.times()[:4]) - sum(before[:4])
     if not item.get_closest_marker("search"):
         assert spent < MOST_WORK_SECONDS, f"it took {spent:.0f} s of the processor"
+
+
+@pytest.fixture(params=["asyncio", "uvloop"])
+def each_loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Run a test twice: ``asyncio.run`` uses the standard loop, and then uvloop."""
+    new_loop = asyncio.SelectorEventLoop
+    if request.param == "uvloop":
+        new_loop = pytest.importorskip("uvloop").new_event_loop
+    monkeypatch.setattr("asyncio.events.new_event_loop", new_loop)
+    return request.param

@@ -1,10 +1,14 @@
-"""The clock that members and clients time leases with."""
+"""The clocks that members and clients time leases and short durations with."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
 boot_seconds: Callable[[], float] = (
     partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
@@ -14,3 +18,17 @@ boot_seconds: Callable[[], float] = (
 """A monotonic clock that keeps running while the host is suspended, as leases require (L2). Falls
 back to the ordinary monotonic clock if the system has none.
 """
+
+
+def is_uvloop(loop: AbstractEventLoop) -> bool:
+    """Return whether uvloop implements a loop, without importing that package."""
+    return any(base.__module__ == "uvloop" for base in type(loop).__mro__)
+
+
+def duration_clock(loop: AbstractEventLoop) -> Callable[[], float]:
+    """Return a precise, thread-safe clock for durations. Do not compare it with ``loop.time()``.
+
+    This is the loop's clock, which may be virtual, except on uvloop: that one counts whole
+    milliseconds, and reading it modifies the loop.
+    """
+    return time.monotonic if is_uvloop(loop) else loop.time

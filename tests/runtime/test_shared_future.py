@@ -106,7 +106,7 @@ def test_timeout_of_one_waiter_does_not_affect_others(start: Start) -> None:
 
 
 def test_keyboard_interrupt_in_one_waiter_does_not_strand_others(start: Start) -> None:
-    loop = asyncio.new_event_loop()
+    loop = asyncio.SelectorEventLoop()  # uvloop runs further callbacks before it stops
 
     async def begin() -> Waiters:
         waiters = Waiters(start, 3)

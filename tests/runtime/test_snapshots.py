@@ -312,6 +312,21 @@ def test_retry_clears_snapshot_error_even_if_no_snapshot_is_due(
     run(main())
 
 
+@pytest.mark.usefixtures("each_loop")
+def test_changes_are_applied_between_the_slices_of_a_capture(tmp_path, monkeypatch):
+    async def main():
+        stand = Stand(tmp_path)
+        stand.apply(1)
+        slices = []
+        monkeypatch.setattr(type(stand.applier), "prepare_capture", lambda _: slices.append(1))
+        monkeypatch.setattr(Snapshotter, "_next_at", lambda _: 0.0)
+        stand.apply(3)
+        assert len(slices) == 2
+
+    run(main())
+
+
+@pytest.mark.usefixtures("each_loop")
 def test_snapshot_retries_back_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshotter, "RETRY_SECONDS", 100.0)
 

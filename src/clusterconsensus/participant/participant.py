@@ -10,6 +10,7 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar
 
 from clusterconsensus import machine
 from clusterconsensus.affinity import LoopAffinity
+from clusterconsensus.clock import duration_clock
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.consensus.divergence import CAUSES
 from clusterconsensus.consensus.membership_changes import (
@@ -1031,10 +1032,10 @@ class Participant(Generic[StateT]):
             ReadFailedError: timed out after ``timeout`` seconds (``read_timeout_seconds`` by
                 default).
         """
-        loop = asyncio.get_running_loop()
-        began = loop.time()
+        clock = duration_clock(asyncio.get_running_loop())
+        began = clock()
         await self._participating().reads.read(timeout)
-        return loop.time() - began
+        return clock() - began
 
     # -- events and status
 

@@ -17,6 +17,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any
 
+from clusterconsensus.clock import duration_clock
 from clusterconsensus.consensus import events, messages
 from clusterconsensus.consensus.sessions import CloseSessions
 from clusterconsensus.consensus.types import ITSELF, Role
@@ -224,7 +225,7 @@ class ApplyLoop:
         self._look_at_bytes = self._applier.result_bytes + self._settings.max_session_bytes / 8
         if self._local.role is not Role.MASTER:
             return
-        settings, applied_at = self._settings, self._loop.time()
+        settings, applied_at = self._settings, duration_clock(self._loop)()  # the applier's clock
         order = self._applier.sessions.idle(
             applied_at - settings.session_expiry_seconds,
             settings.max_sessions,

@@ -14,6 +14,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
+from clusterconsensus.clock import duration_clock
 from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.errors import DiskFullError
 from clusterconsensus.runtime.host import Host
@@ -42,6 +43,7 @@ class JournalWriter:
         self._worker = host.parts.writer
         self._on_durable = on_durable
         self._loop = asyncio.get_running_loop()
+        self._clock = duration_clock(self._loop)
         self._queued: list[Persist] = []
         self._maintenance: deque[Callable[[], None]] = deque()
         self._busy = False
@@ -89,7 +91,7 @@ class JournalWriter:
         if commit > self._noted_commit:
             self._queued.append(Persist(0, commit=commit))
             self.flush()
-        elif self._disk is not None and self._loop.time() >= self._wrote_at + IDLE_SECONDS:
+        elif self._disk is not None and self._clock() >= self._wrote_at + IDLE_SECONDS:
             self._release_thread()
 
     def call(
@@ -136,7 +138,7 @@ class JournalWriter:
             self._begin()
 
     def _begin(self) -> None:
-        journal, batch, staged, clock = self._journal, self._batch, self._staged, self._loop.time
+        journal, batch, staged, clock = self._journal, self._batch, self._staged, self._clock
         if staged is not None and self._compiled is not None:
             file = journal.file
             if isinstance(file, RealFile):

@@ -12,6 +12,7 @@ import contextlib
 import io
 from dataclasses import dataclass
 
+from clusterconsensus.clock import duration_clock
 from clusterconsensus.consensus import events
 from clusterconsensus.consensus.restart import DurableState, known_commit, restart
 from clusterconsensus.consensus.types import (
@@ -255,7 +256,7 @@ async def _open(
         workers.writer, lambda: restore(files, held.path, identity, settings, store)
     )
     journal, recovered, snapshot = restored.journal, restored.found, restored.snapshot
-    clock = asyncio.get_running_loop().time
+    clock = duration_clock(asyncio.get_running_loop())
     applier = Applier(state, codec, NullListener(), clock, settings.apply_slice_seconds)
     configuration = (0, Configuration())
     try:

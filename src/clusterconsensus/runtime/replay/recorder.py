@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 
+from clusterconsensus.clock import duration_clock
 from clusterconsensus.machine.guard import Guard
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.runtime.replay import records
@@ -30,6 +31,7 @@ class Recorder:
         self, files: Files, directory: str, worker: Worker, applier: Applier, guard: Guard | None
     ) -> None:
         self._loop = asyncio.get_running_loop()
+        self._clock = duration_clock(self._loop)
         self._files = files
         self._directory = directory
         self._worker = worker
@@ -70,13 +72,13 @@ class Recorder:
             self._timer.cancel()
 
     def _record(self) -> None:
-        applier, began = self._applier, self._loop.time()
+        applier, began = self._applier, self._clock()
         self._result_bytes = applier.result_bytes
         newest = (applier.applied, applier.entry_crc, applier.checksum)
         self._lacks_digests = self._guard is not None
         if self._guard is not None and began >= self._digest_at and applier.is_between_entries:
             self._with_digests = [Checkpoint(*newest, self._guard.digests(DIGEST_OBJECTS))]
-            self._digest_at = began + (self._loop.time() - began) / DIGEST_SHARE
+            self._digest_at = began + (self._clock() - began) / DIGEST_SHARE
             self._lacks_digests = False
         self._write([*self._with_digests, Checkpoint(*newest)], sync=False)
 

@@ -125,6 +125,7 @@ class Snapshotter:
         self._retry_at = 0.0
         self._retry_seconds = RETRY_SECONDS
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = 0.0
         self._spaced_until = self._clock() + SPACING_SECONDS
         # The baseline from which log growth is measured.
         self._since_seq = store.ids[0].seq if store.ids else 0
@@ -324,9 +325,10 @@ class Snapshotter:
         if self._closing or self._stopped:
             return
         if self._timer is not None:
-            if self._timer.when() == when:
+            if self._timer_at == when:
                 return
             self._timer.cancel()
+        self._timer_at = when  # on uvloop, a timer that is already due has no when()
         self._timer = self._loop.call_at(when, self._wake)
 
     def _wake(self) -> None:
