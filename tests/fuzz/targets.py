@@ -161,6 +161,9 @@ class Deaf:
 
     getpeername = getsockname
 
+    def dup(self) -> socket.socket:
+        raise OSError("there is no descriptor")
+
     def ignore(self, *_: object, **__: object) -> None:
         pass
 

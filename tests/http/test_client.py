@@ -482,6 +482,7 @@ class Stock:
         self.items = msgspec.json.decode(snapshot.read())
 
 
+@pytest.mark.usefixtures("each_loop")
 def test_client_submits_exactly_once_across_master_failover(tmp_path: Path) -> None:
     async def main() -> None:
         members = [member(name) for name in "abc"]

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -204,6 +205,7 @@ def test_client_that_does_not_read_buffered_response_is_disconnected(
     run(main())
 
 
+@pytest.mark.usefixtures("each_loop")
 def test_full_listener_evicts_longest_idle_client(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "REST_SECONDS", 0.0)
 
@@ -214,6 +216,7 @@ def test_full_listener_evicts_longest_idle_client(monkeypatch: pytest.MonkeyPatc
             raw(held.address) as second,
         ):
             for client in (first, second, first):  # then the second one is idle longest
+                await asyncio.sleep(0.002)  # uvloop's clock counts milliseconds
                 await client.say(GET)
                 assert "200 OK" in await client.head()
                 assert await client.reader.readexactly(6) == b"/hello"
@@ -227,6 +230,7 @@ def test_full_listener_evicts_longest_idle_client(monkeypatch: pytest.MonkeyPatc
     run(main())
 
 
+@pytest.mark.usefixtures("each_loop")
 def test_full_listener_evicts_client_with_slow_request(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "REST_SECONDS", 0.0)
 
@@ -480,14 +484,15 @@ def test_stop_aborts_requests_after_grace_period(monkeypatch: pytest.MonkeyPatch
     run(main())
 
 
+@pytest.mark.usefixtures("each_loop")
 def test_joined_response_takes_one_write_and_pipelined_responses_stay_in_order(monkeypatch):
     writes, sent = [], []
     connection_made = connection.HttpConnection.connection_made
 
     def record_writes(self, transport):
-        write = transport.write
-        transport.write = lambda data: (writes.append(data), write(data))
-        connection_made(self, transport)
+        recording = Mock(wraps=transport)
+        recording.write = lambda data: (writes.append(data), transport.write(data))
+        connection_made(self, recording)
 
     async def app(scope, receive, send):
         body = b"/" + (await receive())["body"]

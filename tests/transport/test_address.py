@@ -103,7 +103,11 @@ def resolver(monkeypatch: pytest.MonkeyPatch, name: str, *addresses: str) -> Non
             raise socket.gaierror(socket.EAI_NONAME, "a name")
         return [found for each in addresses for found in ask(each, port, type=socket.SOCK_STREAM)]
 
+    async def answer_in_loop(*arguments: Any, **options: Any) -> Any:
+        return answer(*arguments, **options)
+
     monkeypatch.setattr(socket, "getaddrinfo", answer)
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", answer_in_loop)  # for uvloop
 
 
 @run

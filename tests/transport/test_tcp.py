@@ -270,7 +270,7 @@ def test_message_from_restarted_peer_cancels_reconnect_backoff(
 
 
 def test_messages_for_unreachable_peer_expire(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer, "STALE_SECONDS", 0.0)
+    monkeypatch.setattr(peer, "STALE_SECONDS", -1.0)  # even if the clock has not advanced
 
     async def main() -> None:
         a, b = member("a"), member("b")
@@ -430,6 +430,7 @@ def test_detach_releases_sockets_and_tasks_and_allows_reattach() -> None:
 
 
 @pytest.mark.parametrize("turns", range(8))
+@pytest.mark.usefixtures("each_loop")
 def test_detach_while_connecting_leaks_no_sockets(turns: int) -> None:
     async def main() -> None:
         a, b = member("a"), member("b")

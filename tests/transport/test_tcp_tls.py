@@ -91,6 +91,7 @@ def test_join_by_address_connects_only_to_member_certificate(tmp_path: Path) -> 
     run(main())
 
 
+@pytest.mark.usefixtures("each_loop")
 def test_certificate_not_issued_to_claimed_member_is_refused(tmp_path: Path) -> None:
     async def main() -> None:
         b = member("b")
@@ -180,6 +181,7 @@ def test_nothing_is_sent_to_peer_with_wrong_certificate(
             await until(lambda: left.statistics()[counter] >= 2)
             assert left.statistics()["messages_sent"] == 0
             assert at_a.lost == [], "somebody lives there"
+        await until(lambda: len(asyncio.all_tasks()) == 1)  # the impostor's last handshake
         server.close()
         await server.wait_closed()
         assert not any(received)
@@ -308,6 +310,7 @@ asyncio.run(main())
     run(main())
 
 
+@pytest.mark.usefixtures("each_loop")
 def test_unauthenticated_connections_are_limited_and_time_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -336,6 +339,7 @@ def test_unauthenticated_connections_are_limited_and_time_out(
 
 
 @pytest.mark.parametrize("limit", ["MAX_CONNECTIONS", "MAX_CONNECTIONS_PER_HOST"])
+@pytest.mark.usefixtures("each_loop")
 def test_connection_limit_applies_before_tls_handshake(
     limit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -356,6 +360,7 @@ def test_connection_limit_applies_before_tls_handshake(
     run(main())
 
 
+@pytest.mark.usefixtures("each_loop")
 def test_buffer_of_unread_responses_is_bounded(tmp_path: Path) -> None:
     async def main() -> None:
         b = member("b")
@@ -504,6 +509,7 @@ def test_non_loopback_address_requires_tls_or_plain_text_flag(tmp_path: Path) ->
     run(main())
 
 
+@pytest.mark.usefixtures("each_loop")
 def test_tls_listener_requires_client_certificate(tmp_path: Path) -> None:
     async def main() -> None:
         b = member("b")

@@ -10,7 +10,6 @@ import asyncio
 import os
 import socket
 import ssl
-from asyncio.trsock import TransportSocket
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, cast
@@ -20,6 +19,7 @@ from clusterconsensus.errors import TransportError
 from clusterconsensus.transport.address import connect, parse_address, reason_to_fail
 from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.http.paths import JSON_TYPE, UNIX_PREFIX, path_of
+from clusterconsensus.transport.sockets import open_transport
 from clusterconsensus.transport.tls import Tls, names_in
 
 try:
@@ -96,7 +96,12 @@ class HttpConnector:
                     sock = await connect(loop, host, port)
                 with suppress(OSError):
                     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                await loop.create_connection(lambda: connection, sock=sock, **options)
+                await open_transport(loop.create_connection, connection, sock, **options)
+        except asyncio.CancelledError:
+            if pool.path and connection in pool.connections:
+                connection.abort()
+                connection.connection_lost(None)  # uvloop omits this call
+            raise
         except (OSError, UnicodeError) as error:
             reason = str(error) if isinstance(error, ssl.SSLError) else reason_to_fail(error)
             raise ConnectError(pool.explain(f"cannot connect: {reason}")) from error
@@ -206,9 +211,10 @@ class _Connection(asyncio.Protocol):
         self._failure = reason
         self._pool.idle.pop(self, None)
         sock = self._transport.get_extra_info("socket")
-        if hasattr(os, "fork") and isinstance(sock, TransportSocket):
-            with suppress(OSError):  # a forked child may hold a copy of the descriptor
-                sock.shutdown(socket.SHUT_RDWR)
+        if hasattr(os, "fork") and sock is not None:
+            # A forked child may hold a copy of the descriptor. uvloop's wrapper has no shutdown().
+            with suppress(OSError), sock.dup() as duplicate:
+                duplicate.shutdown(socket.SHUT_RDWR)
         self._transport.abort()
 
     def _wake(self) -> None:

@@ -20,6 +20,7 @@ from clusterconsensus.settings import Settings
 from clusterconsensus.transport.address import connect, parse_address
 from clusterconsensus.transport.base import Receiver
 from clusterconsensus.transport.frames import Fault
+from clusterconsensus.transport.sockets import open_transport
 from clusterconsensus.transport.tls import Tls
 
 if TYPE_CHECKING:
@@ -233,11 +234,12 @@ class Endpoint:
         async with asyncio.timeout(DIAL_SECONDS):
             sock = await connect(self.loop, *parse_address(address))
         if self.dialing is None:
-            await self.loop.create_connection(connection, sock=sock)
+            await open_transport(self.loop.create_connection, connection(), sock)
         else:
-            await self.loop.create_connection(
-                connection,
-                sock=sock,
+            await open_transport(
+                self.loop.create_connection,
+                connection(),
+                sock,
                 ssl=self.dialing,
                 server_hostname="",  # a name would be sent in plain text
                 ssl_handshake_timeout=HANDSHAKE_SECONDS,

@@ -84,6 +84,8 @@ class Admission:
             silent = (held for held in self._newcomers if held.may_end and not held.has_news)
             leaving = next(silent, None) or self._rested(self.connections) or newest
             leaving.transport.abort()
+            # Free its slot now: the new client's request may arrive before ``leave`` is called.
+            self._clients.pop(leaving, None)
             self.log.warn(
                 self.address,
                 "crowd",

@@ -12,6 +12,7 @@ import math
 import random
 import select
 import socket
+from collections import deque
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from http import HTTPStatus
@@ -172,6 +173,8 @@ class HttpConnection(HttpToolsProtocol):
         self._refused = False
         self._endless: RequestResponseCycle | None = None
         self._unread_since = math.inf
+        self._earlier: deque[RequestResponseCycle] = deque()
+        """Requests that were unanswered when a pipelined one arrived, oldest first."""
 
     @property
     def is_busy(self) -> bool:
@@ -215,6 +218,11 @@ class HttpConnection(HttpToolsProtocol):
         self._admission.enter(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        # uvicorn notifies only the newest request. The others would write to a closed transport,
+        # which raises an error on uvloop.
+        for cycle in self._earlier:
+            cycle.disconnected = True
+            cycle.message_event.set()
         super().connection_lost(exc)
         self._admission.leave(self)
 
@@ -260,8 +268,12 @@ class HttpConnection(HttpToolsProtocol):
             self._too_long()
         if self._refused:
             return
-        if self.is_busy and self._on_next is not None:
-            self._on_next()
+        if self.is_busy:
+            while self._earlier and self._earlier[0].response_complete:
+                self._earlier.popleft()
+            self._earlier.append(self.cycle)
+            if self._on_next is not None:
+                self._on_next()
         self.used_at = self.loop.time()
         self._body_due = self.used_at + BODY_SECONDS
         super().on_headers_complete()

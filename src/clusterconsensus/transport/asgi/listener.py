@@ -18,6 +18,7 @@ import ssl
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from email.utils import formatdate
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from clusterconsensus.errors import TransportError
@@ -34,6 +35,7 @@ from clusterconsensus.transport.asgi.connection import HttpConnection
 from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.forking import drop_at_fork
 from clusterconsensus.transport.http.paths import UNIX_PREFIX
+from clusterconsensus.transport.sockets import Acceptor, open_transport
 from clusterconsensus.transport.tls import CONNECTION_SECONDS, Tls, reason_of
 
 try:
@@ -59,8 +61,6 @@ GRACE_SECONDS = 1.0
 TICK_SECONDS = 1.0
 BACKLOG = 1024
 """The length of the accept queue. All clients of a failed member may connect at once."""
-PAUSE_SECONDS = 0.5
-"""The pause after a failed accept, such as when the process is out of files."""
 
 
 class Listener:
@@ -121,8 +121,7 @@ class Listener:
         )
         self._state = ServerState()
         self._listening: str | None = None
-        self._sockets: list[socket.socket] = []
-        self._accepting: list[asyncio.Task[None]] = []
+        self._acceptors: list[Acceptor] = []
         self._handshakes: dict[asyncio.Task[None], None] = {}
         self._sweep: asyncio.TimerHandle | None = None
 
@@ -160,25 +159,22 @@ class Listener:
             for bound in sockets:
                 bound.close()
             raise
-        self._sockets = sockets
         self._listening = self._admission.address = address
-        self._accepting = [
-            loop.create_task(self._accept(bound, context), name=f"accept at {self._listening}")
-            for bound in sockets
-        ]
+        on_accepted = partial(self._on_accepted, context)
+        self._acceptors = [Acceptor(bound, on_accepted, self._on_accept_error) for bound in sockets]
         self._tick()
 
     async def stop(self) -> None:
         """Stop listening, give requests in flight ``GRACE_SECONDS``, and close all connections.
         Idempotent.
         """
-        accepting, self._accepting = self._accepting, []
-        if not accepting:
+        acceptors, self._acceptors = self._acceptors, []
+        if not acceptors:
             return
         self._listening = None
-        await _cancelled(accepting)
-        for bound in self._sockets:
-            bound.close()
+        for acceptor in acceptors:
+            acceptor.close()
+        await asyncio.sleep(0)  # a handshake's task owns its socket only once it runs
         await _cancelled(list(self._handshakes))
         try:
             for connection in list(self.connections):
@@ -206,24 +202,17 @@ class Listener:
 
     # -- connections
 
-    async def _accept(self, bound: socket.socket, context: ssl.SSLContext | None) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            try:
-                accepted, _ = await loop.sock_accept(bound)
-            except OSError as error:
-                self._admission.log.warn(self.address, "accept", f"cannot accept: {error}")
-                await asyncio.sleep(PAUSE_SECONDS)
-                continue
-            drop_at_fork(accepted)
-            if len(self._handshakes) >= MAX_HANDSHAKES:
-                oldest = next((held for held in self._handshakes if not held.cancelling()), None)
-                if oldest is not None:
-                    oldest.cancel()
-            task = loop.create_task(self._greet(accepted, context))
-            self._handshakes[task] = None
-            task.add_done_callback(self._handshakes.pop)
-            await asyncio.sleep(0)  # the task owns the socket only once it runs
+    def _on_accept_error(self, error: OSError) -> None:
+        self._admission.log.warn(self.address, "accept", f"cannot accept: {error}")
+
+    def _on_accepted(self, context: ssl.SSLContext | None, accepted: socket.socket) -> None:
+        if len(self._handshakes) >= MAX_HANDSHAKES:
+            oldest = next((held for held in self._handshakes if not held.cancelling()), None)
+            if oldest is not None:
+                oldest.cancel()
+        task = asyncio.create_task(self._greet(accepted, context))
+        self._handshakes[task] = None
+        task.add_done_callback(self._handshakes.pop)
 
     async def _greet(self, accepted: socket.socket, context: ssl.SSLContext | None) -> None:
         """Set up a connection on a socket. With TLS the client needs a valid certificate."""
@@ -237,9 +226,8 @@ class Listener:
         host = "?"
         try:
             host = self._address if self._is_unix else accepted.getpeername()[0]
-            await asyncio.get_running_loop().connect_accepted_socket(
-                self._connection, accepted, **options
-            )
+            opener = asyncio.get_running_loop().connect_accepted_socket
+            await open_transport(opener, self._connection(), accepted, **options)
         except OSError as error:
             accepted.close()
             if isinstance(error, ssl.SSLError):

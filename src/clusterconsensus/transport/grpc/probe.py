@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from clusterconsensus.errors import TransportError
 from clusterconsensus.transport.address import connect, format_address, parse_address
+from clusterconsensus.transport.sockets import open_transport
 from clusterconsensus.transport.tls import names_in
 
 PROBE_SECONDS = 2.0
@@ -55,8 +56,8 @@ async def probe(
             target = f"{'ipv6' if ':' in host else 'ipv4'}:{format_address(host, port)}"
             if context is None:
                 return Found(target, frozenset())
-            transport, _ = await loop.create_connection(
-                asyncio.Protocol, sock=sock, ssl=context, server_hostname=""
+            transport = await open_transport(
+                loop.create_connection, asyncio.Protocol(), sock, ssl=context, server_hostname=""
             )
             try:
                 return Found(target, names_in(transport.get_extra_info("peercert")))

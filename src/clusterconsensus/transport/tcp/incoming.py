@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+from contextlib import suppress
 from typing import cast
 
 from clusterconsensus.consensus.types import Member
@@ -29,7 +30,6 @@ from clusterconsensus.transport.address import (
     within_file_limit,
 )
 from clusterconsensus.transport.endpoint import Attachment, Endpoint, logger
-from clusterconsensus.transport.forking import drop_at_fork
 from clusterconsensus.transport.frames import (
     MAX_CONTROL_BYTES,
     MAX_NAME_BYTES,
@@ -49,6 +49,7 @@ from clusterconsensus.transport.frames import (
     encode_control,
     preamble,
 )
+from clusterconsensus.transport.sockets import Acceptor, open_transport
 from clusterconsensus.transport.tls import LONGEST_CONNECTION_SECONDS, names_in, reason_of
 
 MAX_UNIDENTIFIED = 64
@@ -59,8 +60,6 @@ MAX_CONNECTIONS_PER_HOST = 256
 """The connection limit per IP address, so that one host cannot use every slot."""
 BACKLOG = 128
 """The length of the kernel's accept queue."""
-ITERATIONS_OF_AN_ACCEPT = 3
-"""Iterations of the event loop from an accepted socket to ``connection_made``."""
 HANDSHAKE_SECONDS = 3.0
 """The time allowed for a valid hello, and for a refused peer to close its connection."""
 LINGER_SECONDS = 3.0
@@ -84,7 +83,8 @@ class TcpServer:
         self._hosts: dict[str, int] = {}
         self._most = within_file_limit(MAX_CONNECTIONS)
         self.stopped = False
-        self._servers: list[asyncio.Server] = []
+        self._acceptors: list[Acceptor] = []
+        self._opening: set[asyncio.Task[None]] = set()
         self._emptied: asyncio.Future[None] | None = None
 
     async def start(self) -> str:
@@ -95,32 +95,29 @@ class TcpServer:
         """
         address, loop = self.endpoint.address, self.endpoint.loop
         sockets = await listen(loop, address, BACKLOG)
-        for sock in sockets:
-            self._servers.append(
-                await loop.create_server(lambda: IncomingConnection(self), sock=sock)
-            )
+        self._acceptors = [Acceptor(sock, self._on_accepted, self._on_error) for sock in sockets]
         return format_address(parse_address(address)[0], sockets[0].getsockname()[1])
+
+    def _on_accepted(self, sock: socket.socket) -> None:
+        task = self.endpoint.loop.create_task(IncomingConnection(self).accept(sock))
+        self._opening.add(task)
+        task.add_done_callback(self._opening.discard)
+
+    def _on_error(self, error: OSError) -> None:
+        self.endpoint.log.warn(self.endpoint.address, "accept", f"cannot accept: {error}")
 
     async def stop(self) -> None:
         """Stop listening, close all connections and wait until they are closed."""
         self.stopped = True
-        # Accepting takes several loop iterations, and closing the server in between leaks the
-        # socket. So stop accepting, let pending connections complete (they close themselves), and
-        # only then close the server.
-        for sock in (sock for server in self._servers for sock in server.sockets):
-            self.endpoint.loop.remove_reader(sock.fileno())
-        for _ in range(ITERATIONS_OF_AN_ACCEPT):
-            await asyncio.sleep(0)
-        for server in self._servers:
-            server.close()
+        while self._acceptors:
+            self._acceptors.pop().close()
         for connection in list(self.connections):
             connection.drop()
+        if self._opening:
+            await asyncio.wait(self._opening)  # these connections close themselves
         if self.connections:
             self._emptied = self.endpoint.loop.create_future()
             await self._emptied
-        for server in self._servers:
-            await server.wait_closed()
-        self._servers.clear()
 
     def attached(self, attachment: Attachment) -> None:
         """Accept the previously refused channels of a newly attached cluster."""
@@ -193,7 +190,7 @@ class IncomingChannel:
 class IncomingConnection(asyncio.BufferedProtocol):
     """An incoming TCP connection, which receives messages and sends control responses.
 
-    ``transport`` is the raw socket's transport until the TLS handshake succeeds.
+    With TLS, ``transport`` exists only after the handshake has succeeded.
     """
 
     transport: asyncio.Transport
@@ -210,70 +207,69 @@ class IncomingConnection(asyncio.BufferedProtocol):
         self._channels: dict[int, IncomingChannel] = {}
         self._names: frozenset[str] = frozenset()
         """The DNS names in the dialer's certificate."""
-        self._securing: asyncio.Task[None] | None = None
+        self._handshaking: socket.socket | None = None
+        """The socket, until its TLS handshake has succeeded."""
         self._timer: asyncio.TimerHandle | None = None
         self._dropped = False
 
-    def fileno(self) -> int:
-        """Return the socket's descriptor, or -1 once it is closing."""
-        raw = self._raw_transport
-        return -1 if raw.is_closing() else int(raw.get_extra_info("socket").fileno())
+    async def accept(self, sock: socket.socket) -> None:
+        """Take over an accepted socket. With TLS, the limits apply before the handshake.
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = self._raw_transport = cast(asyncio.Transport, transport)
-        drop_at_fork(self)
-        sock = self.transport.get_extra_info("socket")
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # This side rarely sends, so only TCP keepalive can detect a dead host.
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        peername = self.transport.get_extra_info("peername")
-        self.host = str(peername[0]) if peername else "?"
-        self._timer = self._endpoint.loop.call_later(HANDSHAKE_SECONDS, self._timeout)
-        context = self._endpoint.accepting
-        if context is None:
-            self.transport.write(preamble())
-        reason = self._server.admit(self)
-        if reason is not None:
-            self._counters.turned_away += 1
-            self._endpoint.log.warn(self.host, "crowd", f"connection rejected: {reason}")
-            if context is None:
-                self._refuse(reason)
-            else:
-                self.drop()
-        if self._server.stopped:
-            self.drop()
-        if context is not None and not self._dropped:
-            self._securing = self._endpoint.loop.create_task(self._secure(context))
-
-    async def _secure(self, context: ssl.SSLContext) -> None:
-        """Perform the TLS handshake. On failure, call ``connection_lost``; asyncio does not."""
-        if self._dropped:
-            self._securing = None
-            return
+        ``start_tls`` is not an option: uvloop may read the start of the handshake before it runs.
+        """
+        opener, context = self._endpoint.loop.connect_accepted_socket, self._endpoint.accepting
+        with suppress(OSError):  # the first read reports that the client has disconnected
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            # This side rarely sends, so only TCP keepalive can detect a dead host.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            self.host = str(sock.getpeername()[0])
         try:
-            secured = await self._endpoint.loop.start_tls(
-                self.transport,
-                self,
-                context,
-                server_side=True,
-                ssl_handshake_timeout=2 * HANDSHAKE_SECONDS,  # the hello timer fires first
-                ssl_shutdown_timeout=HANDSHAKE_SECONDS,
-            )
+            if context is None:
+                await open_transport(opener, self, sock)
+                return
+            self._handshaking = sock
+            if self._admit() is None and not self._server.stopped:
+                await open_transport(
+                    opener,
+                    self,
+                    sock,
+                    ssl=context,
+                    ssl_handshake_timeout=2 * HANDSHAKE_SECONDS,  # the hello timer fires first
+                    ssl_shutdown_timeout=HANDSHAKE_SECONDS,
+                )
         except ssl.SSLError as error:
-            secured = None
             self._counters.tls_failures += 1
             self._endpoint.log.warn(
                 self.host, "tls", f"the TLS handshake failed: {reason_of(error)}"
             )
         except OSError:
-            secured = None  # the client disconnected, as port checks do
-        self._securing = None
-        if secured is None:  # also when the connection ended meanwhile
-            self.connection_lost(None)
-            return
-        self.transport = secured
-        self._names = names_in(secured.get_extra_info("peercert"))
-        secured.write(preamble())
+            sock.close()  # the client disconnected, as port checks do
+        finally:
+            if self._handshaking is not None:
+                sock.close()
+                self.connection_lost(None)  # the loop does not report a failed handshake
+
+    def _admit(self) -> str | None:
+        """Register the connection and start the hello timer. Return why it is rejected, or None."""
+        self._timer = self._endpoint.loop.call_later(HANDSHAKE_SECONDS, self._timeout)
+        reason = self._server.admit(self)
+        if reason is not None:
+            self._counters.turned_away += 1
+            self._endpoint.log.warn(self.host, "crowd", f"connection rejected: {reason}")
+        return reason
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self.transport.write(preamble())
+        if self._handshaking is not None:
+            self._handshaking = None
+            self._names = names_in(transport.get_extra_info("peercert"))
+            if self._dropped:
+                self.drop()
+        elif (reason := self._admit()) is not None:
+            self._refuse(reason)
+        if self._server.stopped:
+            self.drop()
 
     # Reading
 
@@ -287,10 +283,6 @@ class IncomingConnection(asyncio.BufferedProtocol):
 
     def _take(self, frames: list[Frame], fault: FrameError | None) -> None:
         """Process frames in order: deliver messages in batches, and handle control messages."""
-        if self._securing is not None:
-            # Data sent with the end of the handshake arrives before start_tls returns.
-            self._endpoint.loop.call_soon(self._take, frames, fault)
-            return
         batches: dict[int, list[bytes]] = {}
         try:
             for number, content in frames:
@@ -510,7 +502,11 @@ class IncomingConnection(asyncio.BufferedProtocol):
     def drop(self) -> None:
         """Close the connection immediately."""
         self._dropped = True
-        self.transport.abort()
+        if self._handshaking is None:
+            self.transport.abort()
+        else:
+            with suppress(OSError):
+                self._handshaking.shutdown(socket.SHUT_RDWR)  # makes the handshake fail
 
     def eof_received(self) -> bool:
         partial = self._parser.partial
@@ -522,7 +518,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._dropped = True
         if self not in self._server.connections:
-            return  # both asyncio and the failed TLS handshake reported the loss
+            return  # the loss has already been reported
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

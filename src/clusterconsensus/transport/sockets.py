@@ -1,0 +1,90 @@
+"""Accepts sockets and hands them to the event loop, with the same results on asyncio and uvloop."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from clusterconsensus.clock import is_uvloop
+from clusterconsensus.transport.forking import drop_at_fork
+
+PAUSE_SECONDS = 0.5
+"""The pause after a failed accept, such as when the process is out of files."""
+
+
+class Acceptor:
+    """Owns a listening socket, and accepts one connection per loop iteration.
+
+    Unlike ``loop.sock_accept`` and ``loop.create_server``, it can be closed at any moment without
+    leaking a socket that has just been accepted.
+
+    Arguments:
+        on_accepted: Takes ownership of a new, non-blocking socket.
+        on_error: Reports a failed accept.
+    """
+
+    def __init__(
+        self,
+        sock: socket.socket,
+        on_accepted: Callable[[socket.socket], None],
+        on_error: Callable[[OSError], None],
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._sock = sock
+        self._on_accepted = on_accepted
+        self._on_error = on_error
+        self._pause: asyncio.TimerHandle | None = None
+        self._resume()
+
+    def close(self) -> None:
+        """Stop accepting, and close the listening socket."""
+        if self._pause is not None:
+            self._pause.cancel()
+        self._loop.remove_reader(self._sock.fileno())
+        self._sock.close()
+
+    def _resume(self) -> None:
+        self._loop.add_reader(self._sock.fileno(), self._accept)
+
+    def _accept(self) -> None:
+        try:
+            accepted, _ = self._sock.accept()
+        except (BlockingIOError, ConnectionAbortedError):
+            return  # the client has already disconnected
+        except OSError as error:
+            self._loop.remove_reader(self._sock.fileno())
+            self._pause = self._loop.call_later(PAUSE_SECONDS, self._resume)
+            self._on_error(error)
+            return
+        drop_at_fork(accepted)
+        accepted.setblocking(False)
+        self._on_accepted(accepted)
+
+
+async def open_transport(
+    opener: Callable[..., Awaitable[tuple[asyncio.Transport, object]]],
+    protocol: asyncio.BaseProtocol,
+    sock: socket.socket,
+    **tls_options: Any,
+) -> asyncio.Transport:
+    """Run a protocol on a connected socket, which the loop then owns.
+
+    Even if this call is cancelled, ``connection_lost`` follows ``connection_made``. The protocol
+    must tolerate a second ``connection_lost``.
+
+    Arguments:
+        opener: The loop's ``create_connection`` or ``connect_accepted_socket``.
+    """
+    try:
+        transport, _ = await opener(lambda: protocol, sock=sock, **tls_options)
+    except asyncio.CancelledError:
+        if is_uvloop(asyncio.get_running_loop()):
+            # uvloop closes the descriptor. Older versions leave its number in the socket object,
+            # which would later close an unrelated file.
+            sock.detach()
+            if not tls_options:
+                protocol.connection_lost(None)  # uvloop has only called connection_made
+        raise
+    return transport

@@ -1,0 +1,135 @@
+"""Cases in which the standard event loop and uvloop behave differently."""
+
+import asyncio
+import errno
+import os
+import socket
+from contextlib import ExitStack
+
+import pytest
+
+from clusterconsensus.client.http import HttpConnector
+from clusterconsensus.clock import duration_clock, is_uvloop
+from clusterconsensus.transport import sockets
+from clusterconsensus.transport.address import parse_address
+from clusterconsensus.transport.asgi.connection import respond_at_once
+from clusterconsensus.transport.asgi.listener import Listener
+from tests.http.helpers import listening, raw
+from tests.patience import PATIENCE
+from tests.transport.certificates import names_of, write
+from tests.transport.helpers import attached, member, open_sockets, run, until
+
+pytestmark = pytest.mark.usefixtures("each_loop")
+
+
+@pytest.fixture(params=["plain", "tls"])
+def tls(request, tmp_path):
+    return write(tmp_path, names_of("a")) if request.param == "tls" else None
+
+
+async def hello(scope, receive, send):
+    respond_at_once(send, 200, {}, b"hello")
+
+
+async def iterate(count):
+    for _ in range(count):
+        await asyncio.sleep(0)
+
+
+def test_durations_are_finer_than_milliseconds(each_loop):
+    async def main():
+        loop = asyncio.get_running_loop()
+        assert is_uvloop(loop) == (each_loop == "uvloop")
+        readings = [duration_clock(loop)() for _ in range(100)]
+        assert any(each != round(each, 3) for each in readings)
+
+    run(main())
+
+
+@pytest.mark.parametrize("is_unix", [False, True])
+def test_client_closes_after_cancellation_at_each_step_of_connecting(tls, is_unix, tmp_path):
+    async def main():
+        address = f"unix:{tmp_path}/s" if is_unix else "127.0.0.1:0"
+        server = Listener(hello, address, tls=tls, lifespan=False)
+        await server.start()
+        before = open_sockets()
+        connector = HttpConnector([server.address], "shop", tls)
+        for steps in range(14):
+            request = asyncio.create_task(connector.get(server.address, "/"))
+            await iterate(steps)
+            request.cancel()
+            await asyncio.wait([request])
+            await asyncio.wait_for(connector.aclose(), PATIENCE)
+            await until(lambda: open_sockets() <= before)
+        await server.stop()
+
+    run(main())
+
+
+def test_listeners_stop_at_each_step_of_accepting(tls):
+    async def main():
+        before = open_sockets()
+        for steps in range(7):
+            with ExitStack() as clients:
+                async with listening(hello, tls=tls, lifespan=False) as server:
+                    clients.enter_context(socket.create_connection(parse_address(server.address)))
+                    await iterate(steps)
+                assert not server.connections
+                async with attached(own := member("a"), tls=tls):
+                    clients.enter_context(socket.create_connection(parse_address(own.address)))
+                    await iterate(steps)
+            assert open_sockets() <= before
+
+    run(main())
+
+
+def test_accepting_resumes_after_running_out_of_files(monkeypatch, caplog):
+    def fail(_):
+        raise OSError(errno.EMFILE, "out of files")
+
+    async def main():
+        a, b = member("a"), member("b")
+        async with attached(a) as (left, _), attached(b) as (_, at_b):
+            with monkeypatch.context() as patch:
+                patch.setattr(socket.socket, "accept", fail)
+                left.send("shop", b, [b"x"])
+                await until(lambda: "cannot accept" in caplog.text)
+            await until(lambda: at_b.messages == [b"x"])
+
+    monkeypatch.setattr(sockets, "PAUSE_SECONDS", 0.01)
+    run(main())
+
+
+def test_request_ahead_of_pipelined_ones_learns_of_the_disconnect():
+    seen = []
+
+    async def app(scope, receive, send):
+        seen.append((await receive())["type"])
+        seen.append((await receive())["type"])
+        seen.append(respond_at_once(send, 200, {}, b"too late"))
+
+    async def main():
+        async with listening(app, lifespan=False) as server:
+            async with raw(server.address) as client:
+                await client.say(b"GET / HTTP/1.1\r\n\r\n" * 3)
+                await until(lambda: seen)
+            await until(lambda: len(seen) == 3)
+
+    run(main())
+    assert seen == ["http.request", "http.disconnect", False]
+
+
+def test_client_disconnects_although_a_copy_of_its_descriptor_is_open():
+    async def main():
+        async with listening(hello, lifespan=False) as server:
+            connector = HttpConnector([server.address], "shop", None)
+            response = await connector.get(server.address, "/")
+            assert await response.read() == b"hello"
+            copy = os.dup(response._transport.get_extra_info("socket").fileno())
+            try:
+                await connector.aclose()
+                await until(lambda: not server.connections)
+            finally:
+                os.close(copy)
+
+    run(main())
