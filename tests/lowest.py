@@ -42,23 +42,26 @@ TESTS = [
     "tests/monitoring",
     "tests/storage/test_snapshot_format.py",
     "tests/sync/test_participant.py",
+    "tests/transport/test_event_loops.py",
+    "tests/transport/test_tcp_tls.py",
 ]
 
 NEWEST_PYTHON = (3, 13)
 """The oldest packages have no builds for later Python versions."""
 
+REQUIREMENT = re.compile(r"([\w-]+)>=([\d.]+)(?:,<[\d.]+)?(;.+)?")
 UNREACHED = re.compile(r"Retrying \(Retry|connection broken|timed out|name resolution", re.I)
 
 
 def lowest(project: dict) -> list[str]:
-    """Each package that users need, in its lowest version."""
+    """Each package that users need, in its lowest version and with its environment marker."""
     extras = project["optional-dependencies"]
     [everything] = extras["all"]
     users = everything.partition("[")[2].strip("]").split(",")
     asked = [*project["dependencies"], *(one for extra in users for one in extras[extra])]
     asked = [one for one in asked if not one.startswith("clusterconsensus[")]
-    found = {re.fullmatch(r"([\w-]+)>=([\d.]+)(,<[\d.]+)?", one).group(1, 2) for one in asked}
-    return sorted(f"{name}=={version}" for name, version in found)
+    found = {REQUIREMENT.fullmatch(one).groups("") for one in asked}
+    return sorted(f"{name}=={version}{marker}" for name, version, marker in found)
 
 
 def main() -> int:

@@ -10,6 +10,7 @@ import itertools
 import logging
 import math
 import os
+import re
 import signal
 import socket
 import sys
@@ -20,9 +21,11 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.cli.exit_deadline import ExitDeadline
+from clusterconsensus.clock import is_uvloop
 from clusterconsensus.errors import ConsensusError, SettingsError
 from clusterconsensus.paths import expand_home
 from clusterconsensus.settings import Settings
+from clusterconsensus.storage import disk_thread
 from clusterconsensus.storage.identity import IDENTITY
 from clusterconsensus.store import Store
 from clusterconsensus.store.housekeeping import HistoryRetention
@@ -34,6 +37,9 @@ INVALID_OPTIONS = 2
 
 STOP_SECONDS = 9.0
 """How long a clean shutdown may take before the process exits anyway, which loses no data."""
+
+MIN_UVLOOP = (0, 21)
+"""The lower bound of the extra ``fast``. Another package may have installed an older uvloop."""
 
 _log = logging.getLogger("clusterconsensus.serve")
 
@@ -98,11 +104,15 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _new_event_loop() -> asyncio.AbstractEventLoop:
-    """Return a uvloop loop if the extra ``fast`` is installed, or else the standard loop."""
+    """Return a uvloop loop, or the standard loop if uvloop is disabled, missing or too old."""
+    if os.environ.get(disk_thread.VARIABLE) == "0":
+        return asyncio.SelectorEventLoop()
     try:
         import uvloop
     except ImportError:
-        return asyncio.new_event_loop()
+        return asyncio.SelectorEventLoop()
+    if tuple(map(int, re.findall(r"\d+", getattr(uvloop, "__version__", "")))) < MIN_UVLOOP:
+        return asyncio.SelectorEventLoop()
     return uvloop.new_event_loop()
 
 
@@ -209,8 +219,13 @@ async def _serve(
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.remove_signal_handler(number)  # a second signal ends the process at once
 
+    def on_signal() -> None:
+        stop()
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # KeyboardInterrupt would wait for cleanup
+
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop)
+        loop.add_signal_handler(number, on_signal)
+    _log.info("the event loop is %s", "uvloop" if is_uvloop(loop) else "asyncio")
     async with admin, contextlib.AsyncExitStack() as fronts:
         await store.start()
         etcd = await fronts.enter_async_context(front)
