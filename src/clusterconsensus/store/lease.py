@@ -160,7 +160,7 @@ class Lease(LeaseState):
         """Start work after a delay, and cancel it when the lease is lost or ended."""
 
         def begin() -> None:
-            self._on_stop.append(self._store.spawn(work()).cancel)
+            self._on_stop.append(partial(_cancel_soon, self._store.spawn(work())))
 
         if not self._is_stopped:
             self._on_stop.append(asyncio.get_running_loop().call_later(delay, begin).cancel)
@@ -219,6 +219,12 @@ class Lease(LeaseState):
         except LeaseNotFoundError:
             return False
         return True
+
+
+def _cancel_soon(task: asyncio.Task[None]) -> None:
+    """Cancel a task in the next loop iteration, so that its cleanup does not delay the release."""
+    if not task.done():
+        task.get_loop().call_soon(task.cancel)
 
 
 def patience_after(error: BaseException | None) -> float | None:

@@ -21,7 +21,13 @@ from itertools import islice
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.store.closing import AsyncClosing
 from clusterconsensus.store.errors import CompactedError
-from clusterconsensus.store.history import Revision, by_revision, events_bytes
+from clusterconsensus.store.history import (
+    SCANNED_EVENTS,
+    Revision,
+    by_revision,
+    events_bytes,
+    events_in,
+)
 from clusterconsensus.store.interval_tree import Interval, IntervalTree
 from clusterconsensus.store.keyspace import Keyspace
 from clusterconsensus.store.limits import MAX_KEY_BYTES
@@ -282,7 +288,12 @@ class WatchHub:
             if dispatched > MAX_DISPATCHED_EVENTS:
                 for watch in self._watching([interval]):
                     watch.fall_behind(number)
-            elif selected := tuple(next(history.select(*interval, number), ())):
+                continue
+            if len(events) <= SCANNED_EVENTS:
+                selected = events_in(events, *interval)
+            else:
+                selected = tuple(next(history.select(*interval, number), ()))
+            if selected:
                 dispatched += len(selected)
                 for watch in self._watching([interval]):
                     watch.deliver((number, selected))
