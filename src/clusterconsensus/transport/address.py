@@ -244,9 +244,13 @@ async def _resolve(
     loop: asyncio.AbstractEventLoop, host: str, port: int
 ) -> list[tuple[socket.AddressFamily, SocketAddress]]:
     try:
-        # A literal address needs no DNS lookup, and therefore no thread.
+        # A literal address needs no DNS lookup, and therefore no thread. As bytes it also
+        # needs no IDNA codec.
         found = socket.getaddrinfo(
-            host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
+            host.encode(),
+            port,
+            type=socket.SOCK_STREAM,
+            flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV,
         )
     except socket.gaierror:
         found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import json
 import sys
 from base64 import b64encode
 
@@ -80,6 +79,8 @@ def _kind(event: Event) -> str:
 
 def _line(kv: KeyValue, kind: str, as_json: bool) -> str:
     if as_json:
+        import json  # only here, to keep the start of a plain command short
+
         fields: dict[str, object] = {
             "key": kv.key.decode("utf-8", "backslashreplace"),
             "revision": kv.mod_revision,
