@@ -95,10 +95,8 @@ class Benchmark:
 
     def _store(self, path: Path) -> None:
         seconds = self._plan.load_seconds / 3
-        for variant in VARIANTS:
-            if variant != "etcd" or shutil.which("etcd"):
-                measure = partial(scenarios.measure, self.figures, path / variant, variant, seconds)
-                self._attempt(f"store ({variant})", measure)
+        variants = [each for each in VARIANTS if each != "etcd" or shutil.which("etcd")]
+        self._attempt("store", partial(scenarios.measure, self.figures, path, variants, seconds))
 
     def _limits(self, path: Path) -> None:
         limits.measure(self.figures, path / "limits", quick=self._plan.rounds == 1)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import subprocess
-from itertools import pairwise
+from collections import defaultdict
+from collections.abc import Callable, Collection, Sequence
+from contextlib import ExitStack
+from itertools import pairwise, product
 from pathlib import Path
 from statistics import median
 from time import monotonic
@@ -12,6 +15,7 @@ from time import monotonic
 from bench.figures import Figures
 from bench.processes import BenchError, Child, Command
 from bench.store.deployments import deploy
+from bench.store.table import RATES
 from bench.workload import Load
 
 SETUP_SECONDS = 0.5
@@ -20,45 +24,72 @@ WATCH_INTERVAL_SECONDS = 0.137
 """Longer than a heartbeat and not a multiple of it, so the writes sample all of its phases."""
 QUEUE_INTERVAL_SECONDS = 0.023
 CONTENDERS_PER_PROCESS = 10
-REPETITIONS = 5
+TURNS = 7
+"""How often each variant is measured for one figure."""
+
+Measurement = Callable[[str], float]
+"""Measures the variant with this name once."""
 
 
-def measure(figures: Figures, directory: Path, variant: str, seconds: float) -> None:
-    """Measure the ``store.*`` figures of one variant, for one round."""
+def measure(figures: Figures, directory: Path, variants: Sequence[str], seconds: float) -> None:
+    """Measure the ``store.*`` figures for one round.
 
-    def add(row: str, value: float, unit: str = "ms") -> None:
-        figures.add(f"store.{row}.{variant}", value, unit)
+    The speed of a shared machine changes within seconds. All clusters therefore run at once, and
+    take short turns under load.
+    """
+    with ExitStack() as stack:
+        running = {each: stack.enter_context(deploy(each, directory / each)) for each in variants}
+        apps = {variant: deployment.by_role() for variant, deployment in running.items()}
+        commands = {name: each.get_command for name, each in running.items() if each.get_command}
+        _compare(figures, apps, commands, seconds)
+        for variant, deployment in running.items():
+            if deployment.by_role()[0] is not apps[variant][0]:
+                raise BenchError(f"the leader of {variant!r} changed during the measurements")
+
+
+def _compare(
+    figures: Figures, apps: dict[str, list[Child]], commands: dict[str, list[str]], seconds: float
+) -> None:
+    """Measure every row. ``apps`` has the processes of each variant, the leader's first."""
+
+    def alternate(variants: Collection[str], turns: int = TURNS, **rows: Measurement) -> None:
+        values = defaultdict(list)
+        for _, variant, row in product(range(turns), variants, rows):
+            values[row, variant].append(rows[row](variant))
+        for (row, variant), found in values.items():
+            figures.add(f"store.{row}.{variant}", median(found), "1/s" if row in RATES else "ms")
 
     def load(child: Child, name: str, outstanding: int = 1) -> Load:
-        result = child.call(Command(name, seconds, outstanding, count=1000, path="backlog"), Load)
+        result = child.call(
+            Command(name, seconds / 5, outstanding, count=100, path="backlog"), Load
+        )
         if result.first_error:
             raise BenchError(f"{name} failed: {result.first_error}")
         return result
 
-    with deploy(variant, directory) as deployment:
-        everyone = deployment.by_role()
-        leader, follower, _ = everyone
-        add("watch", _watch_ms(leader, follower, seconds))
-        add("put", load(leader, "put").median_ms)
-        add("lock", load(follower, "lock").median_ms)
-        add("lock_line", _line_rate(everyone), "1/s")
-        add("lock_30", _contended_rate(everyone, seconds), "1/s")
-        if variant in ("client", "embedded"):
-            add("put_follower", load(follower, "put").median_ms)
-            add("take", load(follower, "take").median_ms)
-            for consumers in (1, 100):
-                add(f"delivery_{consumers}", _delivery_ms(everyone, consumers, seconds))
-        if deployment.get_command:
-            add("cli", _command_ms(deployment.get_command))
+    def at_follower(name: str) -> Measurement:
+        return lambda variant: load(apps[variant][1], name).median_ms
+
+    def delivery(consumers: int) -> Measurement:
+        return lambda variant: _delivery_ms(apps[variant], consumers, seconds)
+
+    with_queues = [variant for variant in apps if variant in ("client", "embedded")]
+    alternate(apps, 3, watch=lambda variant: _watch_ms(*apps[variant][:2], seconds))
+    alternate(apps, put=lambda variant: load(apps[variant][0], "put").median_ms)
+    alternate(apps, lock=at_follower("lock"))
+    alternate(apps, lock_line=lambda variant: _line_rate(apps[variant]))
+    alternate(apps, 3, lock_30=lambda variant: _contended_rate(apps[variant], seconds / 2))
+    alternate(with_queues, put_follower=at_follower("put"), take=at_follower("take"))
+    alternate(with_queues, 1, delivery_1=delivery(1), delivery_100=delivery(100))
+    alternate(commands, cli=lambda variant: _command_ms(commands[variant]))
+    for leader, *_ in apps.values():
         leader.do(Command("fill"))
-        add("range", load(follower, "scan").median_ms)
-        add("put_64", load(leader, "put", 64).per_second, "1/s")
-        if deployment.by_role()[0] is not leader:
-            raise BenchError("the leader changed during the measurements")
+    alternate(apps, range=at_follower("scan"))
+    alternate(apps, put_64=lambda variant: load(apps[variant][0], "put", 64).per_second)
 
 
 def _watch_ms(writer: Child, watcher: Child, seconds: float) -> float:
-    count = max(10, int(seconds / WATCH_INTERVAL_SECONDS))
+    count = max(5, int(seconds / WATCH_INTERVAL_SECONDS))
     watcher.send(Command("observe", count=count))
     writer.do(
         Command("publish", WATCH_INTERVAL_SECONDS, count=count, at=monotonic() + SETUP_SECONDS)
@@ -77,9 +108,9 @@ def _holds(everyone: list[Child], name: str, at: float) -> list[tuple[float, flo
 
 
 def _line_rate(everyone: list[Child]) -> float:
-    """Return the handovers per second along a queue of waiters, as the median of three queues."""
-    lines = [_holds(everyone, "wait_in_line", monotonic() + SETUP_SECONDS) for _ in range(3)]
-    return median((len(holds) - 1) / (holds[-1][0] - holds[0][1]) for holds in lines)
+    """Return the handovers per second along a queue of waiters."""
+    holds = _holds(everyone, "wait_in_line", monotonic() + SETUP_SECONDS)
+    return (len(holds) - 1) / (holds[-1][0] - holds[0][1])
 
 
 def _contended_rate(everyone: list[Child], seconds: float) -> float:
@@ -108,11 +139,8 @@ def _command_ms(command: list[str]) -> float:
     # An installed package has cached bytecode. The user's connection settings must not apply.
     ignored = ("PYTHONDONTWRITEBYTECODE", "ETCDCTL_", "CLUSTERCONSENSUS_")
     environment = {k: v for k, v in os.environ.items() if not k.startswith(ignored)}
-    durations = []
-    for _ in range(REPETITIONS):
-        began = monotonic()
-        run = subprocess.run([*command, "ready"], env=environment, capture_output=True, check=False)
-        durations.append(monotonic() - began)
-        if run.stdout.strip() != b"yes":
-            raise BenchError(f"{' '.join(command)} failed: {run.stderr.decode()}")
-    return median(durations) * 1e3
+    began = monotonic()
+    run = subprocess.run([*command, "ready"], env=environment, capture_output=True, check=False)
+    if run.stdout.strip() != b"yes":
+        raise BenchError(f"{' '.join(command)} failed: {run.stderr.decode()}")
+    return (monotonic() - began) * 1e3
