@@ -133,3 +133,23 @@ def test_client_disconnects_although_a_copy_of_its_descriptor_is_open():
                 os.close(copy)
 
     run(main())
+
+
+def test_cancelled_stop_closes_every_connection(tls):
+    async def main():
+        before = open_sockets()
+        for accept_steps in range(6):
+            for stop_steps in range(1, 4):
+                server = Listener(hello, "127.0.0.1:0", tls=tls, lifespan=False)
+                await server.start()
+                with socket.create_connection(parse_address(server.address)):
+                    await iterate(accept_steps)
+                    stopping = asyncio.create_task(server.stop())
+                    await iterate(stop_steps)
+                    stopping.cancel()
+                    await asyncio.wait([stopping])
+                    await iterate(10)
+                    assert open_sockets() <= before + 1
+                    assert server._sweep.cancelled()
+
+    run(main())

@@ -174,13 +174,15 @@ class Listener:
         self._listening = None
         for acceptor in acceptors:
             acceptor.close()
-        await asyncio.sleep(0)  # a handshake's task owns its socket only once it runs
-        await _cancelled(list(self._handshakes))
         try:
+            await asyncio.sleep(0)  # a handshake's task owns its socket only once it runs
+            await _cancelled(list(self._handshakes))
             for connection in list(self.connections):
                 connection.shutdown()
             await self._all_gone()
         finally:
+            for handshake in self._handshakes:
+                handshake.cancel()
             if self._sweep is not None:
                 self._sweep.cancel()
             for connection in list(self.connections):
