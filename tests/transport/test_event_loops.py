@@ -10,6 +10,7 @@ import pytest
 
 from clusterconsensus.client.http import HttpConnector
 from clusterconsensus.clock import duration_clock, is_uvloop
+from clusterconsensus.etcd import http2
 from clusterconsensus.transport import sockets
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.asgi.connection import respond_at_once
@@ -151,5 +152,27 @@ def test_cancelled_stop_closes_every_connection(tls):
                     await iterate(10)
                     assert open_sockets() <= before + 1
                     assert server._sweep.cancelled()
+
+    run(main())
+
+
+@pytest.mark.parametrize("is_http2", [False, True])
+def test_abort_follows_shutdown_of_a_tls_connection_that_is_already_closing(is_http2, tmp_path):
+    async def main():
+        tls = write(tmp_path, names_of("a"))
+        async with listening(hello, tls=tls, lifespan=False) as server:
+            connector = HttpConnector([server.address], "shop", tls)
+            await (await connector.get(server.address, "/")).read()
+            (connection,) = server.connections
+            connection.transport.close()
+            if is_http2:
+                protocol = http2.Connection(None)
+                protocol.connection_made(connection.transport)
+                protocol.close()
+            else:
+                connection.shutdown()
+            connection.transport.abort()
+            await until(lambda: not server.connections)
+            await connector.aclose()
 
     run(main())

@@ -274,6 +274,8 @@ class Connection(asyncio.Protocol):
 
     def close(self) -> None:
         """Close the connection after sending all buffered output."""
+        if self.transport.is_closing():
+            return  # with asyncio's TLS, a second close breaks abort()
         self.drain()
         self._flush()
         self.transport.close()

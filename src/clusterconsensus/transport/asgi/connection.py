@@ -315,7 +315,7 @@ class HttpConnection(HttpToolsProtocol):
             self.transport.abort()
         elif self.is_busy and not self.cycle.response_started:
             self._answer_last()
-        else:
+        elif not self.transport.is_closing():  # with asyncio's TLS, a second close breaks abort()
             super().shutdown()
 
     def _answer_last(self) -> None:
