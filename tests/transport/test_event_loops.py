@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import resource
 import socket
 from contextlib import ExitStack
 
@@ -174,5 +175,25 @@ def test_abort_follows_shutdown_of_a_tls_connection_that_is_already_closing(is_h
             connection.transport.abort()
             await until(lambda: not server.connections)
             await connector.aclose()
+
+    run(main())
+
+
+def test_client_disconnects_without_free_descriptors(tls):
+    async def main():
+        async with listening(hello, tls=tls, lifespan=False) as server:
+            connector = HttpConnector([server.address], "shop", tls)
+            response = await connector.get(server.address, "/")
+            await response.read()
+            limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+            with response._transport.get_extra_info("socket").dup() as copy:
+                resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+                try:
+                    response.abort()
+                finally:
+                    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+                await connector.aclose()
+                with pytest.raises(BrokenPipeError):
+                    copy.send(b"x")
 
     run(main())

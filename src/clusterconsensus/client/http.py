@@ -211,10 +211,14 @@ class _Connection(asyncio.Protocol):
         self._failure = reason
         self._pool.idle.pop(self, None)
         sock = self._transport.get_extra_info("socket")
-        if hasattr(os, "fork") and sock is not None:
+        if hasattr(os, "fork") and sock is not None and sock.fileno() >= 0:
             # A forked child may hold a copy of the descriptor. uvloop's wrapper has no shutdown().
-            with suppress(OSError), sock.dup() as duplicate:
-                duplicate.shutdown(socket.SHUT_RDWR)
+            with suppress(OSError):
+                borrowed = socket.socket(fileno=sock.fileno())  # dup() needs a free descriptor
+                try:
+                    borrowed.shutdown(socket.SHUT_RDWR)
+                finally:
+                    borrowed.detach()
         self._transport.abort()
 
     def _wake(self) -> None:
