@@ -16,6 +16,7 @@ from clusterconsensus.transport import sockets
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.asgi.connection import respond_at_once
 from clusterconsensus.transport.asgi.listener import Listener
+from clusterconsensus.transport.frames import Hello, encode_control, preamble
 from tests.http.helpers import listening, raw
 from tests.patience import PATIENCE
 from tests.transport.certificates import names_of, write
@@ -195,5 +196,21 @@ def test_client_disconnects_without_free_descriptors(tls):
                 await connector.aclose()
                 with pytest.raises(BrokenPipeError):
                     copy.send(b"x")
+
+    run(main())
+
+
+def test_peer_port_accepts_a_burst_in_few_iterations():
+    async def main():
+        with ExitStack() as clients:
+            async with attached(own := member("a")) as (transport, _):
+                for _ in range(100):
+                    client = socket.create_connection(parse_address(own.address))
+                    clients.enter_context(client).sendall(
+                        preamble() + encode_control(Hello("127.0.0.1:9", 7))
+                    )
+                await iterate(40)
+                assert transport.statistics()["greeted"] == 100
+                assert transport.statistics()["turned_away"] == 0
 
     run(main())

@@ -15,7 +15,7 @@ PAUSE_SECONDS = 0.5
 
 
 class Acceptor:
-    """Owns a listening socket, and accepts one connection per loop iteration.
+    """Owns a listening socket, and accepts its connections.
 
     Unlike ``loop.sock_accept`` and ``loop.create_server``, it can be closed at any moment without
     leaking a socket that has just been accepted.
@@ -23,6 +23,7 @@ class Acceptor:
     Arguments:
         on_accepted: Takes ownership of a new, non-blocking socket.
         on_error: Reports a failed accept.
+        batch: The maximum number of connections to accept per loop iteration.
     """
 
     def __init__(
@@ -30,11 +31,13 @@ class Acceptor:
         sock: socket.socket,
         on_accepted: Callable[[socket.socket], None],
         on_error: Callable[[OSError], None],
+        batch: int = 1,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._sock = sock
         self._on_accepted = on_accepted
         self._on_error = on_error
+        self._batch = batch
         self._pause: asyncio.TimerHandle | None = None
         self._resume()
 
@@ -49,18 +52,19 @@ class Acceptor:
         self._loop.add_reader(self._sock.fileno(), self._accept)
 
     def _accept(self) -> None:
-        try:
-            accepted, _ = self._sock.accept()
-        except (BlockingIOError, ConnectionAbortedError):
-            return  # the client has already disconnected
-        except OSError as error:
-            self._loop.remove_reader(self._sock.fileno())
-            self._pause = self._loop.call_later(PAUSE_SECONDS, self._resume)
-            self._on_error(error)
-            return
-        drop_at_fork(accepted)
-        accepted.setblocking(False)
-        self._on_accepted(accepted)
+        for _ in range(self._batch):
+            try:
+                accepted, _ = self._sock.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return  # the queue is empty, or the client has already disconnected
+            except OSError as error:
+                self._loop.remove_reader(self._sock.fileno())
+                self._pause = self._loop.call_later(PAUSE_SECONDS, self._resume)
+                self._on_error(error)
+                return
+            drop_at_fork(accepted)
+            accepted.setblocking(False)
+            self._on_accepted(accepted)
 
 
 async def open_transport(

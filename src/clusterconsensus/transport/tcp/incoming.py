@@ -60,6 +60,9 @@ MAX_CONNECTIONS_PER_HOST = 256
 """The connection limit per IP address, so that one host cannot use every slot."""
 BACKLOG = 128
 """The length of the kernel's accept queue."""
+ACCEPT_BATCH = MAX_UNIDENTIFIED // 4
+"""Connections accepted per loop iteration without TLS. TLS connections are accepted one at a time:
+they stay unidentified for longer, so a batch would evict handshakes in progress."""
 HANDSHAKE_SECONDS = 3.0
 """The time allowed for a valid hello, and for a refused peer to close its connection."""
 LINGER_SECONDS = 3.0
@@ -95,7 +98,10 @@ class TcpServer:
         """
         address, loop = self.endpoint.address, self.endpoint.loop
         sockets = await listen(loop, address, BACKLOG)
-        self._acceptors = [Acceptor(sock, self._on_accepted, self._on_error) for sock in sockets]
+        batch = ACCEPT_BATCH if self.endpoint.accepting is None else 1
+        self._acceptors = [
+            Acceptor(sock, self._on_accepted, self._on_error, batch) for sock in sockets
+        ]
         return format_address(parse_address(address)[0], sockets[0].getsockname()[1])
 
     def _on_accepted(self, sock: socket.socket) -> None:
