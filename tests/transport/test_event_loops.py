@@ -5,7 +5,8 @@ import errno
 import os
 import resource
 import socket
-from contextlib import ExitStack
+import ssl
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -65,6 +66,45 @@ def test_client_closes_after_cancellation_at_each_step_of_connecting(tls, is_uni
             await asyncio.wait_for(connector.aclose(), PATIENCE)
             await until(lambda: open_sockets() <= before)
         await server.stop()
+
+    run(main())
+
+
+@pytest.mark.parametrize("steps", range(1, 7))
+def test_cancellation_during_a_fast_handshake_reports_the_lost_connection(steps, tmp_path):
+    tls, calls, errors = write(tmp_path, names_of("a")), [], []
+    context = tls.client_context()
+    context.check_hostname = False
+
+    class Recorder(asyncio.Protocol):
+        def connection_made(self, transport):
+            calls.append("made")
+
+        def connection_lost(self, exc):
+            calls.append("lost")
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(lambda _, details: errors.append(details))
+        near, far = socket.socketpair()
+        far.setblocking(False)
+        wrap = tls.server_context().wrap_socket
+        with wrap(far, server_side=True, do_handshake_on_connect=False) as server:
+            opening = asyncio.create_task(
+                sockets.open_transport(
+                    loop.create_connection, Recorder(), near, ssl=context, server_hostname="a"
+                )
+            )
+            for _ in range(steps):
+                await asyncio.sleep(0)
+                with suppress(ssl.SSLWantReadError):
+                    server.do_handshake()  # responds within the same loop iteration
+            if not opening.cancel():
+                opening.result().abort()
+            await asyncio.wait([opening])
+        await iterate(10)
+        assert calls in ([], ["made", "lost"])
+        assert (near.fileno(), errors) == (-1, [])
 
     run(main())
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 
 from clusterconsensus.clock import is_uvloop
@@ -81,14 +82,40 @@ async def open_transport(
     Arguments:
         opener: The loop's ``create_connection`` or ``connect_accepted_socket``.
     """
+    on_uvloop = is_uvloop(asyncio.get_running_loop())
+    opening = opener(lambda: protocol, sock=sock, **tls_options)
+    if on_uvloop and tls_options:
+        return await _handshake_on_uvloop(asyncio.ensure_future(opening), sock)
     try:
-        transport, _ = await opener(lambda: protocol, sock=sock, **tls_options)
+        transport, _ = await opening
     except asyncio.CancelledError:
-        if is_uvloop(asyncio.get_running_loop()):
+        if on_uvloop:
             # uvloop closes the descriptor. Older versions leave its number in the socket object,
             # which would later close an unrelated file.
             sock.detach()
-            if not tls_options:
-                protocol.connection_lost(None)  # uvloop has only called connection_made
+            protocol.connection_lost(None)  # uvloop has only called connection_made
         raise
     return transport
+
+
+async def _handshake_on_uvloop(
+    opening: asyncio.Future[tuple[asyncio.Transport, object]], sock: socket.socket
+) -> asyncio.Transport:
+    """Wait for a TLS handshake. If the wait is cancelled, make the handshake fail.
+
+    uvloop itself must not be cancelled: after a fast handshake it would omit ``connection_lost``.
+    """
+
+    def abort(_: object) -> None:
+        if not opening.cancelled() and opening.exception() is None:
+            opening.result()[0].abort()
+
+    try:
+        await asyncio.wait([opening])
+    except asyncio.CancelledError:
+        opening.add_done_callback(abort)
+        with suppress(OSError):
+            sock.shutdown(socket.SHUT_RDWR)
+        await asyncio.wait([opening])
+        raise
+    return opening.result()[0]
