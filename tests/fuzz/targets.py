@@ -161,8 +161,8 @@ class Deaf:
 
     getpeername = getsockname
 
-    def dup(self) -> socket.socket:
-        raise OSError("there is no descriptor")
+    def fileno(self) -> int:
+        return -1
 
     def ignore(self, *_: object, **__: object) -> None:
         pass
