@@ -108,6 +108,7 @@ def respond_at_once(send: object, status: int, headers: Mapping[str, str], body:
         or cycle.logger is not logger
         or not cycle.keep_alive
         or _CLOSE in cycle.default_headers
+        or _CLOSE in cycle.scope["headers"]  # older uvicorn versions leave keep_alive set
         or cycle.disconnected
         or cycle.flow.write_paused
         or cycle.scope["method"] == "HEAD"
