@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from clusterconsensus import OutcomeUnknownError
 from clusterconsensus.store.atomic.indexes import WORTH_INDEXING
 from clusterconsensus.store.remote.watch_feed import MAX_FIRST_WAITERS
 from tests.remote.rig import simulate
@@ -89,5 +90,37 @@ def test_cleanup_of_cancelled_task_can_wait_after_another_local_waiter():
             assert await admitted(last) == [False]
             await lock.release()
         assert await admitted(last) == [True]
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("operation", [b'"enqueue"', b'"claim"'])
+@pytest.mark.parametrize("outage_seconds", [0, 7])
+def test_request_that_arrives_after_its_cleanup_leaves_nothing(operation, outage_seconds):
+    async def main(rig):
+        [member] = await rig.cluster("a")
+        client, delayed = await rig.client(), []
+        await client.queue("q").put("entry")
+
+        def delay(exchange):
+            if operation not in exchange.body:
+                return None
+            delayed.append(exchange)
+            return "silent"
+
+        client.fault = delay
+        lock, take = client.lock("x", timeout=1), client.queue("q", ttl=10).take(timeout=1)
+        with pytest.raises(OutcomeUnknownError):
+            await (lock if operation == b'"enqueue"' else take).__aenter__()
+        await asyncio.sleep(outage_seconds)
+        client.fault = lambda exchange: None
+        await asyncio.sleep(1)
+        delayed[0].fault = None  # as when a frozen member resumes
+        late = asyncio.create_task(delayed[0].serve({}))
+        await asyncio.sleep(1)
+        late.cancel()
+        assert not member.state.leases
+        async with member.lock("x", timeout=0), member.queue("q").take(timeout=0) as entry:
+            assert entry.tries == 1
 
     simulate(main)

@@ -20,6 +20,7 @@ from clusterconsensus.errors import (
     Outcome,
     OutcomeUnknownError,
     ParticipantClosedError,
+    SessionExpiredError,
     WrongLoopError,
 )
 from clusterconsensus.store.arguments import Duration, lease_ttl
@@ -196,6 +197,33 @@ class Lease(LeaseState):
             return False
         if not request.done():
             await asyncio.wait([request])  # or the revocation could overtake the grant
+        outcome = await self._send_until_expiry(undo)
+        error = None if request.cancelled() else request.exception()
+        # A frozen member may still forward the request, which would then block others for a TTL.
+        if (
+            isinstance(error, OutcomeUnknownError)
+            and outcome is not True
+            and not isinstance(undo, RevokeLease)  # only a waiter or a claim is undone completely
+        ):
+            await self._resolve(error)
+            return await self._send_until_expiry(undo)
+        return outcome
+
+    async def _resolve(self, unknown: OutcomeUnknownError) -> None:
+        """Repeat a request until it can no longer be applied later, but for at most a TTL."""
+        expiry = self._store.now() + self.ttl
+        while self._store.now() < expiry and not self._keeper.is_closing:
+            try:
+                await self._store.retry(unknown, timeout=self.ttl / 2)
+                return
+            except ConsensusError as error:
+                if isinstance(error, SessionExpiredError) or error.outcome is not Outcome.UNKNOWN:
+                    return
+            await asyncio.sleep(min(1.0, self.ttl * RETRY_AFTER))
+
+    async def _send_until_expiry(
+        self, undo: Release | Settle | RevokeLease
+    ) -> bool | ConsensusError:
         store, unknown = self._store, None
         expiry = store.now() + self.ttl
         while True:

@@ -155,6 +155,7 @@ class TickClaimer:
     async def _enqueue(self, lease: Lease, waiter: Enqueue, timeout: float | None) -> Position:
         """Join the wait queue unless the waiter is in it, and read the replicated clock."""
         store = self._store
+        lease._undo = Release(waiter.prefix + waiter.name, waiter.lease)
         position = await lease._request(lambda: store._atomic(waiter, Position, timeout))
         self._clock_offset = (position.time or store._wall_clock()) - store.now()
         self._clock_expiry = store.now() + CLOCK_SECONDS
