@@ -1,7 +1,7 @@
 """Lists the public interface of the installed package, one item per line.
 
-``python -m tests.interface.offered`` prints the list. ``released.txt`` is its output for the last
-release, and ``test_released`` compares this version with it. Functions, commands and routes are all
+``released.txt`` has the lines of all releases, and ``test_released`` compares this version with it.
+``python -m tests.interface.offered`` adds this version's. Functions, commands and routes are all
 written as Python calls; ``...`` and False mark defaults.
 """
 
@@ -14,6 +14,7 @@ import re
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock
 
@@ -24,6 +25,8 @@ from clusterconsensus.etcd.methods import methods
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.transport.grpc import clients_pb2
 from clusterconsensus.transport.http.paths import ENDPOINTS, PREFIX
+
+RELEASED = Path(__file__).with_name("released.txt")
 
 MODULES = (
     "clusterconsensus",
@@ -49,8 +52,10 @@ MODULES = (
         f"clusterconsensus.store.recipes.{name}"
         for name in ("barrier", "counter", "election", "group", "map", "queue", "turns")
     ),
+    "clusterconsensus.runtime.environment",
+    *(f"clusterconsensus.sync.{name}" for name in ("mirror", "recipes", "schedule")),
 )
-"""The modules that the documentation imports from."""
+"""The modules that the documentation imports from, and those of returned objects."""
 
 INTERNAL = re.compile(
     r"\.recipes\..*\.(Holding|Taking|Presence|\w+T|all_of_it|alone|end|holder|is_held_by"
@@ -82,7 +87,8 @@ def python(names: Iterable[str] = ()) -> Iterator[str]:
             for attribute in sorted(attributes(held, known)):
                 value = inspect.getattr_static(held, attribute, None)
                 value = getattr(value, "__func__", value)
-                yield f"{name}.{attribute}" + arguments(value) * inspect.isfunction(value)
+                is_method = inspect.isfunction(value)
+                yield f"{name}.{attribute}" + (arguments(value) if is_method else "")
 
 
 def public(module: str) -> Iterator[tuple[str, Any]]:
@@ -224,6 +230,18 @@ async def offered(names: Iterable[str] = ()) -> dict[str, list[str]]:
     return {"Python": lines} | {name: [*part()] for name, part in parts.items()}
 
 
+def released_names() -> list[str]:
+    """Return the released names. Of several names for one object, the first stays the main one."""
+    return re.findall(r"^[\w.]+", RELEASED.read_text(), re.MULTILINE)
+
+
+def record() -> None:
+    """Add the lines that ``released.txt`` lacks to their sections."""
+    now = asyncio.run(offered(released_names()))
+    sections = [part.splitlines() for part in RELEASED.read_text().strip().split("\n\n")]
+    merged = [dict.fromkeys([*lines, *now[lines[0].removeprefix("# ")]]) for lines in sections]
+    RELEASED.write_text("\n\n".join(map("\n".join, merged)) + "\n")
+
+
 if __name__ == "__main__":
-    for name, lines in asyncio.run(offered()).items():
-        print(f"# {name}", *lines, "", sep="\n")
+    record()

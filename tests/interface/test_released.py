@@ -1,17 +1,13 @@
-"""The interface of the last release still exists, with compatible signatures."""
+"""The interface of every release still exists, with compatible signatures."""
 
 from __future__ import annotations
 
 import asyncio
-import re
 from itertools import takewhile
-from pathlib import Path
 
 import pytest
 
-from tests.interface.offered import offered
-
-RELEASED = Path(__file__).with_name("released.txt")
+from tests.interface.offered import RELEASED, offered, released_names
 
 FORWARDED_OPTIONS = {
     "Store": ["transport=...", "settings=...", "event_handler=...", "environment=..."],
@@ -21,7 +17,7 @@ FORWARDED_OPTIONS = {
 
 
 def test_released_interface_is_still_available() -> None:
-    now = asyncio.run(offered(re.findall(r"^[\w.]+", RELEASED.read_text(), re.MULTILINE)))
+    now = asyncio.run(offered(released_names()))
     parts = RELEASED.read_text().strip().split("\n\n")
     assert len(parts) == len(now)
     for part in parts:
@@ -34,8 +30,11 @@ def broken(released: list[str], offered: list[str]) -> list[str]:
     was, now = split(released), split(offered)
     now = inherited(now) | now
     faults = [f"{name}: gone" for name in was if name not in now]
-    for name in was.keys() & now.keys():
-        arguments, forwarded = was[name], FORWARDED_OPTIONS.get(name.rpartition(".")[2])
+    for line in released:  # a name has one line for each signature that was released
+        ((name, arguments),) = split([line]).items()
+        if name not in now:
+            continue
+        forwarded = FORWARDED_OPTIONS.get(name.rpartition(".")[2])
         if arguments and forwarded and arguments[-1] == "**options":
             arguments = [*arguments[:-1], *forwarded]
         faults += [f"{name}: {fault}" for fault in misfits(arguments, now[name])]
@@ -125,6 +124,10 @@ def unnamed(arguments: dict[str, str]) -> set[str]:
 )
 def test_incompatible_signature_change_is_detected(was: str, now: str, fault: str) -> None:
     assert broken([was], [now]) == ([fault] if fault else [])
+
+
+def test_every_released_signature_of_a_name_is_checked() -> None:
+    assert broken(["f(a, b=...)", "f(a)"], ["f(a)"]) == ["f: b is gone"]
 
 
 def test_inherited_method_is_not_reported_as_removed() -> None:
