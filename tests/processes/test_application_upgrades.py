@@ -1,4 +1,4 @@
-"""Stores and Machines of the last release of feature level 3 are upgraded without loss."""
+"""Stores and Machines of the releases of feature levels 3 and 4 are upgraded without loss."""
 
 import asyncio
 
@@ -10,12 +10,18 @@ from tests.machine.versions import version
 from tests.processes.children import SOURCE
 from tests.processes.test_versions import run, unpacked
 
-RELEASED = "911e203"
+RELEASES = {3: "911e203", 4: "6d15076"}
+"""The released commits, by feature level."""
+
+
+@pytest.fixture(scope="module", params=RELEASES)
+def level(request):
+    return request.param
 
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    return unpacked(RELEASED, tmp_path_factory)
+def released(level, tmp_path_factory):
+    return unpacked(RELEASES[level], tmp_path_factory)
 
 
 async def start_released(group, kind):
@@ -41,7 +47,7 @@ async def assert_changed_classes_are_refused(group):
 
 @pytest.mark.parametrize("kind", ["store", "machine"])
 @pytest.mark.parametrize("has_snapshot", [False, True])
-def test_released_directory_opens_with_all_its_data(tmp_path, released, kind, has_snapshot):
+def test_released_directory_opens_with_all_its_data(tmp_path, released, level, kind, has_snapshot):
     async def story(group):
         await start_released(group, kind)
         await ask(group, "a", "work")
@@ -51,7 +57,7 @@ def test_released_directory_opens_with_all_its_data(tmp_path, released, kind, ha
             await ask(group, "a", "snapshot")
         await ask(group, "a", "work")
         before = await ask(group, "a", "dump")
-        assert await group.level("a") == 3
+        assert await group.level("a") == level
         await group.kill("a")
         assert any(name.endswith(".snap") for name in content(tmp_path)) == has_snapshot
         if kind == "machine":
@@ -81,7 +87,7 @@ def test_invalid_calls_and_extra_fields_after_a_snapshot_do_not_refuse_a_start(t
 
 
 @pytest.mark.search
-def test_released_library_replays_calls_of_level_4(tmp_path, released):
+def test_released_library_replays_calls_of_this_version(tmp_path, released):
     async def story(group):
         await start_released(group, "machine")
         await ask(group, "a", "work")

@@ -332,12 +332,15 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("old", ["member", "client"])
-def test_clients_and_members_of_different_versions_work_together(tmp_path, tmp_path_factory, old):
+@pytest.mark.parametrize("commit", ["911e203", "6d15076"])
+def test_clients_and_members_of_different_versions_work_together(
+    tmp_path, tmp_path_factory, old, commit
+):
     async def main():
         environments = {
             "member": {},
             "client": {},
-            old: {"PYTHONPATH": str(unpacked("911e203", tmp_path_factory))},
+            old: {"PYTHONPATH": str(unpacked(commit, tmp_path_factory))},
         }
         member = await python(
             MEMBER, f"127.0.0.1:{free_port()}", tmp_path, **environments["member"]
