@@ -1,0 +1,289 @@
+"""Digests of the state of a ``Machine``, with which members compare their copies.
+
+Each value has a *location*: the CRC of the indexes and keys that lead to it. Its hash is the CRC of
+its encoding, continued from its location. A digest is a sum over the hashes of one column, so it
+depends neither on the order of dicts and sets nor on how the work is split. Values of one type are
+processed in batches, which runs at C speed.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator
+from enum import Enum
+from functools import lru_cache
+from itertools import chain, islice, repeat
+from operator import attrgetter
+from typing import Any, TypeAlias
+
+from clusterconsensus.checksum import small_crc32 as crc32
+from clusterconsensus.codec.nesting import EXACT, SETS, SIMPLE
+from clusterconsensus.machine.base import Machine
+from clusterconsensus.machine.digest_columns import Column, attribute_sources, field_sources
+from clusterconsensus.machine.digest_encoding import (
+    PACK_ERRORS,
+    encode_key,
+    encode_scalar,
+    pack,
+    record_layout,
+    representative,
+    scalar_encoder,
+    tagged,
+)
+
+STEP_COST = 4_000
+"""The work in one step. Hashing one short scalar costs 1."""
+BATCH_OBJECTS = 1_000
+BATCH_COST = 20
+"""The overhead of a batch."""
+SLOW_COST = 8
+"""The cost of an object that is processed in Python."""
+BYTES_PER_COST = 128
+TEXT_SLICE = 256 * 1024
+"""Longer strings are hashed in slices of this length. Changing it changes their digests."""
+
+_ROOT_LOCATION = 1
+_TEXTS = (str, bytes, bytearray)
+
+_Task: TypeAlias = Iterator["int | _Task"]
+"""Yields the cost of the work that it has done, or a task that must finish before it continues."""
+
+_flatten = chain.from_iterable
+
+
+def digest_steps(machine: Machine) -> Generator[None, None, dict[str, int]]:
+    """Compute the digests of a machine in short steps. It must not change before the last one.
+
+    Returns:
+        An unsigned 64-bit number for each column, such as ``orders`` or ``orders/Order.item``. The
+        values determine which keys exist. Equal states of one class have equal results; those of
+        two versions of a class have equal numbers under the keys that both have.
+
+    Raises:
+        ValueError: the state contains a cycle.
+    """
+    root, walker, cost = Column(), _Walker(), 0
+    kind: Any = type(machine)
+    for source in attribute_sources(kind):
+        value = vars(machine).get(source.name)
+        # Not recursion, because a state may be nested more deeply than Python's stack allows.
+        tasks = [walker.add_batch(root.child(source), [value], [_ROOT_LOCATION], True)]
+        while tasks:
+            try:
+                found = next(tasks[-1], None)
+            except _CycleError:
+                raise ValueError(
+                    f"failed to compute a digest of {kind.__name__}.{source.name}: it contains "
+                    "itself; refer to objects by a key instead"
+                ) from None
+            if found is None:
+                tasks.pop()
+            elif not isinstance(found, int):
+                tasks.append(found)
+            elif (cost := cost + found) >= STEP_COST:
+                cost = 0
+                yield
+    digests: dict[str, int] = {}
+    root.collect("", digests)
+    return digests
+
+
+class _CycleError(Exception):
+    """A value contains itself."""
+
+
+class _Walker:
+    """The tasks of one digest.
+
+    Each adds values, with their locations, to a column. ``is_exact`` is false where a snapshot
+    restores only equal values, so that 1 may come back as 1.0.
+    """
+
+    def __init__(self) -> None:
+        self._open: set[int] = set()
+        """The ids of the containers and records in all unfinished batches."""
+        self._acyclic: set[int] = set()
+
+    def add_batch(
+        self, column: Column, values: list[Any], locations: list[int], is_exact: bool
+    ) -> _Task:
+        """Add a limited number of values of any type."""
+        if not is_exact:
+            values = list(map(representative, values))
+            yield len(values) * SLOW_COST
+        for kind, (group, at) in _by_type(values, locations).items():
+            add_parts = _task_for(kind)
+            if add_parts is None:
+                yield from _add_scalars(column, group, at)
+                continue
+            ids = set(map(id, group))
+            if repeated := ids & self._open:  # a cycle, or only a shared object
+                yield self._check_acyclic([each for each in group if id(each) in repeated])
+                ids -= repeated
+            self._open |= ids
+            yield BATCH_COST + len(group)
+            yield add_parts(self, column, group, at, is_exact)
+            self._open -= ids
+
+    def add_sequences(
+        self, column: Column, values: list[Any], locations: list[int], is_exact: bool
+    ) -> _Task:
+        """Add lists, tuples or deques."""
+        first = values[0]
+        tag = (
+            "list" if isinstance(first, list) else "tuple" if isinstance(first, tuple) else "deque"
+        )
+        sizes = _add_sizes(column, tag, values, locations)
+        indexes = map(pack, _flatten(map(range, sizes)))
+        item_locations = map(crc32, indexes, _flatten(map(repeat, locations, sizes)))
+        items = _flatten(values)
+        while batch := list(islice(items, BATCH_OBJECTS)):
+            at = list(islice(item_locations, len(batch)))
+            yield len(batch)
+            yield self.add_batch(column, batch, at, is_exact and tag != "deque")
+
+    def add_keyed(
+        self, column: Column, values: list[Any], locations: list[int], is_exact: bool
+    ) -> _Task:
+        """Add dicts or sets."""
+        is_dict = isinstance(values[0], dict)
+        sizes = _add_sizes(column, "dict" if is_dict else "set", values, locations)
+        column = column.dependent()
+        keys, parents = _flatten(values), _flatten(map(repeat, locations, sizes))
+        items = _flatten(map(type(values[0]).values, values)) if is_dict else None
+        while batch := list(islice(keys, BATCH_OBJECTS)):
+            at = yield from _locate(column, batch, list(islice(parents, len(batch))), is_exact)
+            if items is None:
+                column.add(at)
+            else:
+                yield self.add_batch(column, list(islice(items, len(batch))), at, is_exact)
+
+    def add_records(
+        self, column: Column, values: list[Any], locations: list[int], is_exact: bool
+    ) -> _Task:
+        """Add records of one class. The name of the class affects only the keys of its fields."""
+        kind: Any = type(values[0])
+        column.add(locations)
+        for source in field_sources(kind):
+            if column.is_flat:
+                target = column.dependent()
+                target.layouts.update([source.label], source.layouts)
+                at = list(map(crc32, repeat(tagged(source.label)), locations))
+            else:
+                target, at = column.child(source), locations
+            parts = _values_of(source.name, values)
+            yield self.add_batch(target, parts, at, is_exact and source.is_exact)
+
+    def _check_acyclic(self, values: list[Any]) -> _Task:
+        """Search for a cycle, depth first. All searches together visit each object once."""
+        path: dict[int, Iterator[Any]] = {0: iter(values)}
+        while path:
+            yield SLOW_COST
+            current = next(reversed(path))
+            part = next(path[current], path)
+            if part is path:
+                self._acyclic.add(path.popitem()[0])
+            elif id(part) in path:
+                raise _CycleError
+            elif id(part) not in self._acyclic and (parts := _parts_of(part)) is not None:
+                path[id(part)] = iter(parts)
+
+
+@lru_cache(maxsize=1024)
+def _task_for(kind: Any) -> Callable[[_Walker, Column, list[Any], list[int], bool], _Task] | None:
+    """Return the task that adds values of a type, or None for a scalar."""
+    if issubclass(kind, Enum):
+        return None
+    if record_layout(kind) is not None:
+        return _Walker.add_records
+    if issubclass(kind, (dict, *SETS)):
+        return _Walker.add_keyed
+    return _Walker.add_sequences if issubclass(kind, list | tuple | deque) else None
+
+
+def _parts_of(value: Any) -> Iterable[Any] | None:
+    """Return the values that the task for a value descends into, or None for a scalar."""
+    kind: Any = type(value)
+    task = _task_for(kind)
+    if task is _Walker.add_records:
+        return [getattr(value, source.name, None) for source in field_sources(kind)]
+    return None if task is None else value.values() if isinstance(value, dict) else value
+
+
+def _by_type(values: list[Any], locations: list[int]) -> dict[Any, tuple[list[Any], list[int]]]:
+    kinds = set(map(type, values))
+    if len(kinds) == 1:
+        return {kinds.pop(): (values, locations)}
+    groups: dict[Any, tuple[list[Any], list[int]]] = {kind: ([], []) for kind in kinds}
+    for value, location in zip(values, locations, strict=True):
+        group, at = groups[type(value)]
+        group.append(value)
+        at.append(location)
+    return groups
+
+
+def _values_of(name: str, records: list[Any]) -> list[Any]:
+    try:
+        return list(map(attrgetter(name), records))
+    except AttributeError:
+        return [getattr(record, name, None) for record in records]
+
+
+def _add_sizes(column: Column, tag: str, containers: list[Any], locations: list[int]) -> list[int]:
+    sizes = list(map(len, containers))
+    encoded = {size: tagged(tag, size) for size in set(sizes)}
+    column.add(list(map(crc32, map(encoded.__getitem__, sizes), locations)))
+    return sizes
+
+
+def _packed_hashes(kind: Any, values: list[Any], locations: list[int]) -> list[int] | None:
+    """Hash values of one type at C speed, or return None if they need more than one short call."""
+    if kind not in EXACT or (kind in _TEXTS and sum(map(len, values)) > TEXT_SLICE):
+        return None
+    try:
+        return list(map(crc32, map(pack, values), locations))
+    except PACK_ERRORS:
+        return None
+
+
+def _add_scalars(column: Column, values: list[Any], locations: list[int]) -> Iterator[int]:
+    kind: Any = type(values[0])
+    if (hashes := _packed_hashes(kind, values, locations)) is not None:
+        yield BATCH_COST + len(values)
+    elif kind in _TEXTS:
+        hashes = []
+        for text, location in zip(values, locations, strict=True):
+            for start in range(0, len(text) or 1, TEXT_SLICE):
+                data = encode_scalar(text[start : start + TEXT_SLICE])
+                location = crc32(data, location)
+                yield SLOW_COST + len(data) // BYTES_PER_COST
+            hashes.append(location)
+    elif issubclass(kind, Enum):
+        ids = list(map(id, values))
+        members = dict(zip(ids, values, strict=True))
+        encoded = {key: encode_scalar(member) for key, member in members.items()}
+        hashes = list(map(crc32, map(encoded.__getitem__, ids), locations))
+        yield BATCH_COST + len(values) + len(members) * SLOW_COST
+    else:
+        hashes = list(map(crc32, map(scalar_encoder(kind), values), locations))
+        yield BATCH_COST + len(values) * (2 if kind in SIMPLE else SLOW_COST)
+    column.add(hashes)
+
+
+def _locate(
+    column: Column, keys: list[Any], parents: list[int], is_exact: bool
+) -> Generator[int, None, list[int]]:
+    """Return the locations of dict keys or set members, given those of their containers."""
+    kinds = set(map(type, keys))
+    if is_exact and len(kinds) == 1 and (found := _packed_hashes(kinds.pop(), keys, parents)):
+        yield BATCH_COST + len(keys)
+        return found
+    locations = []
+    for key, parent in zip(keys, parents, strict=True):
+        try:
+            data = encode_key(key, column.layouts, is_exact=is_exact)
+        except RecursionError:
+            raise _CycleError from None
+        locations.append(crc32(data, parent))
+        yield SLOW_COST + len(data) // 4
+    return locations

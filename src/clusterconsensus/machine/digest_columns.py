@@ -1,0 +1,135 @@
+"""The columns of a digest: which values are summed together, and under which key.
+
+Two versions of a class must have equal sums under every key that both have. So each field of a
+record has its own column. Where a sum depends on the set of fields nevertheless, its key contains a
+checksum of the layouts involved, as in ``tree/Node.children/#5d1e40c2``. That applies to records
+that are dict keys or set members, to recursive fields, to TypedDicts and to pydantic extras.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import lru_cache
+from operator import mul
+from typing import Any, get_args, get_origin
+
+from clusterconsensus.checksum import small_crc32
+from clusterconsensus.codec.models import is_model
+from clusterconsensus.machine.base import attributes_of
+from clusterconsensus.machine.digest_encoding import class_name, record_layout
+from clusterconsensus.machine.fields import record_fields, types_in
+
+MAX_DEPTH = 8
+"""The number of nested records that get their own columns. It limits the keys if annotations do not
+reveal a recursion."""
+
+
+@dataclass(frozen=True)
+class Source:
+    """An attribute of a machine, or a field of a record class."""
+
+    name: str
+    label: str
+    """Its part of the key."""
+    layouts: frozenset[str] = frozenset()
+    """The layouts on which its sum depends, whatever its values are."""
+    is_recursive: bool = False
+    is_exact: bool = True
+    """Whether a snapshot restores the types of its scalars, and not only equal values."""
+
+
+class Column:
+    """The sum of the hashes of all values under one key."""
+
+    __slots__ = ("_children", "_depth", "_is_dependent", "_total", "is_flat", "layouts")
+
+    def __init__(self, depth: int = 0, *, is_flat: bool = False) -> None:
+        self.is_flat = is_flat
+        """Whether the fields of its records get no columns of their own."""
+        self.layouts: set[str] = set()
+        self._depth = depth
+        self._is_dependent = False
+        self._total: int | None = None
+        self._children: dict[str, Column] = {}
+
+    def add(self, hashes: list[int]) -> None:
+        """Add hashes, in any order. Squares hide that a CRC is linear, which would cancel swaps."""
+        self._total = sum(map(mul, hashes, hashes), self._total or 0)
+
+    def child(self, source: Source) -> Column:
+        """Return the column of an attribute, or of a field of this column's records."""
+        found = self._children.get(source.label)
+        if found is None:
+            is_flat = source.is_recursive or self._depth >= MAX_DEPTH
+            found = self._children[source.label] = Column(self._depth + 1, is_flat=is_flat)
+        found.layouts |= source.layouts
+        return found
+
+    def dependent(self) -> Column:
+        """Return the column for contents that may depend on layouts, such as the items of a dict.
+
+        It has the same key as this one, unless it gets a layout.
+        """
+        if self._is_dependent:
+            return self
+        found = self._children.get("")
+        if found is None:
+            found = self._children[""] = Column(self._depth, is_flat=self.is_flat)
+            found._is_dependent = True
+        return found
+
+    def collect(self, key: str, digests: dict[str, int]) -> None:
+        """Add the sums of this column and its descendants to ``digests``."""
+        if self.layouts:
+            key += f"/#{small_crc32(' '.join(sorted(self.layouts)).encode()):08x}"
+        if self._total is not None:
+            digests[key] = (digests.get(key, 0) + self._total) % 2**64
+        for label, child in self._children.items():
+            child.collect(key + label, digests)
+
+
+@lru_cache(maxsize=256)
+def attribute_sources(kind: Any) -> tuple[Source, ...]:
+    """Return the attributes of a machine class."""
+    annotations = attributes_of(kind).annotations
+    return tuple(Source(name, name, _typed_dicts(each)) for name, each in annotations.items())
+
+
+@lru_cache(maxsize=1024)
+def field_sources(kind: Any) -> tuple[Source, ...]:
+    """Return the fields of a record class. There is at least one, so that the class has a key."""
+    description, names = record_layout(kind) or ("", ())
+    annotations = {field.name: field.annotation for field in record_fields(kind) or ()}
+    prefix = f"/{class_name(kind)}"
+    sources = [
+        Source(
+            name,
+            f"{prefix}.{name}",
+            _typed_dicts(annotations.get(name)),
+            is_recursive=kind in types_in(annotations.get(name)),
+        )
+        for name in names
+    ]
+    if is_model(kind) and kind.model_config.get("extra") == "allow":
+        # An extra of one version may be a field of another.
+        layouts = frozenset([description])
+        sources.append(Source("model_extra", f"{prefix}.model_extra", layouts, is_exact=False))
+    return tuple(sources) or (Source("", prefix),)
+
+
+def _typed_dicts(annotation: Any) -> frozenset[str]:
+    """Describe the TypedDicts in an annotation, except those in the fields of other records."""
+    found = set()
+    pending = [annotation]
+    for each in pending:  # the list grows
+        kind = get_origin(each) or each
+        parts: Iterable[Any] = [
+            getattr(kind, name) for name in ("__supertype__", "__value__") if hasattr(kind, name)
+        ]  # NewType, and the type statement
+        if hasattr(kind, "__required_keys__"):
+            found.add(",".join(sorted(kind.__annotations__)))
+            resolved = [field.annotation for field in record_fields(kind) or ()]
+            parts = resolved or kind.__annotations__.values()
+        pending += [part for part in (*parts, *get_args(each)) if part not in pending]
+    return frozenset(found)

@@ -1,0 +1,166 @@
+"""The bytes that represent a scalar, a dict key or a set member in a digest.
+
+They are never decoded, but members compare their checksums. So they must be the same in every
+process, on every Python version and in every release of this library.
+"""
+
+from __future__ import annotations
+
+import decimal
+import re
+from collections.abc import Callable
+from datetime import UTC, date, datetime, time, timedelta
+from enum import Enum
+from fractions import Fraction
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from pathlib import PurePath
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+
+from clusterconsensus.codec.nesting import SETS
+from clusterconsensus.machine.fields import record_fields
+
+pack = msgspec.msgpack.Encoder().encode
+"""Equal to ``encode_scalar`` for the ``EXACT`` types, and faster. Raises one of ``PACK_ERRORS`` for
+a huge integer or a string with surrogates."""
+PACK_ERRORS = (OverflowError, UnicodeEncodeError)
+
+_TAG = b"\xc1"
+"""The only byte that begins no MessagePack value."""
+_DECIMALS = decimal.Context(
+    prec=decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX, capitals=1, traps=[]
+)
+
+
+def tagged(tag: str, content: Any = None) -> bytes:
+    """Encode plain data so that it differs from every value without this tag."""
+    return _TAG + pack((tag, content))
+
+
+def _encode_int(value: int) -> bytes:
+    return pack(int(value)) if -(2**63) <= value < 2**64 else tagged("int", hex(value))
+
+
+def _encode_float(value: float) -> bytes:
+    return pack(float(value) + 0.0) if value == value else tagged("nan")  # -0.0 becomes 0.0
+
+
+def _encode_str(value: str) -> bytes:
+    try:
+        return pack(str.__str__(value))
+    except UnicodeEncodeError:
+        return tagged("str", value.encode(errors="surrogatepass"))
+
+
+def _encode_decimal(value: decimal.Decimal) -> bytes:
+    if value.is_nan():
+        return tagged("nan")
+    return tagged("decimal", _DECIMALS.to_sci_string(_DECIMALS.normalize(value)) if value else "0")
+
+
+def _encode_address(value: Any) -> bytes:
+    # The text of some IPv6 addresses depends on the Python version.
+    prefix = getattr(getattr(value, "network", value), "prefixlen", None)
+    return tagged("ip", (getattr(value, "network_address", value).packed, prefix))
+
+
+def _encode_text(value: Any) -> bytes:
+    return tagged("text", _encode_str(str(value)))
+
+
+def _encode_secret(value: Any) -> bytes:
+    return encode_key(value.get_secret_value(), set(), is_exact=False)
+
+
+_ENCODERS: tuple[tuple[Any, Callable[[Any], bytes]], ...] = (
+    (Enum, lambda value: tagged("enum", encode_key(value.value, set(), is_exact=True))),
+    ((type(None), bool, msgspec.msgpack.Ext), pack),
+    (int, _encode_int),
+    (float, _encode_float),
+    (str, _encode_str),
+    ((bytes, bytearray, memoryview, msgspec.Raw), lambda value: pack(bytes(value))),
+    ((date, time), lambda value: tagged("time", value.isoformat())),
+    (timedelta, lambda value: tagged("duration", (value.days, value.seconds, value.microseconds))),
+    (decimal.Decimal, _encode_decimal),
+    (UUID, lambda value: tagged("uuid", value.bytes)),
+    (complex, lambda value: _encode_float(value.real) + _encode_float(value.imag)),
+    (re.Pattern, lambda value: tagged("pattern", encode_scalar(value.pattern))),
+    ((IPv4Address, IPv6Address, IPv4Network, IPv6Network), _encode_address),
+    ((PurePath, Fraction, ZoneInfo), _encode_text),
+)
+"""The first matching entry applies."""
+
+
+@lru_cache(maxsize=1024)
+def scalar_encoder(kind: type[Any]) -> Callable[[Any], bytes]:
+    """Return the encoder for a type that is neither a container nor a record."""
+    for bases, encoder in _ENCODERS:
+        if issubclass(kind, bases):
+            return encoder
+    if hasattr(kind, "get_secret_value"):
+        return _encode_secret
+    if str(getattr(kind.__str__, "__module__", "")).startswith("pydantic."):  # such as a URL
+        return _encode_text
+    # The text of an unknown type may contain an address or a set.
+    name = tagged("unknown", kind.__name__)
+    return lambda _: name
+
+
+def encode_scalar(value: Any) -> bytes:
+    """Encode a value that is neither a container nor a record."""
+    kind: Any = type(value)
+    return scalar_encoder(kind)(value)
+
+
+def representative(value: Any) -> Any:
+    """Return the same value for all scalars that compare equal, such as 1, 1.0 and True."""
+    if isinstance(value, Enum) and isinstance(value, int | float | str):
+        value = value.value
+    if isinstance(value, bool) or (isinstance(value, float) and value.is_integer()):
+        return int(value)
+    if isinstance(value, datetime) and value.utcoffset() is not None:
+        return value - datetime.min.replace(tzinfo=UTC)
+    return value
+
+
+def class_name(kind: type[Any]) -> str:
+    """Return the name of a class, without its module and enclosing functions."""
+    return kind.__qualname__.rpartition("<locals>.")[2]
+
+
+@lru_cache(maxsize=1024)
+def record_layout(kind: type[Any]) -> tuple[str, tuple[str, ...]] | None:
+    """Return a description of a record class and its sorted field names; None for other types."""
+    fields = None if issubclass(kind, Enum) else record_fields(kind)
+    if fields is None:
+        return None
+    # A named tuple without annotations has fields, too.
+    names = sorted([field.name for field in fields] or getattr(kind, "_fields", []))
+    return f"{class_name(kind)}({','.join(names)})", tuple(names)
+
+
+def encode_key(value: Any, layouts: set[str], *, is_exact: bool) -> bytes:
+    """Encode a hashable value, and add the description of each record class in it to ``layouts``.
+
+    Without ``is_exact``, scalars that compare equal have the same encoding.
+
+    Raises:
+        RecursionError: the value contains itself.
+    """
+    if not is_exact:
+        value = representative(value)
+    kind: Any = type(value)
+    if (layout := record_layout(kind)) is not None:
+        tag, names = layout
+        layouts.add(tag)
+        parts = [getattr(value, name, None) for name in names]
+    elif issubclass(kind, (tuple, list, *SETS)) and not issubclass(kind, Enum):
+        tag, parts = "set" if issubclass(kind, SETS) else "tuple", value
+    else:
+        return scalar_encoder(kind)(value)
+    encoded = [encode_key(part, layouts, is_exact=is_exact) for part in parts]
+    return tagged(tag, sorted(encoded) if tag == "set" else encoded)
