@@ -9,13 +9,15 @@ import inspect
 import logging
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from copy import deepcopy
-from typing import Any, ClassVar
+from threading import get_ident
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 
 from clusterconsensus.codec.models import encode
 from clusterconsensus.errors import InvalidChangeError, SettingsError
 from clusterconsensus.machine.attributes import Attributes, Loaded
+from clusterconsensus.machine.interception import owners, refusal, unwrapped, wrap_own_methods
 from clusterconsensus.machine.methods import Arguments, Method, decode_signature
 from clusterconsensus.printable import printable
 from clusterconsensus.state import Context, Readable
@@ -48,6 +50,7 @@ class Machine:
       sets. The caller receives its exceptions as ``ApplyError``.
     * The annotated attributes, each with an initial value, are the state. Others are not allowed.
     * ``self.context`` has the replicated time and a fencing token.
+    * While a member runs, changing its machine outside ``call`` raises ``InvalidChangeError``.
 
     ``class Shop(Machine, retired=["coupons", "Order.note"])`` discards the saved data of attributes
     and fields that earlier versions of the class had.
@@ -67,9 +70,24 @@ class Machine:
         cls._machine_retired |= frozenset([retired] if isinstance(retired, str) else retired)
         cls._methods = {}
         cls._unfit = set()
+        wrap_own_methods(cls, vars(Machine).values())
 
     def __init__(self) -> None:
         vars(self).update(deepcopy(attributes_of(type(self)).initial))
+
+    if not TYPE_CHECKING:  # type checkers would accept assignments to any name
+
+        def __setattr__(self, name, value):
+            owner = owners.get(id(self))
+            if owner is not None and get_ident() not in owner.queue:
+                raise refusal(self, f"cannot set {type(self).__name__}.{name}")
+            super().__setattr__(name, value)
+
+        def __delattr__(self, name):
+            owner = owners.get(id(self))
+            if owner is not None and get_ident() not in owner.queue:
+                raise refusal(self, f"cannot delete {type(self).__name__}.{name}")
+            super().__delattr__(name)
 
     @property
     def context(self) -> Context:
@@ -140,7 +158,7 @@ def method_of(kind: type[Machine], name: str) -> Method:
     """
     found = kind._methods.get(name)
     if found is None:
-        function = getattr(kind, name, None)
+        function = unwrapped(getattr(kind, name, None))
         missing = f"{kind.__name__} has no method {name!r} that can be called"
         if hasattr(Machine, name) and not name.startswith("_"):
             raise InvalidChangeError(f"{missing}: the name is reserved by Machine")
@@ -266,7 +284,7 @@ def call(
         raise InvalidChangeError(f"pass the method itself, {type(state).__name__}.{function}")
     name = getattr(function, "__name__", "")
     method = method_of(type(state), name)
-    if method.function is not function:
+    if method.function is not unwrapped(function):
         if getattr(function, "__self__", None) is state:
             raise InvalidChangeError(
                 f"{function!r} is not a method of the class: pass {type(state).__name__}.{name}"

@@ -34,6 +34,7 @@ from zoneinfo import ZoneInfo
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.fields import record_fields
+from clusterconsensus.machine.interception import InheritedMethod, unwrapped
 
 MAX_OBJECTS = 20_000
 MAX_ITEMS = 1_000
@@ -70,7 +71,7 @@ def fingerprint(state: object) -> bytes:
     pending: list[Any] = [state]
     package = type(state).__module__.partition(".")[0]
     seen: set[int] = set()
-    for value in pending:  # the list grows, breadth first
+    for value in map(unwrapped, pending):  # the list grows, breadth first
         if type(value) in SIMPLE or type(value) in _CONSTANTS:
             digest.update((hex(value) if type(value) is int else ascii(value)).encode() + b",")
         elif id(value) not in seen and len(pending) < MAX_OBJECTS:
@@ -115,7 +116,8 @@ def _parts(value: Any) -> Iterator[Any]:
     elif issubclass(kind, type):
         for owner in filter(is_application_code, value.__mro__):
             for name, member in list(vars(owner).items()):
-                if name not in _CACHES and (name[:2] != "__" or type(member) is FunctionType):
+                is_added = name in _CACHES or type(member) is InheritedMethod
+                if not is_added and (name[:2] != "__" or type(member) is FunctionType):
                     yield from (name, member)
             yield [field.default for field in record_fields(owner) or ()]
     elif is_application_code(kind):

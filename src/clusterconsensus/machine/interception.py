@@ -1,0 +1,124 @@
+"""Passes assignments and method calls on a running member's machine to its ``Owner``.
+
+Owners are found by the id of the machine, so a copy of it has none. Without an owner, and in a
+thread that has write access, a wrapped method behaves like the original.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+from collections.abc import Callable, Collection
+from threading import get_ident
+from types import FunctionType, MethodType
+from typing import Any, Protocol
+
+from clusterconsensus.errors import InvalidChangeError
+
+_SUSPENDS = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_MUTATORS = frozenset(("__setattr__", "__delattr__", "__setitem__", "__delitem__"))
+
+
+class Owner(Protocol):
+    """The guard of one machine."""
+
+    queue: list[Any]
+    """Contains the id of each thread that may change the machine."""
+
+    def run(
+        self,
+        key: object,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        named: dict[str, Any],
+    ) -> Any:
+        """Call a function that must not change the machine. ``key`` identifies its code."""
+        ...
+
+
+owners: dict[int, Owner] = {}
+"""By the id of the machine."""
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=owners.clear)
+
+
+def refusal(machine: object, attempt: str) -> InvalidChangeError:
+    """Return the error for a change outside ``call``."""
+    name = type(machine).__name__
+    return InvalidChangeError(
+        f"{attempt} outside call, which would change only this member's copy of the state: make "
+        f"the change in a method, and run it with participant.call({name}.method, ...)"
+    )
+
+
+def _wrap(function: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(function)
+    def guarded(*args: Any, **named: Any) -> Any:
+        owner = owners.get(id(args[0])) if args else None
+        if owner is None or get_ident() in owner.queue:
+            return function(*args, **named)
+        return owner.run(function, function, args, named)
+
+    return guarded
+
+
+_WRAPPER_CODE = _wrap(len).__code__
+
+
+def unwrapped(value: Any) -> Any:
+    """Return the original function of a wrapper, and any other value unchanged."""
+    is_wrapper = type(value) is FunctionType and value.__code__ is _WRAPPER_CODE
+    return value.__wrapped__ if is_wrapper else value
+
+
+class InheritedMethod:
+    """The guard of a method that a class inherits from a mixin, which must not be modified.
+
+    It looks the method up at each access. A copy would hide the overrides of other base classes.
+    """
+
+    def __init__(self, owner: type[Any], name: str, function: Callable[..., Any]) -> None:
+        self._owner = owner
+        self._name = name
+        self._function = function
+        self._wrapper = _wrap(function)
+
+    def __get__(self, instance: object, kind: type[Any] | None = None) -> Any:
+        found = getattr(super(self._owner, kind if instance is None else instance), self._name)
+        if type(found) is MethodType and found.__func__ is self._function:
+            return MethodType(self._wrapper, found.__self__)
+        return found
+
+
+def _needs_wrapper(name: str, value: Any, exempt: Collection[Any]) -> bool:
+    # A generator or coroutine runs after the call, and frameworks recognise it by its code.
+    return (
+        (not name.startswith("_") or name in _MUTATORS)
+        and type(value) is FunctionType
+        and value.__code__ is not _WRAPPER_CODE
+        and not value.__code__.co_flags & _SUSPENDS
+        and value not in exempt
+    )
+
+
+def wrap_own_methods(kind: type[Any], exempt: Collection[Any]) -> None:
+    """Wrap the public methods that a class defines, except the ``exempt`` functions."""
+    for name, value in list(vars(kind).items()):
+        if _needs_wrapper(name, value, exempt):
+            setattr(kind, name, _wrap(value))
+
+
+def wrap_remaining_methods(kind: type[Any], exempt: Collection[Any]) -> None:
+    """Wrap the methods of a class's mixins, and those that were added after its creation."""
+    wrap_own_methods(kind, exempt)
+    members = {
+        name: value
+        for base in reversed(kind.__mro__)
+        for name, value in list(vars(base).items())
+        if base is kind or type(value) is not InheritedMethod
+    }
+    for name, value in members.items():
+        if _needs_wrapper(name, value, exempt):
+            setattr(kind, name, InheritedMethod(kind, name, value))

@@ -1,0 +1,153 @@
+"""Refuses changes of a running member's ``Machine`` outside ``call``.
+
+Assignments to its attributes are refused at once. Changes of nested objects cannot be intercepted,
+so a method or query is *checked*: it runs between a shallow copy and a comparison, and what it has
+changed is restored. Checks cost time in proportion to the state, so a function that has passed one
+is checked again only within a time budget.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from functools import partial
+from threading import get_ident
+from time import monotonic, thread_time
+from types import FunctionType
+from typing import Any, TypeVar
+
+from clusterconsensus.errors import InvalidChangeError, SettingsError
+from clusterconsensus.machine.base import Machine
+from clusterconsensus.machine.interception import owners, refusal, wrap_remaining_methods
+from clusterconsensus.machine.shallow_copy import ShallowCopy
+from clusterconsensus.machine.write_access import Check, WriteAccess
+
+T = TypeVar("T")
+
+MAX_FUNCTIONS = 1024
+"""The number of functions whose outcome is remembered. Others are checked within the budget."""
+
+
+class Ownership(WriteAccess):
+    """A member's exclusive right to change a machine, until ``release``.
+
+    Inside ``with ownership:`` the current thread may change the machine. The block must not contain
+    an ``await``, or other tasks could do so, too. The caller must keep the machine alive.
+
+    Raises:
+        SettingsError: the machine already has an owner.
+    """
+
+    def __init__(self, machine: Machine) -> None:
+        super().__init__()
+        wrap_remaining_methods(type(machine), vars(Machine).values())
+        self._id = id(machine)
+        self._machine = weakref.ref(machine)
+        self._passed: dict[int, object] = {}
+        self._caught: dict[int, object] = {}
+        """Like ``_passed``, keys by their id: hashing a code object is slow."""
+        if owners.setdefault(self._id, self) is not self:
+            raise SettingsError(
+                f"this {type(machine).__name__} is already the state of a running member: give "
+                "each participant its own instance"
+            )
+        # Also runs if the machine is freed, after which another object may get its id.
+        self._finalizer = weakref.finalize(machine, self._leave_owners)
+
+    def release(self) -> None:
+        """Allow every change again. Idempotent."""
+        self._finalizer()
+
+    def run_query(self, query: Callable[[Any], T]) -> T:
+        """Call a function with the machine, and return its result.
+
+        Raises:
+            InvalidChangeError: the function changed the machine.
+        """
+        key = query.__code__ if type(query) is FunctionType else _key_of(query)
+        result: T = self.run(key, query, (self._machine(),), {})
+        return result
+
+    def run(
+        self,
+        key: object,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        named: dict[str, Any],
+    ) -> Any:
+        """Call a function whose first argument is the machine; see ``Owner``."""
+        try:
+            if id(key) in self._passed and monotonic() < self.budget.available_at:
+                return function(*args, **named)
+            return self._run_if_due(key, partial(function, *args, **named), args[0])
+        except InvalidChangeError:
+            self._passed.pop(id(key), None)
+            _remember(self._caught, key)
+            raise
+
+    def _is_active(self) -> bool:
+        return owners.get(self._id) is self
+
+    def _leave_owners(self) -> None:
+        if self._is_active():  # a forked child may have given the machine another owner
+            del owners[self._id]
+
+    def _run_if_due(self, key: object, call: partial[T], machine: Machine) -> T:
+        is_new = id(key) not in self._passed and len(self._passed) < MAX_FUNCTIONS
+        is_due = is_new or id(key) in self._caught or self.budget.is_available()
+        if not (is_due and self._is_active()) or get_ident() in self.queue or self.is_checking():
+            return call()
+        check = Check()
+        try:
+            self.queue.append(check)
+            if self.wait_for_head(check):
+                if id(key) not in self._caught:
+                    _remember(self._passed, key)
+                return self._run_checked(check, call, machine)
+        finally:
+            self.queue.remove(check)
+        return call()
+
+    def _run_checked(self, check: Check, call: partial[T], machine: Machine) -> T:
+        copy = self._timed(partial(ShallowCopy, machine))
+        try:
+            result = call()
+        except BaseException as error:
+            if self._undo_changes(check, copy) and isinstance(error, Exception):
+                raise _refusal_of(call, machine) from error
+            raise
+        if self._undo_changes(check, copy):
+            raise _refusal_of(call, machine)
+        return result
+
+    def _undo_changes(self, check: Check, copy: ShallowCopy | None) -> bool:
+        """Restore what the checked function has changed, and return whether there was any."""
+        undo = None if copy is None else self._timed(copy.changes)
+        return bool(undo and self._is_active() and check.restore(undo))
+
+    def _timed(self, step: Callable[[], T]) -> T | None:
+        """Run a step of a check at the expense of the budget. Return None if it was disturbed."""
+        began = thread_time()
+        try:
+            return step()
+        except RuntimeError:  # another thread changed a container
+            return None
+        finally:
+            self.budget.spend(thread_time() - began)
+
+
+def _refusal_of(call: partial[Any], machine: Machine) -> InvalidChangeError:
+    name = getattr(call.func, "__qualname__", "a query")
+    return refusal(machine, f"{name} tried to change {type(machine).__name__}")
+
+
+def _key_of(query: Any) -> object:
+    """Return an object that stands for the code of a callable, and outlives the callable."""
+    while isinstance(query, partial):
+        query = query.func
+    return getattr(query, "__code__", type(query))
+
+
+def _remember(table: dict[int, object], key: object) -> None:
+    if len(table) < MAX_FUNCTIONS:
+        table[id(key)] = key

@@ -1,0 +1,202 @@
+"""Records which objects a state consists of, so that a change can be detected and undone.
+
+Nothing is duplicated: the copy only holds references to the items of containers and the fields of
+records, and compares them by identity. Objects of one type are handled together, at C speed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache, partial
+from inspect import getattr_static
+from itertools import chain, compress, count, repeat
+from operator import is_, is_not
+from types import MemberDescriptorType
+from typing import Any
+
+from clusterconsensus.codec.canonical import force_setattr
+from clusterconsensus.codec.models import is_model
+from clusterconsensus.machine.base import Machine, attributes_of
+from clusterconsensus.machine.fields import record_fields
+
+MAX_COST = 500_000
+"""The limit of a copy, about 0.1 s including the comparison. One reference costs 1."""
+CONTAINER_COST = 3
+GROUP_COST = 50
+
+Undo = Callable[[], None]
+
+_DICTS = frozenset((dict, OrderedDict, defaultdict, Counter))
+_CONTAINERS = _DICTS | {list, deque, bytearray, set, frozenset}
+"""Other subclasses are left out, because reading them may run code of the application."""
+_ITEM_COSTS: dict[Any, int] = {**dict.fromkeys(_DICTS, 2), set: 3, frozenset: 3}
+"""Iterating over a set misses the CPU cache often."""
+_MODEL_SLOTS = ("__pydantic_fields_set__", "__pydantic_extra__")
+_MISSING = object()
+
+_flatten = chain.from_iterable
+
+
+class ShallowCopy:
+    """The references within a machine's attributes, up to ``MAX_COST``. Small groups come first.
+
+    Raises:
+        RuntimeError: another thread changed a container during the copy or the comparison.
+    """
+
+    def __init__(self, machine: Machine) -> None:
+        self._parts: list[_Field | _Items] = []
+        self._remaining = MAX_COST
+        self._pending: list[tuple[int, int, list[Any]]] = []
+        """A heap of groups of objects of one type, each with its cost and a serial number."""
+        self._serial = count()
+        self._add_group([machine])
+        while self._pending and self._remaining > 0:
+            cost, _, group = heapq.heappop(self._pending)
+            self._add_group(group if cost <= self._remaining else self._affordable(group))
+            self._remaining -= GROUP_COST
+
+    def changes(self) -> list[Undo]:
+        """Return, for each object that has changed, a function that restores it."""
+        return [undo for part in self._parts for undo in part.changes()]
+
+    def _add_group(self, group: list[Any]) -> None:
+        if not group:
+            return
+        kind: Any = type(group[0])
+        names = _field_names(kind)
+        parts: list[_Field | _Items] = (
+            [_Items(group)] if names is None else [_Field(group, name) for name in names]
+        )
+        self._parts += parts
+        self._remaining -= _cost(group)
+        for part in parts:
+            for column in part.columns:
+                self._schedule(column)
+
+    def _schedule(self, column: list[Any]) -> None:
+        kinds = set(map(type, column))
+        groups: dict[Any, list[Any]] = {kind: [] for kind in kinds if _field_names(kind) != ()}
+        if len(kinds) == 1:
+            groups = dict.fromkeys(groups, column)
+        elif groups:
+            for value in column:
+                if type(value) in groups:
+                    groups[type(value)].append(value)
+        for group in groups.values():
+            heapq.heappush(self._pending, (_cost(group), next(self._serial), group))
+
+    def _affordable(self, group: list[Any]) -> list[Any]:
+        """Return the objects of a group that fit into the remaining budget."""
+        kind: Any = type(group[0])
+        if names := _field_names(kind):
+            return group[: self._remaining // len(names)]
+        kept, remaining, item_cost = [], self._remaining, _ITEM_COSTS.get(kind, 1)
+        for container in group[: remaining // CONTAINER_COST]:
+            if (cost := CONTAINER_COST + item_cost * len(container)) <= remaining:
+                kept.append(container)
+                remaining -= cost
+        return kept
+
+
+def _cost(group: list[Any]) -> int:
+    kind: Any = type(group[0])
+    if (names := _field_names(kind)) is not None:
+        return len(group) * len(names)
+    return len(group) * CONTAINER_COST + sum(map(len, group)) * _ITEM_COSTS.get(kind, 1)
+
+
+@lru_cache(maxsize=1024)
+def _field_names(kind: Any) -> tuple[str, ...] | None:
+    """Return the stored fields of a type, which are none for a scalar; None for a container."""
+    if kind in _CONTAINERS or issubclass(kind, tuple):
+        return None
+    if issubclass(kind, Machine):
+        declared = list(attributes_of(kind).initial)
+    else:
+        declared = [field.name for field in record_fields(kind) or ()]
+    stored = tuple(name for name in declared if not _is_computed(getattr_static(kind, name, None)))
+    return stored + _MODEL_SLOTS if is_model(kind) else stored
+
+
+def _is_computed(attribute: Any) -> bool:
+    """Return whether a class attribute may return a new object each time, as a property does."""
+    return hasattr(type(attribute), "__get__") and type(attribute) is not MemberDescriptorType
+
+
+class _Field:
+    """The values of one field in records of one class."""
+
+    def __init__(self, records: list[Any], name: str) -> None:
+        self._records = records
+        self._name = name
+        self.columns = [list(self._read())]
+
+    def _read(self) -> Iterator[Any]:
+        return map(getattr, self._records, repeat(self._name), repeat(_MISSING))
+
+    def changes(self) -> Iterator[Undo]:
+        """Yield a function that restores each changed record."""
+        saved = self.columns[0]
+        if any(map(is_not, self._read(), saved)):
+            for index in compress(count(), map(is_not, self._read(), saved)):
+                yield partial(self._restore, self._records[index], saved[index])
+
+    def _restore(self, record: Any, value: Any) -> None:
+        with contextlib.suppress(AttributeError):  # a record may occur twice
+            if value is _MISSING:
+                object.__delattr__(record, self._name)
+            else:
+                force_setattr(record, self._name, value)
+
+
+class _Items:
+    """The items of containers of one type; for dicts, the keys and the values."""
+
+    def __init__(self, containers: list[Any]) -> None:
+        kind = type(containers[0])
+        self._containers = containers
+        self._sizes = list(map(len, containers))
+        self._views: list[Callable[[Any], Iterable[Any]]] = [iter]
+        if kind in _DICTS:
+            self._views.append(kind.values)
+        self.columns = [list(_flatten(map(view, containers))) for view in self._views]
+
+    def changes(self) -> Iterator[Undo]:
+        """Yield a function that restores each changed container."""
+        containers = self._containers
+        if isinstance(containers[0], tuple | frozenset):
+            return
+        if list(map(len, containers)) == self._sizes and all(
+            all(map(is_, _flatten(map(view, containers)), column))
+            for view, column in zip(self._views, self.columns, strict=True)
+        ):
+            return
+        end = 0
+        for container, size in zip(containers, self._sizes, strict=True):
+            start, end = end, end + size
+            saved = [column[start:end] for column in self.columns]
+            if len(container) != size or not self._holds(container, saved):
+                yield partial(_refill, container, *saved)
+
+    def _holds(self, container: Any, saved: list[list[Any]]) -> bool:
+        if type(container) is set:  # adding and removing a member may change the order
+            return set(map(id, container)) == set(map(id, saved[0]))
+        return all(
+            all(map(is_, view(container), items))
+            for view, items in zip(self._views, saved, strict=True)
+        )
+
+
+def _refill(container: Any, items: list[Any], values: list[Any] | None = None) -> None:
+    container.clear()
+    if values is not None:
+        for key, value in zip(items, values, strict=True):
+            container[key] = value
+    elif type(container) is set:
+        container.update(items)
+    else:
+        container.extend(items)

@@ -1,0 +1,119 @@
+"""Keeps the threads that may change a machine apart from a check that may restore it.
+
+Writers and checks join one queue, in the order of their arrival. A check runs only at the head of
+the queue, and a writer waits only for the checks ahead of it. A check runs code of the application,
+which may block, even on the writer. So every wait is limited: a check that cannot start is skipped,
+and one that takes too long is cancelled and restores nothing.
+
+The queue needs no lock, because each operation on a list is atomic. That keeps writers fast, and
+leaves nothing that a fork, a signal handler or a greenlet could find locked.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from threading import get_ident
+
+from clusterconsensus.machine.time_budget import TimeBudget
+
+CHECK_WAIT_SECONDS = 0.02
+"""How long a check waits for writers and other checks."""
+WRITER_WAIT_SECONDS = 0.05
+"""How long a writer waits for checks before it cancels them."""
+RESTORE_WAIT_SECONDS = 5.0
+"""How long a writer waits for a restoration, which only a signal handler can delay that much."""
+POLL_SECONDS = 0.0001
+
+
+class Check:
+    """A call that is being checked, and its right to undo changes."""
+
+    def __init__(self) -> None:
+        self.thread = get_ident()
+        self.is_cancelled = False
+        self._is_restoring = False
+        self._undo: list[Callable[[], None]] = []
+
+    def restore(self, undo: Iterable[Callable[[], None]]) -> bool:
+        """Undo changes, unless a writer may have made them. Return whether they were undone."""
+        self._undo += undo
+        # This method and ``cancel`` each set their own flag first, so one sees that of the other.
+        self._is_restoring = True
+        try:
+            if self.is_cancelled:
+                return False
+            for step in self._undo:
+                step()
+            return True
+        finally:
+            self._is_restoring = False
+
+    def cancel(self) -> None:
+        """Prevent a restoration, or wait for the end of one that has begun."""
+        self.is_cancelled = True
+        if not _wait_until(lambda: not self._is_restoring, RESTORE_WAIT_SECONDS):
+            self._undo.clear()
+
+
+class WriteAccess:
+    """A reusable and reentrant context in which the current thread may change a machine."""
+
+    def __init__(self) -> None:
+        self.queue: list[int | Check] = []
+        """The checks, and the thread id of each writer."""
+        self.budget = TimeBudget()
+        """The time that checks may take, including the delays that they cause."""
+
+    def __enter__(self) -> None:
+        queue, thread = self.queue, get_ident()
+        if thread in queue:
+            queue.insert(0, thread)  # ``__exit__`` removes the first occurrence
+            return
+        queue.append(thread)
+        if len(queue) > 1:
+            try:
+                self._wait_for_checks(thread)
+            except BaseException:
+                queue.remove(thread)
+                raise
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        self.queue.remove(get_ident())
+
+    def is_checking(self) -> bool:
+        """Return whether the current thread is inside a check."""
+        thread = get_ident()
+        return any(isinstance(each, Check) and each.thread == thread for each in self.queue.copy())
+
+    def wait_for_head(self, check: Check) -> bool:
+        """Wait briefly until a queued check may run, and return whether it may."""
+        if self.queue[0] is check:
+            return True
+        if not self.budget.is_available():
+            return False
+        began = time.monotonic()
+        is_first = _wait_until(lambda: self.queue[0] is check, CHECK_WAIT_SECONDS)
+        self.budget.spend(time.monotonic() - began)
+        return is_first
+
+    def _wait_for_checks(self, thread: int) -> None:
+        queue, began = self.queue.copy(), time.monotonic()
+        checks = [each for each in queue[: queue.index(thread)] if isinstance(each, Check)]
+        running = [each for each in checks if not each.is_cancelled and each.thread != thread]
+        if running:
+            _wait_until(
+                lambda: not any(each in self.queue for each in running), WRITER_WAIT_SECONDS
+            )
+            self.budget.spend(time.monotonic() - began)
+        for check in checks:
+            check.cancel()
+
+
+def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
+    deadline = time.monotonic() + seconds
+    while not condition():
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(POLL_SECONDS)
+    return True
