@@ -385,6 +385,28 @@ def test_check_that_waits_for_a_writer_is_cancelled(till, owner):
     assert (till.sold, len(till.orders)) == (2, 3)
 
 
+def test_change_after_a_release_during_a_check_stays(till, owner):
+    owner.run_query(lambda _: (owner.release(), in_thread(till.order_and_sell)))
+    assert till.sold == 1
+
+
+def test_waiting_check_stays_behind_a_writer_that_enters_again(owner):
+    check = write_access.Check()
+    with owner:
+        owner.queue.append(check)
+        with owner:
+            pass
+        assert owner.queue[0] is not check
+    assert owner.queue == [check]
+
+
+def test_writer_stops_a_restoration_that_waits_for_it(monkeypatch):
+    monkeypatch.setattr(write_access, "RESTORE_WAIT_SECONDS", 0.001)
+    check, restored = write_access.Check(), []
+    check.restore([lambda: in_thread(check.cancel), lambda: restored.append(1)])
+    assert not restored
+
+
 def test_read_during_a_long_write_runs_unchecked(till, owner):
     reading, written = threading.Event(), threading.Event()
 
