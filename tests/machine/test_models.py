@@ -71,11 +71,9 @@ def test_removed_model_field_is_not_lost_silently():
         holding(Plain, None).install(io.BytesIO(holding(Line, LINE).snapshot()))
 
 
-def test_json_hooks_keep_a_model_or_reject_it():
+def test_json_hooks_keep_a_model():
     data = msgspec.json.encode([LINE], enc_hook=json_enc_hook)
     assert msgspec.json.decode(data, type=list[Line], dec_hook=json_dec_hook) == [LINE]
-    with pytest.raises(TypeError, match=r"Invoice\.key would change"):
-        msgspec.json.encode(Invoice(lines=[], key="secret"), enc_hook=json_enc_hook)
 
 
 def test_machine_works_without_pydantic():

@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Collection
 from dataclasses import is_dataclass
 from enum import Enum
+from itertools import repeat
 from typing import Any
 
 import msgspec
@@ -51,10 +52,11 @@ def is_canonical(kinds: Collection[type[Any]], data: bytes) -> bool:
     return 0xCB not in data or not _ODD_NAN.search(data)
 
 
-def canonical(value: Any) -> Any:
+def canonical(value: Any, encode: Callable[[Any], bytes] = _encode) -> Any:
     """Return the value with each set as a sorted tuple and each NaN as ``math.nan``.
 
-    Unchanged parts keep their identity, because msgspec omits fields that are their default.
+    Sets are sorted by ``encode``. Unchanged parts keep their identity, because msgspec omits fields
+    that are their default.
     """
     if type(value) in EXACT:
         return value
@@ -64,17 +66,17 @@ def canonical(value: Any) -> Any:
         # A new object each time, because NaNs are distinct as dict keys.
         found = float("nan") if _ODD_NAN.match(_encode(held)) else held
     elif isinstance(held, dict):
-        found = {canonical(key): canonical(part) for key, part in held.items()}
+        found = {canonical(key, encode): canonical(part, encode) for key, part in held.items()}
     elif isinstance(held, (list, tuple, *SETS)):
-        parts = tuple(map(canonical, held))
+        parts = tuple(map(canonical, held, repeat(encode)))
         if isinstance(held, SETS) and len(held) > 1:
-            found = tuple(sorted(parts, key=_encode))
+            found = tuple(sorted(parts, key=encode))
         elif not all(map(operator.is_, parts, held)):
             found = parts
     else:
         for name in fields_of(held) or ():
             part = getattr(held, name, None)
-            better = canonical(part)
+            better = canonical(part, encode)
             # msgspec omits fields that an object inherits from its class, as decoded objects do.
             if better is not part or name not in getattr(held, "__dict__", (name,)):
                 found = copy.copy(held) if found is held else found

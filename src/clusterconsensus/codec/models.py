@@ -1,17 +1,24 @@
-"""Typed conversion by msgspec, extended to pydantic models.
+"""Typed conversion by msgspec, extended to pydantic models, paths, IP addresses and URLs.
 
 pydantic is optional, and is imported here only after the application has imported it.
 """
 
 from __future__ import annotations
 
+import operator
 import sys
 from collections import deque
+from copy import copy
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from pathlib import PurePath
 from typing import Any
 
 import msgspec
 
-from clusterconsensus.codec.canonical import canonical
+from clusterconsensus.codec.canonical import canonical, force_setattr
+from clusterconsensus.codec.nesting import SETS, fields_of
+
+_TEXT_TYPES = (PurePath, IPv4Address, IPv6Address, IPv4Network, IPv6Network)
 
 
 def is_model(kind: object) -> bool:
@@ -20,30 +27,85 @@ def is_model(kind: object) -> bool:
     return base is not None and isinstance(kind, type) and base in kind.__mro__
 
 
-def _require_model(value: Any) -> None:
+def is_text_type(kind: object) -> bool:
+    """Return whether ``kind`` is a path, an IP address or a pydantic URL, which travel as text."""
+    url = getattr(sys.modules.get("pydantic.networks"), "AnyUrl", PurePath)
+    return isinstance(kind, type) and issubclass(kind, (url, *_TEXT_TYPES))
+
+
+def require_model(value: Any) -> None:
+    """Raise ``TypeError`` like msgspec, unless the value is a model."""
     if not is_model(type(value)):
         raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
 
 
-def _dump_field(value: Any) -> Any:
+def model_fields(model: Any) -> Any:
+    """Return the fields of a model by name, as its serializers convert them."""
+    return model.model_dump(by_alias=False, round_trip=True, warnings=False)
+
+
+def dump_scalar(value: Any) -> Any:
     """Convert a field value that msgspec does not support, such as a URL or a secret."""
     from pydantic_core import to_jsonable_python
 
     if hasattr(value, "get_secret_value"):
         return value.get_secret_value()  # pydantic would write asterisks
-    return canonical(list(value)) if isinstance(value, deque) else to_jsonable_python(value)
+    return to_jsonable_python(value)
 
 
-def _dump(model: Any) -> msgspec.Raw:
-    _require_model(model)
-    fields = model.model_dump(by_alias=False, round_trip=True, warnings=False)
-    return msgspec.Raw(msgspec.msgpack.encode(canonical(fields), enc_hook=_dump_field))
+def _dump_field(value: Any) -> Any:
+    if is_model(type(value)) or is_text_type(type(value)):
+        return _dump(value)
+    return canonical(list(value), _encode_field) if isinstance(value, deque) else dump_scalar(value)
 
 
-def _load(kind: Any, data: Any) -> Any:
+_encode_field = msgspec.msgpack.Encoder(enc_hook=_dump_field).encode
+
+
+def encode_field(value: Any) -> bytes:
+    """Encode like ``encode_canonical``, and also the types that only a model's field may have."""
+    return _encode_field(canonical(value, _encode_field))
+
+
+def _without_record_sets(value: Any) -> Any:
+    """Return the value with a sorted list for each set that contains records."""
+    if isinstance(value, dict):
+        return {key: _without_record_sets(part) for key, part in value.items()}
+    if isinstance(value, (list, tuple, deque, *SETS)):
+        parts = list(map(_without_record_sets, value))
+        if all(map(operator.is_, parts, value)):
+            return value
+        return sorted(parts, key=encode_field) if isinstance(value, SETS) else parts
+    if is_model(type(value)):
+        return value.model_copy(update=_without_record_sets(dict(value)))
+    if (names := fields_of(value)) is not None:
+        value = copy(value)
+        for name in names:
+            force_setattr(value, name, _without_record_sets(getattr(value, name)))
+    return value
+
+
+def _dump(value: Any) -> msgspec.Raw | str:
+    if is_text_type(type(value)):
+        return str(value)
+    require_model(value)
+    try:
+        fields = model_fields(value)
+    except (TypeError, ValueError):
+        # pydantic dumps a set of records as a set of dicts, which are not hashable.
+        fields = model_fields(_without_record_sets(value))
+    return msgspec.Raw(encode_field(fields))
+
+
+def load_model(kind: Any, data: Any) -> Any:
+    """Validate the fields of a model; a ``dec_hook`` that leaves other types to msgspec."""
     if not is_model(kind) or isinstance(data, kind):
         return data  # msgspec checks its type
     return kind.model_validate(data, strict=False, by_alias=False, by_name=True)
+
+
+def _load(kind: Any, data: Any) -> Any:
+    return kind(data) if type(data) is str and is_text_type(kind) else load_model(kind, data)
 
 
 encode = msgspec.msgpack.Encoder(enc_hook=_dump).encode
@@ -52,7 +114,7 @@ encode = msgspec.msgpack.Encoder(enc_hook=_dump).encode
 
 def encode_canonical(value: Any) -> bytes:
     """Encode a value as MessagePack that is identical in every process."""
-    return encode(canonical(value))
+    return encode(canonical(value, encode))
 
 
 def decoder(annotation: Any) -> msgspec.msgpack.Decoder[Any]:
@@ -69,29 +131,18 @@ def convert(data: Any, annotation: Any) -> Any:
     return msgspec.convert(data, annotation, dec_hook=_load)
 
 
-def _load_json(kind: Any, text: str | bytes) -> Any:
-    return kind.model_validate_json(text, by_alias=True, by_name=True)
-
-
 def json_enc_hook(model: Any) -> msgspec.Raw:
     """Encode a model; an ``enc_hook`` for ``msgspec.json``.
 
     Raises:
-        TypeError: the value is not a model, or its JSON would lose a field.
-        ValueError: the model is invalid.
+        TypeError: the value is not a model.
     """
-    _require_model(model)
-    text = model.model_dump_json(by_alias=False, round_trip=True, warnings=False)
-    loaded = _load_json(type(model), text)
-    for name in type(model).model_fields:
-        if getattr(loaded, name) != getattr(model, name):
-            raise TypeError(
-                f"{type(model).__name__}.{name} would change when read back from JSON; secret and "
-                "excluded fields need a serializer that keeps their value"
-            )
-    return msgspec.Raw(text)
+    require_model(model)
+    return msgspec.Raw(model.model_dump_json(by_alias=False, round_trip=True, warnings=False))
 
 
 def json_dec_hook(kind: Any, data: Any) -> Any:
     """Decode a model; a ``dec_hook`` for ``msgspec.json``."""
-    return _load_json(kind, msgspec.json.encode(data)) if is_model(kind) else data
+    if not is_model(kind):
+        return data
+    return kind.model_validate_json(msgspec.json.encode(data), by_alias=True, by_name=True)

@@ -212,7 +212,7 @@ def execute(machine: Machine, method: Method, bound: Arguments, context: Context
     machine._context = context
     problem = ""
     try:
-        result = method.typed(method.function(*bound[0], **bound[1]))
+        result = method.typed(method.function(*bound[0], **bound[1]), context.level)
     finally:
         attributes.convert_numbers(values)
         if is_checked and values.keys() != attributes.initial.keys():
@@ -299,9 +299,9 @@ def call(
     try:
         data = encode(change)
         _, plain_args, plain_named = _decode(data)  # as other members will see it
-        method.bind(state, plain_args, plain_named)
+        method.check_unchanged(args, named, method.bind(state, plain_args, plain_named))
     except (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError) as error:
         raise InvalidChangeError(
             f"invalid arguments for {function.__qualname__}: {error}"
         ) from None
-    return method, _decode(data) if method.takes_models else change
+    return method, _decode(data) if method.takes_plain_data else change

@@ -15,7 +15,8 @@ from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
 import msgspec
 
 from clusterconsensus.checksum import crc32
-from clusterconsensus.codec.models import encode_canonical, is_model
+from clusterconsensus.codec import legacy
+from clusterconsensus.codec.models import is_model
 from clusterconsensus.codec.nesting import SIMPLE
 
 Fields = dict[str, list[bytes]]
@@ -42,7 +43,7 @@ def hints_of(annotated: Any, name: str) -> dict[str, Any]:
 def encode_default(value: Any, factory: Any = None) -> bytes:
     """Encode a default value; return ``NO_DEFAULT`` if there is none that can be encoded."""
     try:
-        return encode_canonical(factory() if factory in _CONSTANT_FACTORIES else value)
+        return legacy.encode_canonical(factory() if factory in _CONSTANT_FACTORIES else value)
     except (TypeError, ValueError, OverflowError, RecursionError):
         return NO_DEFAULT
 

@@ -16,7 +16,17 @@ from typing import Any
 
 import msgspec
 
-from clusterconsensus.codec.models import convert, encode_canonical, is_model
+from clusterconsensus.codec import legacy
+from clusterconsensus.codec.models import (
+    convert,
+    encode,
+    encode_canonical,
+    is_model,
+    is_text_type,
+    load_model,
+)
+from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.errors import ApplyError
 from clusterconsensus.machine.attributes import DECODE_ERRORS
 from clusterconsensus.machine.fields import (
@@ -26,9 +36,16 @@ from clusterconsensus.machine.fields import (
     fields_in,
     hints_of,
     may_have_renamed_field,
+    record_fields,
     types_in,
 )
-from clusterconsensus.machine.results import Records, records_in, with_fields
+from clusterconsensus.machine.results import Records, records_in, with_fields, with_level_4_fields
+
+EXACT_RESULTS_LEVEL = 5
+"""From this feature level, a record in a result keeps its class, or the call raises. Results also
+support all types that arguments do."""
+
+_CODEC_ERRORS = (*DECODE_ERRORS, OverflowError, RecursionError)
 
 _decode = msgspec.msgpack.Decoder().decode
 
@@ -49,6 +66,11 @@ class Signature(msgspec.Struct, frozen=True, array_like=True):
 decode_signature = msgspec.msgpack.Decoder(Signature).decode
 
 
+def _check_argument(name: str, sent: Any, arrived: Any) -> None:
+    for difference in differences(sent, arrived, load_model):
+        raise TypeError(difference.describe(name))
+
+
 def check_order(written: Signature, current: Signature, count: int) -> None:
     """Raise ``TypeError`` if ``count`` positional arguments would reach other parameters."""
     before, now = written.positional, current.positional
@@ -58,6 +80,10 @@ def check_order(written: Signature, current: Signature, count: int) -> None:
             raise TypeError(
                 f"the parameters have changed from ({', '.join(before)}) to ({', '.join(now)})"
             )
+
+
+def _needs_plain_data(kind: Any) -> bool:
+    return is_model(kind) or is_text_type(kind)
 
 
 class Method:
@@ -72,8 +98,12 @@ class Method:
         self._retired = retired
         self.annotations: dict[str, Any] = hints_of(function, function.__qualname__)
         self._returns: Any = self.annotations.pop("return", Any)
-        self._returns_models = any(map(is_model, types_in(self._returns)))
-        self.takes_models = any(map(is_model, types_in(*self.annotations.values())))
+        returned = types_in(self._returns)
+        self._returns_models = any(map(is_model, returned))
+        self._returns_records = any(record_fields(kind) is not None for kind in returned)
+        self._returns_plain_data = any(map(_needs_plain_data, returned))
+        self.takes_plain_data = any(map(_needs_plain_data, types_in(*self.annotations.values())))
+        """Whether the arguments must be converted to plain data before a codec encodes them."""
         self._python = inspect.signature(function)
         parameters = list(self._python.parameters.values())[1:]
         for each in parameters:
@@ -120,6 +150,23 @@ class Method:
             if annotation is not None and annotation is not type(value):
                 bound.arguments[name] = convert(value, annotation)
         return bound
+
+    def check_unchanged(
+        self, args: Sequence[Any], named: Mapping[str, Any], bound: Arguments
+    ) -> None:
+        """Compare the arguments of a call with the result of encoding and binding them.
+
+        Raises:
+            TypeError: an argument would change.
+        """
+        arrived, names = bound[0], self.signature.positional
+        for index, value in enumerate(args, 1):
+            if type(value) not in SIMPLE or value != arrived[index]:
+                name = names[index - 1] if index <= len(names) else f"argument {index}"
+                _check_argument(name, value, arrived[index])
+        for name, value in named.items():
+            other = bound[1][name] if name in bound[1] else arrived[names.index(name) + 1]
+            _check_argument(name, value, other)
 
     def bind_as(
         self,
@@ -171,16 +218,45 @@ class Method:
         variant._caller_records = written.results
         return variant
 
-    def typed(self, returned: Any) -> Any:
-        """Convert a return value to its annotation, such as 0 to 0.0 for ``float``."""
+    def typed(self, returned: Any, level: int) -> Any:
+        """Convert a return value to its annotation, such as 0 to 0.0 for ``float``.
+
+        Raises:
+            TypeError: a record would reach the caller as another class.
+        """
+        if level < EXACT_RESULTS_LEVEL:
+            return self._typed_at_level_4(returned)
+        if self._returns_records:
+            self._check_classes(returned)
         try:
             returned = convert(returned, self._returns)
         except msgspec.ValidationError:
             return returned  # ``result`` reports it to the caller
         if self._caller_records:
-            with contextlib.suppress(*DECODE_ERRORS, OverflowError, RecursionError):
-                return with_fields(returned, self._caller_records)  # else the codec reports it
-        return _decode(encode_canonical(returned)) if self._returns_models else returned
+            with contextlib.suppress(*_CODEC_ERRORS):  # which the codec reports
+                return with_fields(returned, self._caller_records)
+        return _decode(encode_canonical(returned)) if self._returns_plain_data else returned
+
+    def _typed_at_level_4(self, returned: Any) -> Any:
+        try:
+            returned = legacy.convert(returned, self._returns)
+        except msgspec.ValidationError:
+            return returned
+        if self._caller_records:
+            with contextlib.suppress(*_CODEC_ERRORS):
+                return with_level_4_fields(returned, self._caller_records)
+        return _decode(legacy.encode_canonical(returned)) if self._returns_models else returned
+
+    def _check_classes(self, returned: Any) -> None:
+        try:
+            arrived = self.result(_decode(encode(returned)))
+        except (ApplyError, *_CODEC_ERRORS):
+            return  # the codec or the caller reports it
+        found = differences(returned, arrived)
+        # The minimum does not depend on the order of sets, so all members raise the same error.
+        text = min((each.describe("result") for each in found if each.is_other_class), default="")
+        if text:
+            raise TypeError(f"{self.function.__qualname__} was applied, but its {text}")
 
     def result(self, found: Any) -> Any:
         """Convert a result from plain data to its annotated type.

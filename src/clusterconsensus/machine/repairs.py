@@ -19,7 +19,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from clusterconsensus.codec.canonical import force_setattr
-from clusterconsensus.codec.models import encode_canonical, is_model
+from clusterconsensus.codec.models import encode_field, is_model
 from clusterconsensus.codec.nesting import SETS, SIMPLE
 from clusterconsensus.machine.fields import record_fields
 
@@ -72,7 +72,7 @@ def find_repairs(value: Any, decoded: Any, path: Path = ()) -> Iterator[Repair]:
         if {kind, other} in _CASTS:
             yield Repair(path, "cast", kind.__name__, other.__name__)
         elif kind in _CONTAINERS.values():  # such as a list under set, or a dict under a dataclass
-            argument = (kind.__name__, encode_canonical(value))
+            argument = (kind.__name__, encode_field(value))
             yield Repair(path, "container", argument, other.__name__)
             decoded = _container(*argument)
         else:
@@ -100,12 +100,12 @@ def find_repairs(value: Any, decoded: Any, path: Path = ()) -> Iterator[Repair]:
 
 def _member_repairs(value: Any, decoded: Any, path: Path) -> Iterator[Repair]:
     equal = {member: member for member in decoded}
-    encoded = {encode_canonical(member): member for member in decoded}
-    for member in sorted(value, key=encode_canonical):
-        restored = equal[member] if member in equal else encoded.get(encode_canonical(member), ...)
+    encoded = {encode_field(member): member for member in decoded}
+    for member in sorted(value, key=encode_field):
+        restored = equal[member] if member in equal else encoded.get(encode_field(member), ...)
         if restored is ...:
             raise TypeError("holds a set whose members would change after a restart")
-        yield from find_repairs(member, restored, (*path, encode_canonical(restored)))
+        yield from find_repairs(member, restored, (*path, encode_field(restored)))
 
 
 def undeclared(record: Any) -> dict[str, Any]:
@@ -193,7 +193,7 @@ def apply_repairs(value: Any, repairs: list[Repair], shared: dict[int, Any], dep
         return apply_repairs(part, below[step], shared, depth + 1) if step in below else part
 
     if below and isinstance(value, SETS):
-        value = type(value)(repaired(encode_canonical(member), member) for member in value)
+        value = type(value)(repaired(encode_field(member), member) for member in value)
     elif below and isinstance(value, dict):
         parts = [repaired(*child) for child in children(value)]
         value.clear()

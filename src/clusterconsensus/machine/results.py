@@ -6,11 +6,16 @@ adding a field to a record that a method returns would look like a divergence.
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Callable
+from itertools import takewhile
 from typing import Any
 
 import msgspec
 
+from clusterconsensus.codec import legacy
 from clusterconsensus.codec.models import encode_canonical
+from clusterconsensus.codec.records import is_array_like, is_root_model, omits_defaults, tag_of
 from clusterconsensus.machine.fields import record_fields, types_in
 
 Records = dict[str, dict[str, bytes]]
@@ -34,31 +39,79 @@ def with_fields(result: Any, records: Records) -> Any:
     """Return a result as plain data. Its records lose the fields that ``records`` does not list,
     and get the defaults of the fields that they lack.
     """
-    return _convert(_decode(encode_canonical(result)), result, records)
+    return _Converter(records, encode_canonical).convert_result(result)
 
 
-def _convert(data: Any, value: Any, records: Records) -> Any:
-    if isinstance(value, set | frozenset):
-        value = sorted(value, key=encode_canonical)
-    if isinstance(data, list) and isinstance(value, list | tuple) and len(data) == len(value):
-        return [_convert(*pair, records) for pair in zip(data, value, strict=True)]
-    if not isinstance(data, dict):
-        return data
-    if isinstance(value, dict) and len(data) == len(value):
-        pairs = zip(data, value.values(), strict=True)
-        return {key: _convert(data[key], part, records) for key, part in pairs}
-    own = {field.key: field.name for field in record_fields(type(value)) or ()}
-    for key in own.keys() & data.keys():
-        data[key] = _convert(data[key], getattr(value, own[key], None), records)
-    wanted = records.get(type(value).__name__)
-    if wanted is None or list(wanted) == list(own):
-        return data
-    options = getattr(value, "__struct_config__", None)
-    tag = getattr(options, "tag_field", None)
-    converted = {tag: data[tag]} if tag in data else {}
-    for key, default in wanted.items():
-        if key in data:
-            converted[key] = data[key]
-        elif default and key not in own and not getattr(options, "omit_defaults", False):
-            converted[key] = _decode(default)
-    return converted | {key: part for key, part in data.items() if key not in own}
+def with_level_4_fields(result: Any, records: Records) -> Any:
+    """Convert a result like ``with_fields``, to the exact data of feature level 4."""
+    return _MapConverter(records, legacy.encode_canonical).convert_result(result)
+
+
+class _MapConverter:
+    """The conversion of the records that are encoded as maps of their fields."""
+
+    def __init__(self, records: Records, encode: Callable[[Any], bytes]) -> None:
+        self._records = records
+        self._encode = encode
+
+    def convert_result(self, result: Any) -> Any:
+        return self._convert(_decode(self._encode(result)), result)
+
+    def _convert(self, data: Any, value: Any) -> Any:
+        if isinstance(value, set | frozenset):
+            value = sorted(value, key=self._encode)
+        if isinstance(data, list) and isinstance(value, list | tuple) and len(data) == len(value):
+            return list(map(self._convert, data, value))
+        if not isinstance(data, dict):
+            return data
+        if isinstance(value, dict) and len(data) == len(value):
+            return dict(zip(data, map(self._convert, data.values(), value.values()), strict=True))
+        return self._convert_record(data, value)
+
+    def _convert_record(self, data: dict[str, Any], value: Any) -> dict[str, Any]:
+        kind = type(value)
+        own = {field.key: field.name for field in record_fields(kind) or ()}
+        for key in own.keys() & data.keys():
+            data[key] = self._convert(data[key], getattr(value, own[key], None))
+        wanted = self._records.get(kind.__name__)
+        if wanted is None or list(wanted) == list(own):
+            return data
+        converted = {tag: data[tag] for tag in tag_of(kind) if tag in data}
+        for key, default in wanted.items():
+            if key in data:
+                converted[key] = data[key]
+            elif default and key not in own and not omits_defaults(kind):
+                converted[key] = _decode(default)
+        return converted | {key: part for key, part in data.items() if key not in own}
+
+
+class _Converter(_MapConverter):
+    """The conversion of all records."""
+
+    def _convert(self, data: Any, value: Any) -> Any:
+        kind = type(value)
+        if is_root_model(kind):
+            return self._convert(data, value.root)
+        if is_array_like(kind) and isinstance(data, list):
+            return self._convert_array(data, value)
+        return super()._convert(data, list(value) if kind is deque else value)
+
+    def _convert_array(self, data: list[Any], value: Any) -> list[Any]:
+        kind = type(value)
+        tag, own = tag_of(kind), [field.key for field in record_fields(kind) or ()]
+        parts = self._convert_record(dict(zip([*tag, *own], data, strict=False)), value)
+        wanted = self._records.get(kind.__name__)
+        if wanted is None:
+            return list(parts.values())
+        parts = {key: _decode(default) for key, default in wanted.items() if default} | parts
+        return [parts[key] for key in takewhile(parts.__contains__, [*tag, *wanted])]
+
+    def _convert_record(self, data: dict[str, Any], value: Any) -> dict[str, Any]:
+        kind = type(value)
+        if omits_defaults(kind):
+            # The caller would fill an omitted field with its own default.
+            wanted = self._records.get(kind.__name__, {})
+            for field in record_fields(kind) or ():
+                if field.default and wanted.get(field.key, field.default) != field.default:
+                    data.setdefault(field.key, _decode(field.default))
+        return super()._convert_record(data, value)

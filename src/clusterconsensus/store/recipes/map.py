@@ -8,6 +8,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from clusterconsensus.codec.models import json_dec_hook, json_enc_hook
+from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.store.arguments import text_key
 from clusterconsensus.store.base import KeyStore
 from clusterconsensus.store.errors import CompactedError
@@ -74,11 +75,10 @@ class Map(Generic[ValueT]):
             raise ValueError(
                 f"readers of the map could not decode the value {value!r:.80}: {error}"
             ) from None
-        kinds: set[type] = {type(value), type(decoded)}
-        if kinds == {str, bytes}:  # JSON holds bytes as base64 text
-            raise ValueError(
-                f"readers of the map would get {decoded!r:.80} instead of {value!r:.80}: "
-                f"convert the value to {type(decoded).__name__}"
+        if difference := next(differences(value, decoded, json_dec_hook, is_json=True), None):
+            kind = TypeError if difference.is_in_record else ValueError
+            raise kind(
+                f"readers of the map would get another value: {difference.describe('value')}"
             )
         return data
 
@@ -96,10 +96,11 @@ class Map(Generic[ValueT]):
         return (None, 0) if entry is None else (self._value(entry), entry.mod_revision)
 
     async def set(self, key: str, value: ValueT) -> int:
-        """Set a key, and return the revision of the change.
+        """Set a key, and return the revision of the change. An invalid value is not stored.
 
         Raises:
-            ValueError: the value cannot be read back as ``value_type``; nothing was stored.
+            ValueError: the value cannot be read back unchanged as ``value_type``.
+            TypeError: the value cannot be encoded, or a field of a record would change.
         """
         return await self._store.put(self._key(key), self._encode(value))
 

@@ -1,0 +1,39 @@
+"""The typed encoding of feature level 4, which accepts fewer values than ``models``.
+
+It rejects paths, IP addresses and URLs outside a model, and most sets of these or of models.
+Members compare results and signatures with earlier versions of the library (R9), so results below
+level 5 and the defaults in a signature must keep failing in the same way.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.codec.canonical import canonical
+from clusterconsensus.codec.models import dump_scalar, load_model, model_fields, require_model
+
+
+def _dump_field(value: Any) -> Any:
+    return canonical(list(value)) if isinstance(value, deque) else dump_scalar(value)
+
+
+def _dump(model: Any) -> msgspec.Raw:
+    require_model(model)
+    return msgspec.Raw(msgspec.msgpack.encode(canonical(model_fields(model)), enc_hook=_dump_field))
+
+
+def encode_canonical(value: Any) -> bytes:
+    """Encode a value as MessagePack that is identical in every process."""
+    return msgspec.msgpack.encode(canonical(value), enc_hook=_dump)
+
+
+def convert(data: Any, annotation: Any) -> Any:
+    """Convert plain data to a type that may contain models.
+
+    Raises:
+        msgspec.ValidationError: the data does not match the type.
+    """
+    return msgspec.convert(data, annotation, dec_hook=load_model)

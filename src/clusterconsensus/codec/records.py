@@ -1,0 +1,69 @@
+"""A uniform view of record instances: dataclasses, Structs, attrs classes and pydantic models."""
+
+from __future__ import annotations
+
+from enum import Enum
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.codec.models import is_model
+from clusterconsensus.codec.nesting import fields_of
+
+
+def is_record(kind: Any) -> bool:
+    """Return whether the instances of a class are encoded field by field."""
+    return _is_record(kind)
+
+
+@lru_cache(maxsize=1024)
+def _is_record(kind: Any) -> bool:
+    markers = ("__struct_fields__", "__dataclass_fields__", "__attrs_attrs__")
+    has_fields = is_model(kind) or any(hasattr(kind, marker) for marker in markers)
+    return has_fields and not issubclass(kind, Enum)
+
+
+def is_root_model(kind: Any) -> bool:
+    """Return whether a class is a model that is encoded as its only field, ``root``."""
+    return bool(getattr(kind, "__pydantic_root_model__", False))
+
+
+def is_array_like(kind: Any) -> bool:
+    """Return whether a class is a Struct that is encoded as a list of its fields."""
+    return issubclass(kind, msgspec.Struct) and kind.__struct_config__.array_like
+
+
+def omits_defaults(kind: Any) -> bool:
+    """Return whether a class is a Struct that is encoded without the fields at their default."""
+    return issubclass(kind, msgspec.Struct) and kind.__struct_config__.omit_defaults
+
+
+def tag_of(kind: Any) -> dict[str, Any]:
+    """Return the key and value that precede the fields of a tagged Struct, or an empty dict."""
+    options = getattr(kind, "__struct_config__", None)
+    return {} if options is None or options.tag is None else {options.tag_field: options.tag}
+
+
+def origin_of(kind: Any) -> Any:
+    """Return the generic model that a class parametrises, or the class itself."""
+    return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
+
+
+def values_of(record: Any) -> dict[str, Any]:
+    """Return the fields of a record by their encoded keys, with the extra fields of a model.
+
+    A field without a value is ``msgspec.UNSET``.
+    """
+    kind = type(record)
+    if isinstance(record, msgspec.Struct):
+        names, keys = record.__struct_fields__, record.__struct_encode_fields__
+        return {
+            key: getattr(record, name, msgspec.UNSET) for name, key in zip(names, keys, strict=True)
+        }
+    if not is_model(kind):
+        return {name: getattr(record, name, msgspec.UNSET) for name in fields_of(record) or ()}
+    values = {name: vars(record).get(name, msgspec.UNSET) for name in kind.model_fields}
+    if kind.model_config.get("use_enum_values"):  # which does not apply to defaults
+        values |= {name: part.value for name, part in values.items() if isinstance(part, Enum)}
+    return values | (record.model_extra or {})
