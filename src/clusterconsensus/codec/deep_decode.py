@@ -27,6 +27,13 @@ _SIZED = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xC7: 1, 0xC8: 2, 0xC9: 4, 0xD9: 1, 0xDA: 2
 _EXTENSIONS = (0xC7, 0xC8, 0xC9)
 
 
+class KeyMap(dict[Any, Any]):
+    """A map inside the key of another map, such as an encoded record. Hashed by identity."""
+
+    def __hash__(self) -> int:  # type: ignore[override]
+        return id(self)
+
+
 class _Open:
     """An incomplete list or map. Lists inside a key become tuples, so that the key is hashable."""
 
@@ -42,15 +49,19 @@ class _Open:
         """Return whether the next item is a key or part of one."""
         return self.in_key or (self.is_map and len(self.items) % 2 == 0)
 
-    def value(self) -> Any:
+    def value(self, key_map: type[dict[Any, Any]]) -> Any:
         """Return the completed container."""
         if self.is_map:
-            return dict(zip(self.items[::2], self.items[1::2], strict=True))
+            kind = key_map if self.in_key else dict
+            return kind(zip(self.items[::2], self.items[1::2], strict=True))
         return tuple(self.items) if self.in_key else self.items
 
 
-def decode_nested(data: bytes) -> Any:
+def decode_nested(data: bytes, key_map: type[dict[Any, Any]] = dict) -> Any:
     """Decode like ``msgspec.msgpack.decode``, without recursion.
+
+    Arguments:
+        key_map: The type of maps inside keys. With ``dict``, they are invalid.
 
     Raises:
         Exception: the data is not MessagePack.
@@ -69,7 +80,7 @@ def decode_nested(data: bytes) -> Any:
                 return found
             held[-1].items.append(found)
         while len(held[-1].items) == held[-1].wanted:
-            found = held.pop().value()
+            found = held.pop().value(key_map)
             if not held:
                 return found
             held[-1].items.append(found)

@@ -6,7 +6,6 @@ the attributes that need any; older versions of the library ignore it.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 from collections import deque
 from collections.abc import Collection, Generator, Mapping
@@ -15,10 +14,13 @@ from typing import Any, ClassVar, Final, TypeVar, get_origin
 
 import msgspec
 
+from clusterconsensus.codec.deep_decode import KeyMap, decode_nested
 from clusterconsensus.codec.models import decoder, encode
 from clusterconsensus.machine.encoder import Encoder, header
-from clusterconsensus.machine.fields import Fields, check_fields, fields_in, hints_of
+from clusterconsensus.machine.evolution import Adapter
+from clusterconsensus.machine.fields import Fields, Records, fields_in, hints_of, records_in
 from clusterconsensus.machine.repairs import Repair, apply_repairs
+from clusterconsensus.machine.writer import Writer
 
 METADATA_KEY = "(metadata)"
 
@@ -35,6 +37,7 @@ class Metadata(msgspec.Struct, omit_defaults=True):
     repairs: list[bytes] = []
     removed: bool = False
     """Whether the class that wrote the snapshot no longer had the attribute."""
+    records: Records = {}
 
 
 class Loaded(msgspec.Struct, frozen=True):
@@ -88,6 +91,9 @@ class Attributes:
             self.annotations[name] = wanted
             self.initial[name] = deepcopy(getattr(owner, name))
         self.fields = {name: fields_in(each) for name, each in self.annotations.items()}
+        self._records = {
+            name: records_in(each, full_defaults=True) for name, each in self.annotations.items()
+        }
         self._numbers = [each for each in self.annotations.items() if each[1] in (int, float)]
         self.convert_numbers(self.initial)
         self._class_variables = {
@@ -120,7 +126,10 @@ class Attributes:
                     f"the class, '{name}: … = …', and not as a ClassVar"
                 )
         encoder = Encoder()
-        metadata = {name: Metadata(fields or None) for name, fields in self.fields.items()}
+        metadata = {
+            name: Metadata(fields or None, records=self._records[name])
+            for name, fields in self.fields.items()
+        }
         for name, annotation in self.annotations.items():
             encoder.chunks.append(encode(name))
             encoder.repairs = metadata[name].repairs
@@ -166,18 +175,29 @@ class Attributes:
             value, about = bytes(saved[name]), metadata.get(name, Metadata())
             if not about.removed and value not in _EMPTY:
                 self._check_not_renamed(name, value, sorted(values.keys() - saved.keys()))
-            removed[name] = (value, Metadata(about.fields, about.repairs, removed=True))
+            removed[name] = (value, msgspec.structs.replace(about, removed=True))
         return values, Loaded(frozenset(saved), removed)
 
     def _decode(self, name: str, data: msgspec.Raw, about: Metadata, shared: dict[int, Any]) -> Any:
+        # The order of fields matters to array_like Structs, and dicts compare without it.
+        has_other_records = about.records and encode(about.records) != encode(self._records[name])
+        if self.fields[name] and (about.fields != self.fields[name] or has_other_records):
+            data = self._adapt(name, data, about)
         value = decoder(self.annotations[name]).decode(data)
-        if self.fields[name] and about.fields != self.fields[name]:
-            plain = None
-            with contextlib.suppress(*DECODE_ERRORS):  # records as dict keys have no plain form
-                plain = msgspec.msgpack.decode(data)
-            check_fields(plain, value, about.fields, self.fields[name], self._retired)
         repairs = [repair for chunk in about.repairs for repair in _decode_repairs(chunk)]
         return apply_repairs(value, repairs, shared)
+
+    def _adapt(self, name: str, data: msgspec.Raw, about: Metadata) -> msgspec.Raw:
+        """Give the records in an attribute the fields of this version."""
+        try:
+            plain = msgspec.msgpack.decode(data)
+        except (msgspec.MsgspecError, TypeError):  # records as dict keys
+            plain = decode_nested(bytes(data), KeyMap)
+        writer = Writer(about.fields, self.fields[name], self._retired, about.records)
+        adapter = Adapter(writer, self.annotations[name])
+        adapted = adapter.adapt(plain, self.annotations[name])
+        adapter.check()
+        return data if adapted is plain else msgspec.Raw(encode(adapted))
 
     def _check_not_renamed(self, name: str, data: bytes, added: list[str]) -> None:
         for new in added:

@@ -8,19 +8,22 @@ renamed field, and rewrite one whose default has changed. Calls and snapshots th
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterator
+from collections.abc import Callable
 from functools import lru_cache
+from inspect import iscode
 from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
 
 import msgspec
 
 from clusterconsensus.checksum import crc32
 from clusterconsensus.codec import legacy
-from clusterconsensus.codec.models import is_model
-from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.models import encode_canonical, encode_field, is_model
 
 Fields = dict[str, list[bytes]]
 """For each field name, the encoded default in each record type that has such a field."""
+
+Records = dict[str, dict[str, bytes]]
+"""For each record type by name, its fields in order, with their encoded defaults."""
 
 NO_DEFAULT = b""
 _CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float)
@@ -48,6 +51,18 @@ def encode_default(value: Any, factory: Any = None) -> bytes:
         return NO_DEFAULT
 
 
+def _full_default(value: Any, factory: Any, encode: Callable[[Any], bytes]) -> bytes:
+    """Encode a default value, or the result of a factory that can only return a constant."""
+    code = getattr(factory, "__code__", None)
+    is_literal = code is not None and not (
+        code.co_names or code.co_freevars or code.co_argcount or any(map(iscode, code.co_consts))
+    )
+    try:
+        return encode(factory() if is_literal or factory in _CONSTANT_FACTORIES else value)
+    except (TypeError, ValueError, OverflowError, RecursionError):
+        return NO_DEFAULT
+
+
 @dataclasses.dataclass(frozen=True)
 class Field:
     """One field of a record type. ``key`` is its name in encoded data."""
@@ -57,6 +72,9 @@ class Field:
     annotation: Any
     default: bytes
     is_required: bool = False
+    full_default: bytes = NO_DEFAULT
+    """``default``, also if it is a path, a URL or ``lambda: [1]``. Signatures omit these, because
+    earlier versions of the library would take them for changed defaults."""
 
 
 @lru_cache(maxsize=1024)
@@ -69,6 +87,7 @@ def _record_fields(kind: Any) -> tuple[Field, ...] | None:
                 each.annotation,
                 encode_default(each.default, each.default_factory),
                 each.is_required(),
+                _full_default(each.default, each.default_factory, encode_field),
             )
             for name, each in kind.model_fields.items()
         )
@@ -96,6 +115,7 @@ def _record_fields(kind: Any) -> tuple[Field, ...] | None:
             hints.get(each.name, Any),
             encode_default(each.default, getattr(each, "default_factory", None)),
             each.default is getattr(each, "default_factory", ...),  # both are the same sentinel
+            _full_default(each.default, getattr(each, "default_factory", None), encode_canonical),
         )
         for each in declared
     )
@@ -130,6 +150,20 @@ def fields_in(*annotations: Any) -> Fields:
     return found
 
 
+def records_in(annotation: Any, *, full_defaults: bool = False) -> Records:
+    """Describe the record types that an annotation refers to, except those that share a name."""
+    kinds = list(dict.fromkeys(filter(record_fields, types_in(annotation))))
+    names = [kind.__name__ for kind in kinds]
+    return {
+        kind.__name__: {
+            field.key: field.full_default if full_defaults else field.default
+            for field in record_fields(kind) or ()
+        }
+        for kind in kinds
+        if names.count(kind.__name__) == 1
+    }
+
+
 def layout_of(*annotations: Any) -> int:
     """Return a checksum of the structure of types. The names of record types do not count."""
     names = [
@@ -137,75 +171,3 @@ def layout_of(*annotations: Any) -> int:
         for kind in types_in(*annotations)
     ]
     return crc32(msgspec.msgpack.encode(names))
-
-
-def check_fields(
-    data: Any, value: Any, written: Fields | None, current: Fields, retired: Collection[str]
-) -> None:
-    """Check that converting ``data`` to ``value`` neither lost nor changed a field.
-
-    Arguments:
-        written: The fields of the version that wrote the data; None if unknown.
-        current: The fields of this version.
-        retired: Names whose data may be dropped.
-
-    Raises:
-        TypeError: a field was lost or changed.
-    """
-    for owner, key, dropped in _unmatched(data, value):
-        before, now = (written or {}).get(key, []), current.get(key, [])
-        if dropped is dataclasses.MISSING:
-            if any(default and default not in now for default in before):
-                raise TypeError(f"the default of the field {owner}.{key} has changed")
-            continue
-        if written is None:
-            is_lost = bool(dropped) and owner != "TypedDict"  # which can hold undeclared keys
-        else:
-            is_lost = len(before) > len(now) and encode_default(dropped) not in before
-        if is_lost and f"{owner}.{key}" not in retired:
-            raise TypeError(
-                f"{owner} has no field {key!r}, so its value would be lost (to discard it, declare "
-                f'the machine class with retired=["{owner}.{key}"])'
-            )
-
-
-def may_have_renamed_field(data: Any, value: Any) -> bool:
-    """Return whether converting ``data`` both dropped and defaulted fields of one record type."""
-    found = {(owner, part is dataclasses.MISSING) for owner, _, part in _unmatched(data, value)}
-    return any((owner, not is_omitted) in found for owner, is_omitted in found)
-
-
-def _unmatched(data: Any, value: Any) -> Iterator[tuple[str, str, Any]]:
-    """Yield type, key and value of each dropped field; the value is MISSING for an omitted one."""
-    kind = type(value)
-    pairs: Any = ()
-    if kind in SIMPLE:
-        return
-    if isinstance(data, list) and isinstance(value, list | tuple):
-        pairs = zip(data, value, strict=False)
-    elif isinstance(data, list) and isinstance(value, set | frozenset):
-        # Members cannot be paired with their data, but one stands for all of the same type.
-        if len(set(map(type, value))) == 1:
-            sample = min(value, key=encode_default)
-            pairs = ((part, sample) for part in data)
-    elif isinstance(data, dict) and isinstance(value, dict):
-        if len(data) == len(value):
-            pairs = zip(data.values(), value.values(), strict=True)
-        else:
-            yield from (("TypedDict", key, data[key]) for key in data if key not in value)
-    elif getattr(kind, "__pydantic_root_model__", False):
-        pairs = [(data, value.root)]
-    elif isinstance(data, dict) and (fields := record_fields(kind)) is not None:
-        known = {field.key for field in fields}
-        known.update(getattr(value, "__pydantic_extra__", None) or ())
-        if isinstance(value, msgspec.Struct):
-            known.add(value.__struct_config__.tag_field or "")
-        yield from ((kind.__name__, key, data[key]) for key in data if key not in known)
-        pairs = []
-        for field in fields:
-            if field.key in data:
-                pairs.append((data[field.key], getattr(value, field.name, None)))
-            else:
-                yield kind.__name__, field.key, dataclasses.MISSING
-    for part, converted in pairs:
-        yield from _unmatched(part, converted)

@@ -29,17 +29,19 @@ from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.errors import ApplyError
 from clusterconsensus.machine.attributes import DECODE_ERRORS
+from clusterconsensus.machine.evolution import Adapter
 from clusterconsensus.machine.fields import (
     Fields,
-    check_fields,
+    Records,
     encode_default,
     fields_in,
     hints_of,
-    may_have_renamed_field,
     record_fields,
+    records_in,
     types_in,
 )
-from clusterconsensus.machine.results import Records, records_in, with_fields, with_level_4_fields
+from clusterconsensus.machine.results import with_fields, with_level_4_fields
+from clusterconsensus.machine.writer import Writer
 
 EXACT_RESULTS_LEVEL = 5
 """From this feature level, a record in a result keeps its class, or the call raises. Results also
@@ -184,13 +186,17 @@ class Method:
             check_order(written, self.signature, len(args))
             named = {**named, **self.changed_defaults(written, args, named)}
         bound = self._python.bind(machine, *args, **named)
-        plain = dict(bound.arguments)
-        fields = None if written is None else written.fields
-        for name, value in self._convert(bound).arguments.items():
-            data = list(plain[name]) if type(plain[name]) is tuple else plain[name]
-            # An unchanged class also drops fields: those of a subclass, or extra keys of a dict.
-            if written is not None or may_have_renamed_field(data, value):
-                check_fields(data, value, fields, self.signature.fields, self._retired)
+        writer = Writer(
+            None if written is None else written.fields, self.signature.fields, self._retired
+        )
+        adapter = Adapter(writer, *self.annotations.values())
+        for name, value in bound.arguments.items():
+            if name in self.annotations and type(value) not in SIMPLE:
+                bound.arguments[name] = adapter.adapt(value, self.annotations[name])
+        # An unchanged class also drops fields: those of a subclass, or extra keys of a dict.
+        if written is not None or adapter.may_have_renamed_field:
+            adapter.check()
+        self._convert(bound)
         return bound.args, bound.kwargs
 
     def changed_defaults(
@@ -261,11 +267,17 @@ class Method:
     def result(self, found: Any) -> Any:
         """Convert a result from plain data to its annotated type.
 
+        Fields of other versions are dropped. The call has been applied, and no state depends on
+        them.
+
         Raises:
             ApplyError: the result does not match the annotation.
         """
         try:
-            return convert(found, self._returns)
+            with contextlib.suppress(msgspec.ValidationError):
+                return convert(found, self._returns)
+            adapter = Adapter(Writer(None, {}), self._returns)
+            return convert(adapter.adapt(found, self._returns), self._returns)
         except msgspec.ValidationError as error:
             raise ApplyError(
                 "TypeError",

@@ -16,23 +16,9 @@ import msgspec
 from clusterconsensus.codec import legacy
 from clusterconsensus.codec.models import encode_canonical
 from clusterconsensus.codec.records import is_array_like, is_root_model, omits_defaults, tag_of
-from clusterconsensus.machine.fields import record_fields, types_in
-
-Records = dict[str, dict[str, bytes]]
-"""For each record type by name, its fields in order, with their encoded defaults."""
+from clusterconsensus.machine.fields import Records, record_fields
 
 _decode = msgspec.msgpack.Decoder().decode
-
-
-def records_in(annotation: Any) -> Records:
-    """Describe the record types that an annotation refers to, except those that share a name."""
-    kinds = list(dict.fromkeys(filter(record_fields, types_in(annotation))))
-    names = [kind.__name__ for kind in kinds]
-    return {
-        kind.__name__: {field.key: field.default for field in record_fields(kind) or ()}
-        for kind in kinds
-        if names.count(kind.__name__) == 1
-    }
 
 
 def with_fields(result: Any, records: Records) -> Any:

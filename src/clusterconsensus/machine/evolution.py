@@ -1,0 +1,183 @@
+"""Adapts plain data that another version of a class has written to the records of this version.
+
+This precedes the conversion, because a strict record rejects an unknown field, a model with extra
+fields keeps it, and an ``array_like`` Struct assigns its fields by position.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Mapping, Sequence
+from typing import Any, is_typeddict
+
+import msgspec
+
+from clusterconsensus.codec.nesting import is_flat
+from clusterconsensus.codec.records import omits_defaults
+from clusterconsensus.machine.array_layout import name_items
+from clusterconsensus.machine.fields import record_fields, types_in
+from clusterconsensus.machine.slots import Record, Slot
+from clusterconsensus.machine.writer import Writer
+
+_CONTAINERS = (dict, list, tuple)
+
+_decode = msgspec.msgpack.Decoder().decode
+
+
+class Adapter:
+    """Adapts the values of one call or attribute, and remembers what that loses or changes.
+
+    Arguments:
+        annotations: The annotations that the ``Fields`` of this version were made of.
+    """
+
+    def __init__(self, writer: Writer, *annotations: Any) -> None:
+        self._writer = writer
+        self._annotations = annotations
+        self._earlier: dict[Any, set[str]] = {}
+        self._problem = ""
+        self._with_unknown: set[Any] = set()
+        self._with_omitted: set[Any] = set()
+
+    def adapt(self, data: Any, annotation: Any) -> Any:
+        """Return plain data with the fields of this version. Unchanged parts keep their identity.
+
+        Raises:
+            TypeError: the items of an ``array_like`` Struct cannot be assigned to its fields.
+        """
+        return self._adapt(data, Slot([(annotation, {})]))
+
+    def check(self) -> None:
+        """Raise ``TypeError`` if the data of a field was lost, or a default has changed."""
+        if self._problem:
+            raise TypeError(self._problem)
+
+    @property
+    def may_have_renamed_field(self) -> bool:
+        """Whether one record type had both unknown and omitted fields."""
+        return not self._with_unknown.isdisjoint(self._with_omitted)
+
+    def _adapt(self, data: Any, slot: Slot) -> Any:
+        if (
+            slot.is_leaf
+            or not isinstance(data, _CONTAINERS)
+            or (not slot.records and is_flat(data))
+        ):
+            return data
+        if isinstance(data, dict):
+            if records := self._closest(data, slot):
+                return self._adapt_record(data, records, slot)
+            keys = [self._adapt(key, slot.key()) for key in data]
+            values = [self._adapt(part, slot.value()) for part in data.values()]
+            if all(map(operator.is_, [*keys, *values], [*data, *data.values()])):
+                return data
+            return type(data)(zip(keys, values, strict=True))
+        for record in slot.records:
+            if record.is_array and list(data[: len(record.tag)]) == list(record.tag.values()):
+                return _same_or(self._adapt_array(data, record, slot), data)
+        return _same_or([self._adapt(part, slot.item(n)) for n, part in enumerate(data)], data)
+
+    def _closest(self, data: Mapping[Any, Any], slot: Slot) -> list[Record]:
+        """Return the record types of a union that fit a dict best. They lack the same keys."""
+        records = [record for record in slot.records if not record.is_array]
+        if len(records) == 1 and not slot.takes_any_dict:
+            return records
+        distances = {
+            record: self._distance(data, record)
+            for record in records
+            if not record.contradicts(data)
+        }
+        best = min(distances, key=distances.__getitem__, default=None)
+        if best is None or (slot.takes_any_dict and distances[best][0]):
+            return []
+        return [
+            record
+            for record, distance in distances.items()
+            if distance == distances[best] and record.unknown(data) == best.unknown(data)
+        ]
+
+    def _distance(self, data: Mapping[Any, Any], record: Record) -> tuple[int, int, int]:
+        """Count the keys that rule a record type out, the unknown keys and the omitted fields."""
+        unknown = record.unknown(data)
+        omitted = [field for key, field in record.fields.items() if key not in data]
+        foreign = [key for key in unknown if not self._writer.declares(record, key)]
+        return len(foreign) + sum(each.is_required for each in omitted), len(unknown), len(omitted)
+
+    def _adapt_record(self, data: dict[Any, Any], records: list[Record], slot: Slot) -> Any:
+        record, adapted = records[0], type(data)()
+        for key, part in data.items():
+            if key in record.fields:
+                is_container = isinstance(part, _CONTAINERS)
+                adapted[key] = self._adapt(part, slot.field(records, key)) if is_container else part
+            elif key in record.tag or not self._drops(record, key, part):
+                adapted[key] = part
+        for key in record.fields:
+            if key not in data:
+                adapted.update(self._omitted(record, key))
+        if len(adapted) == len(data) and all(adapted.get(key, ...) is data[key] for key in data):
+            return data
+        return adapted
+
+    def _drops(self, record: Record, key: Any, value: Any) -> bool:
+        """Return whether to drop a key that is not a field of a record. Note a loss of data."""
+        writer = self._writer
+        is_disposable = writer.is_retired(record, key) or writer.holds_default(record, key, value)
+        if record.extra == "allow":
+            return is_disposable and writer.declares(record, key)
+        self._with_unknown.add(record.kind)
+        if writer.is_known:
+            is_field = writer.declares(record, key) or record.is_array
+            is_lost = is_field
+        else:
+            is_field = not is_typeddict(record.kind)  # which can hold undeclared keys
+            is_lost = is_field and bool(value)
+        if is_lost and not is_disposable:
+            self._note(
+                f"{record.name} has no field {key!r}, so its value would be lost (to discard it, "
+                f'declare the machine class with retired=["{record.name}.{key}"])'
+            )
+        # A model that ignores the key may still read it in a validator.
+        return (is_field or is_disposable) and record.extra != "ignore"
+
+    def _omitted(self, record: Record, key: str) -> dict[str, Any]:
+        """Return the writer's default of a field that it omitted, if this version has another."""
+        self._with_omitted.add(record.kind)
+        defaults = self._writer.changed_defaults(record, record.fields[key])
+        if len(defaults) == 1 and omits_defaults(record.kind):
+            return {key: _decode(defaults[0])}
+        if defaults:
+            self._note(f"the default of the field {record.name}.{key} has changed")
+        return {}
+
+    def _adapt_array(self, data: Sequence[Any], record: Record, slot: Slot) -> list[Any]:
+        items = data[len(record.tag) :]
+        named = name_items(record, items, self._writer, self._earlier_than(record.kind))
+        named = self._adapt_record(named, [record], slot)
+        keys = list(record.fields)
+        while keys and keys[-1] not in named:
+            keys.pop()
+        adapted = list(data[: len(record.tag)])
+        for key in keys:
+            if key not in named and not record.fields[key].full_default:
+                raise TypeError(f"{record.name}.{key} is missing, and has no constant default")
+            adapted.append(named[key] if key in named else _decode(record.fields[key].full_default))
+        return adapted
+
+    def _earlier_than(self, kind: Any) -> set[str]:
+        """Return the field names of the record types that precede one in ``Fields``."""
+        if not self._earlier:
+            names: set[str] = set()
+            for each in filter(record_fields, types_in(*self._annotations)):
+                self._earlier.setdefault(each, names)
+                names = names | {field.key for field in record_fields(each) or ()}
+        return self._earlier.get(kind, set())
+
+    def _note(self, problem: str) -> None:
+        self._problem = self._problem or problem
+
+
+def _same_or(parts: list[Any], data: Any) -> Any:
+    """Return a list or tuple if it has exactly these parts, and otherwise a new one of its type."""
+    if len(parts) == len(data) and all(map(operator.is_, parts, data)):
+        return data
+    return tuple(parts) if isinstance(data, tuple) else parts

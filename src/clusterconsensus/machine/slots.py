@@ -1,0 +1,153 @@
+"""Follows an annotation through plain data, to find the record type that each part stands for."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from enum import Enum
+from functools import cached_property
+from types import UnionType
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    NotRequired,
+    Required,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+)
+
+from clusterconsensus.codec.records import is_array_like, is_root_model, tag_of
+from clusterconsensus.machine.fields import record_fields
+
+_WRAPPERS = (Annotated, Final, Required, NotRequired)
+
+Scoped = tuple[Any, Mapping[Any, Any]]
+"""An annotation, and a scoped annotation for each type variable in it."""
+
+
+class Record:
+    """A record type, with the arguments of its type variables."""
+
+    def __init__(self, kind: Any, scope: Mapping[Any, Scoped]) -> None:
+        self.kind = kind
+        self.name: str = kind.__name__
+        self.fields = {field.key: field for field in record_fields(kind) or ()}
+        self.tag = tag_of(kind)
+        self.is_array = is_array_like(kind)
+        self.extra: str | None = getattr(kind, "model_config", {"extra": None}).get(
+            "extra", "ignore"
+        )
+        """What a model does with unknown keys: "ignore", "allow" or "forbid". Otherwise None."""
+        self._scope = scope
+
+    def annotation(self, key: str) -> Scoped:
+        """Return the annotation of a field."""
+        return self.fields[key].annotation, self._scope
+
+    def unknown(self, data: Mapping[Any, Any]) -> list[Any]:
+        """Return the keys of plain data that are neither fields nor the tag."""
+        return [key for key in data if key not in self.fields and key not in self.tag]
+
+    def contradicts(self, data: Mapping[Any, Any]) -> bool:
+        """Return whether plain data has another tag, or another value in a ``Literal`` field."""
+        return any(key in data and data[key] not in values for key, values in self._choices.items())
+
+    @cached_property
+    def _choices(self) -> dict[str, list[Any]]:
+        choices = {key: [tag] for key, tag in self.tag.items()}
+        for key in self.fields:
+            types = list(_alternatives(*self.annotation(key)))
+            origins: set[Any] = {get_origin(each) for each, _ in types}
+            if origins == {Literal}:
+                values = [value for each, _ in types for value in get_args(each)]
+                choices[key] = [each.value if isinstance(each, Enum) else each for each in values]
+        return choices
+
+
+class Slot:
+    """A position in a value, with the types that it may hold."""
+
+    def __init__(self, annotations: Iterable[Scoped]) -> None:
+        self.records: list[Record] = []
+        self.takes_any_dict = False
+        """Whether a dict may also stand for something other than a record."""
+        self._keys: list[Scoped] = []
+        self._values: list[Scoped] = []
+        self._items: list[Scoped] = []
+        self._tuples: list[list[Scoped]] = []
+        self._slots: dict[Any, Slot] = {}
+        for annotation in annotations:
+            for alternative in _alternatives(*annotation):
+                self._add(*alternative)
+        self.is_leaf = not (self.records or self._values or self._items or self._tuples)
+        """Whether no record can be at or below this position."""
+
+    def _add(self, annotation: Any, scope: Mapping[Any, Scoped]) -> None:
+        kind: Any = get_origin(annotation) or annotation
+        arguments = [(each, scope) for each in get_args(annotation)]
+        if annotation is Any or not isinstance(kind, type):
+            self.takes_any_dict |= annotation is Any
+        elif (fields := record_fields(kind)) is not None:
+            inner = dict(zip(getattr(kind, "__parameters__", ()), arguments, strict=False))
+            if issubclass(kind, tuple):
+                self._tuples.append([(field.annotation, inner) for field in fields])
+            else:
+                self.records.append(Record(kind, inner))
+        elif issubclass(kind, Mapping):
+            self.takes_any_dict = True
+            self._keys += arguments[:1]
+            self._values += arguments[1:2]
+        elif kind is tuple and ... not in get_args(annotation):
+            self._tuples.append(arguments)
+        elif issubclass(kind, Iterable):
+            self._items += arguments[:1]
+
+    def item(self, index: int) -> Slot:
+        """Return the slot of an item of a list."""
+        fixed = [each[index] for each in self._tuples if index < len(each)]
+        return self._slot(("item", index if fixed else None), self._items + fixed)
+
+    def key(self) -> Slot:
+        """Return the slot of the keys of a dict."""
+        return self._slot("key", self._keys)
+
+    def value(self) -> Slot:
+        """Return the slot of the values of a dict."""
+        return self._slot("value", self._values)
+
+    def field(self, records: Collection[Record], key: str) -> Slot:
+        """Return the slot of a field of a value that is one of ``records``."""
+        annotations = (each.annotation(key) for each in records if key in each.fields)
+        return self._slot((key, *records), annotations)
+
+    def _slot(self, name: Any, annotations: Iterable[Scoped]) -> Slot:
+        if name not in self._slots:
+            self._slots[name] = Slot(annotations)
+        return self._slots[name]
+
+
+def _alternatives(annotation: Any, scope: Mapping[Any, Scoped]) -> Iterator[Scoped]:
+    """Yield the members of a union, without aliases and other wrappers."""
+    kind: Any = get_origin(annotation) or annotation
+    arguments = get_args(annotation)
+    if isinstance(annotation, TypeVar):
+        yield from _alternatives(*scope.get(annotation, (annotation.__bound__ or Any, {})))
+    elif kind in (Union, UnionType):
+        for each in arguments:
+            yield from _alternatives(each, scope)
+    elif kind in _WRAPPERS:
+        yield from _alternatives(arguments[0] if arguments else Any, scope)
+    elif hasattr(kind, "__supertype__"):  # NewType
+        yield from _alternatives(kind.__supertype__, scope)
+    elif hasattr(kind, "__value__"):  # the type statement
+        scoped = [(each, scope) for each in arguments]
+        yield from _alternatives(
+            kind.__value__, dict(zip(kind.__type_params__, scoped, strict=False))
+        )
+    elif is_root_model(kind):
+        yield from _alternatives(kind.model_fields["root"].annotation, {})
+    else:
+        yield annotation, scope

@@ -1,0 +1,99 @@
+"""What a class knows about the fields of the version that wrote a call or a snapshot."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from typing import Any, is_typeddict
+
+import msgspec
+
+from clusterconsensus.codec.records import origin_of
+from clusterconsensus.machine.fields import Field, Fields, Records, encode_default
+from clusterconsensus.machine.slots import Record
+
+
+class Writer:
+    """The fields of another version of a class, compared with those of this version.
+
+    Arguments:
+        fields: The fields of the other version; None if unknown.
+        current: The fields of this version.
+        retired: Names whose data may be dropped.
+        records: The fields of the other version by record type, which only snapshots have.
+    """
+
+    def __init__(
+        self,
+        fields: Fields | None,
+        current: Fields,
+        retired: Collection[str] = (),
+        records: Records | None = None,
+    ) -> None:
+        self.is_known = fields is not None
+        self.fields = fields or {}
+        self.current = current
+        self.records = records or {}
+        self._retired = {
+            (owner, _spelling(key)) for owner, _, key in (each.rpartition(".") for each in retired)
+        }
+
+    def surplus(self, key: str) -> int:
+        """Return how many more record types have a field in the other version than in this one."""
+        return len(self.fields.get(key, ())) - len(self.current.get(key, ()))
+
+    def declares(self, record: Record, key: str) -> bool:
+        """Return whether a key that a record lacks is a field in the other version."""
+        return self.surplus(key) > 0 or key in self.records.get(record.name, ())
+
+    def is_retired(self, record: Record, key: str) -> bool:
+        """Return whether this version discards a field, named with its record or a base class."""
+        if not self._retired or not isinstance(key, str):
+            return False
+        owners = [kind.__name__ for kind in (*record.kind.__mro__, origin_of(record.kind))]
+        owners += ["TypedDict"] if is_typeddict(record.kind) else []
+        return any((owner, _spelling(key)) in self._retired for owner in owners)
+
+    def holds_default(self, record: Record, key: str, value: Any) -> bool:
+        """Return whether a field that this version lacks holds its default."""
+        exact = self.records.get(record.name, {}).get(key)
+        return self._is_default(value, self.other_defaults(key) if exact is None else [exact])
+
+    def _is_default(self, value: Any, defaults: list[bytes]) -> bool:
+        if any(_is_encoding_of(default, value) for default in defaults if default):
+            return True
+        # The default of ``default_factory=Address`` is unknown, but those of its fields are not.
+        return (
+            not all(defaults)
+            and isinstance(value, dict)
+            and bool(value)
+            and all(self._is_default(part, self.fields.get(key, [])) for key, part in value.items())
+        )
+
+    def changed_defaults(self, record: Record, field: Field) -> list[bytes]:
+        """Return what the default of a field may have been, or [] if it is unchanged."""
+        if (exact := self.records.get(record.name)) is not None:
+            default = exact.get(field.key)
+            return [default] if default and default != field.full_default else []
+        before, now = self.fields.get(field.key, []), self.current.get(field.key, [])
+        if now.count(field.default) <= before.count(field.default):
+            return []
+        return [default for default in self.other_defaults(field.key) if default]
+
+    def other_defaults(self, key: str) -> list[bytes]:
+        """Return the defaults of a field name that only the other version has."""
+        return list(Counter(self.fields.get(key, ())) - Counter(self.current.get(key, ())))
+
+
+def _spelling(name: str) -> str:
+    """Return a name without the differences that the ``rename`` option of a Struct makes."""
+    return name.replace("_", "").replace("-", "").lower()
+
+
+def _is_encoding_of(default: bytes, value: Any) -> bool:
+    if default == encode_default(value):
+        return True
+    try:
+        return bool(msgspec.msgpack.decode(default) == value)  # 0 under float has become 0.0
+    except msgspec.MsgspecError:
+        return False
