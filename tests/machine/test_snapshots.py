@@ -153,6 +153,52 @@ def test_repair_cannot_call_anything_but_an_enum():
         Bank().install(io.BytesIO(data))
 
 
+class Empty(Machine):
+    pass
+
+
+def starting_with(annotation, initial):
+    namespace = {"__annotations__": {"value": annotation}, "value": initial}
+    return type("Holder", (Machine,), namespace)()
+
+
+def through_versions(first, *others):
+    """Pass a snapshot from each machine to the next one, and return the last."""
+    for machine in others:
+        machine.install(io.BytesIO(first.snapshot()))
+        first = machine
+    return first
+
+
+@pytest.mark.parametrize(
+    ("annotation", "typo", "fixed"),
+    [
+        (int, 50, 5),
+        (float, 50, 5),
+        (int, 0, 5),
+        (Any, (1, 2), (3,)),
+        (Account, Account(50), Account(5)),
+        (set[str], {str(n) for n in range(9000)}, set()),
+    ],
+)
+def test_unused_attribute_of_a_rolled_back_version_is_forgotten(annotation, typo, fixed):
+    wrong = (starting_with(annotation, typo), starting_with(annotation, typo))
+    assert through_versions(*wrong, Empty(), starting_with(annotation, fixed)).value == fixed
+
+
+@pytest.mark.parametrize(("initial", "used"), [(50, 51), (1, 1.0), ((1,), [1]), ([], [0] * 9000)])
+def test_used_attribute_survives_its_removal(initial, used):
+    machine = starting_with(Any, initial)
+    machine.value = used
+    after = through_versions(machine, Empty(), Empty(), starting_with(Any, None))
+    assert repr(after.value) == repr(used)
+
+
+def test_former_initial_value_survives_the_removal_of_its_attribute():
+    versions = (starting_with(int, 50), starting_with(int, 5), Empty(), starting_with(int, 5))
+    assert through_versions(*versions).value == 50
+
+
 def test_method_that_raised_leaves_only_what_a_restart_keeps():
     bank = Bank()
     with pytest.raises(KeyError):

@@ -38,6 +38,8 @@ class Metadata(msgspec.Struct, omit_defaults=True):
     removed: bool = False
     """Whether the class that wrote the snapshot no longer had the attribute."""
     records: Records = {}
+    is_initial: bool = False
+    """Whether the attribute held the initial value of the class that wrote the snapshot."""
 
 
 class Loaded(msgspec.Struct, frozen=True):
@@ -45,7 +47,8 @@ class Loaded(msgspec.Struct, frozen=True):
 
     names: frozenset[str] = frozenset()
     removed: dict[str, tuple[bytes, Metadata]] = {}
-    """Attributes that the class no longer has. Later snapshots keep them for a rollback."""
+    """Attributes that the class no longer has. Later snapshots keep them for a rollback, unless
+    they held their initial value."""
 
 
 _decode_map = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
@@ -94,6 +97,7 @@ class Attributes:
         self._records = {
             name: records_in(each, full_defaults=True) for name, each in self.annotations.items()
         }
+        self._encoded_initial: dict[str, Encoder] = {}
         self._numbers = [each for each in self.annotations.items() if each[1] in (int, float)]
         self.convert_numbers(self.initial)
         self._class_variables = {
@@ -132,21 +136,37 @@ class Attributes:
         }
         for name, annotation in self.annotations.items():
             encoder.chunks.append(encode(name))
-            encoder.repairs = metadata[name].repairs
+            encoder.repairs, start = metadata[name].repairs, len(encoder.chunks)
             try:
                 yield from encoder.add(values[name], annotation)
             except TypeError as error:
                 raise TypeError(f"{self.owner}.{name} {error}") from None
+            initial = yield from self._encode_initial(name)
+            metadata[name].is_initial = (
+                encoder.chunks[start:] == initial.chunks and encoder.repairs == initial.repairs
+            )
         for name in self.annotations:
             encoder.repairs = metadata[name].repairs
             yield from encoder.add_references(values[name])
         for name, (data, kept) in loaded.removed.items():
-            encoder.chunks += (encode(name), data)
-            metadata[name] = kept
+            if not kept.is_initial:  # a version that adds it again has its own initial value
+                encoder.chunks += (encode(name), data)
+                metadata[name] = kept
         needed = {name: each for name, each in metadata.items() if each != Metadata()}
         if needed:
             encoder.chunks += (encode(METADATA_KEY), encode(needed))
         return [header(len(metadata) + bool(needed), is_map=True), *encoder.chunks]
+
+    def _encode_initial(self, name: str) -> Generator[None, None, Encoder]:
+        """Encode an initial value once, in steps. It has no chunks if it cannot be saved."""
+        if name not in self._encoded_initial:
+            encoder = Encoder()
+            try:
+                yield from encoder.add(self.initial[name], self.annotations[name])
+            except TypeError:
+                encoder = Encoder()
+            self._encoded_initial[name] = encoder
+        return self._encoded_initial[name]
 
     def decode(self, data: bytes) -> tuple[dict[str, Any], Loaded]:
         """Decode a snapshot. Attributes that it lacks get their initial value.
@@ -173,7 +193,7 @@ class Attributes:
         removed = {}
         for name in sorted(saved.keys() - values.keys() - set(self._retired)):
             value, about = bytes(saved[name]), metadata.get(name, Metadata())
-            if not about.removed and value not in _EMPTY:
+            if not (about.removed or about.is_initial) and value not in _EMPTY:
                 self._check_not_renamed(name, value, sorted(values.keys() - saved.keys()))
             removed[name] = (value, msgspec.structs.replace(about, removed=True))
         return values, Loaded(frozenset(saved), removed)
