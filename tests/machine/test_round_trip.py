@@ -244,6 +244,7 @@ VALID = [
     (dict[UUID, Colour], {ID.hex: 1}),
     (Any, [Sale(1), Row("a"), Sparse("a"), {ID, Colour.RED}, Left(1), Counter("ab"), REPEATED]),
     (Any, {ID: (Decimal(1), date.min, time(1), timedelta(1), datetime(2030, 1, 1))}),
+    (Any, msgspec.Raw(b"1")),
     (Sparse, Sparse("a")),
     (Stamped, Stamped()),
     (Plain, Plain()),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from enum import Enum
 from functools import lru_cache
 from typing import Any
@@ -9,19 +10,26 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.codec.models import is_model
-from clusterconsensus.codec.nesting import fields_of
 
 
 def is_record(kind: Any) -> bool:
     """Return whether the instances of a class are encoded field by field."""
-    return _is_record(kind)
+    return _names(kind) is not None
 
 
 @lru_cache(maxsize=1024)
-def _is_record(kind: Any) -> bool:
-    markers = ("__struct_fields__", "__dataclass_fields__", "__attrs_attrs__")
-    has_fields = is_model(kind) or any(hasattr(kind, marker) for marker in markers)
-    return has_fields and not issubclass(kind, Enum)
+def _names(kind: Any) -> dict[str, str] | None:
+    """Return the attribute name for each encoded key of a record type, or None for other types."""
+    if issubclass(kind, msgspec.Struct):
+        return dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
+    if is_model(kind):
+        return {name: name for name in kind.model_fields}
+    if issubclass(kind, Enum):
+        return None
+    if dataclasses.is_dataclass(kind):
+        return {field.name: field.name for field in dataclasses.fields(kind)}
+    attributes = getattr(kind, "__attrs_attrs__", None)
+    return None if attributes is None else {each.name: each.name for each in attributes}
 
 
 def is_root_model(kind: Any) -> bool:
@@ -55,15 +63,13 @@ def values_of(record: Any) -> dict[str, Any]:
 
     A field without a value is ``msgspec.UNSET``.
     """
-    kind = type(record)
-    if isinstance(record, msgspec.Struct):
-        names, keys = record.__struct_fields__, record.__struct_encode_fields__
-        return {
-            key: getattr(record, name, msgspec.UNSET) for name, key in zip(names, keys, strict=True)
-        }
+    kind: Any = type(record)
+    names = _names(kind) or {}
     if not is_model(kind):
-        return {name: getattr(record, name, msgspec.UNSET) for name in fields_of(record) or ()}
-    values = {name: vars(record).get(name, msgspec.UNSET) for name in kind.model_fields}
+        return {key: getattr(record, name, msgspec.UNSET) for key, name in names.items()}
+    values = {
+        name: vars(record).get(name, msgspec.UNSET) for name in names
+    }  # no deprecation warning
     if kind.model_config.get("use_enum_values"):  # which does not apply to defaults
         values |= {name: part.value for name, part in values.items() if isinstance(part, Enum)}
     return values | (record.model_extra or {})

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from enum import Enum, auto
 from typing import Any
+from uuid import UUID
 
 import msgspec
 from msgspec import UNSET
@@ -33,6 +34,8 @@ from clusterconsensus.codec.records import (
 from clusterconsensus.codec.scalars import is_nan, is_preserved
 
 _COLLECTIONS = (list, tuple, deque, *SETS)
+_COMPARABLE = SIMPLE | {UUID}
+"""Common members of sets, which are unchanged if they are equal."""
 
 
 class Place(Enum):
@@ -137,8 +140,11 @@ class _Comparison:
 
     def compare(self, sent: Any, arrived: Any, place: Place) -> Iterator[Difference]:
         kind, other = type(sent), type(arrived)
-        if kind is other and is_flat(sent) and sent == arrived:
-            return iter(())
+        if kind is other:
+            if is_record(kind):
+                return self._fields(sent, arrived, place)
+            if is_flat(sent) and sent == arrived:
+                return iter(())
         if sent is UNSET or arrived is UNSET:
             is_same = sent is arrived or place is Place.VALIDATOR_INPUT
         elif kind is not other and _is_other_class(kind, other):
@@ -191,6 +197,8 @@ class _Comparison:
 
     def _fields(self, sent: Any, arrived: Any, place: Place) -> Iterator[Difference]:
         before, after = values_of(sent), values_of(arrived)
+        if SIMPLE.issuperset(map(type, [*before.values(), *after.values()])) and before == after:
+            return
         is_json_model = self._is_json and is_model(type(sent))
         for key in before | after:
             part, other = before.get(key, UNSET), after.get(key, UNSET)
@@ -242,7 +250,8 @@ class _Comparison:
     def _set(
         self, sent: Collection[Any], arrived: Collection[Any], place: Place
     ) -> Iterator[Difference]:
-        if is_flat([*sent, *arrived]) and set(sent) == set(arrived):
+        kinds = {*map(type, sent), *map(type, arrived)}
+        if kinds <= _COMPARABLE and set(sent) == set(arrived):
             return
         for member, candidates in pair_members(sent, arrived, is_ordered=False):
             # Defaults and extra keys leave no way to tell which record a dict has become.

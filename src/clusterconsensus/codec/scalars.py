@@ -6,6 +6,8 @@ from datetime import UTC, datetime, timedelta
 from numbers import Number
 from typing import Any
 
+import msgspec
+
 from clusterconsensus.codec.nesting import SIMPLE, TEXTS
 
 BINARY = (bytes, bytearray, memoryview)
@@ -36,6 +38,8 @@ def _is_equal(first: Any, second: Any) -> bool:
 def is_preserved(sent: Any, arrived: Any, *, in_record: bool) -> bool:
     """Return whether a scalar arrived unchanged, or converted in a way that callers expect."""
     kind, other = type(sent), type(arrived)
+    if kind is msgspec.Raw:
+        return True  # the caller has encoded it
     if (moment := instant(sent)) is not None and isinstance(arrived, datetime):
         return moment == instant(arrived)
     if kind is other:
