@@ -5,7 +5,7 @@ import io
 import threading
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
-from enum import StrEnum
+from enum import Enum, StrEnum
 from random import Random
 from typing import Any, NamedTuple, TypedDict
 from zoneinfo import ZoneInfo, available_timezones
@@ -108,6 +108,10 @@ def test_named_time_zone_is_restored():
         pytest.skip("this system has no time zone data")
     moment = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
     assert repr(restarted(holding(datetime, moment)).value) == repr(moment)
+
+
+def test_enum_under_another_enum_is_restored():
+    assert restarted(holding(Enum("Light", {"STOP": "red"}), Colour.RED)).value is Colour.RED
 
 
 class Pair(NamedTuple):

@@ -224,7 +224,7 @@ def _apply(value: Any, repair: Repair, shared: dict[int, Any]) -> Any:
             kind = _enum(*argument) or _moved_enum(argument[1])
             if kind is None:
                 raise TypeError(f"the enum {'.'.join(argument)} is not defined")
-            return kind(value)
+            return kind(value.value if isinstance(value, Enum) else value)
         case "fields_set":
             if is_model(type(value)):
                 value.model_fields_set.intersection_update(argument)
