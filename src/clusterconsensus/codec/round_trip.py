@@ -92,7 +92,7 @@ class Difference(msgspec.Struct, frozen=True):
                 "non-finite fields need a serializer that keeps their value"
             )
         else:
-            remedy = f"annotate it with an exact type that can hold it, or convert it to {other}"
+            remedy = f"annotate it with its exact type, or convert the value to {other}"
         return f"{subject} ({kind}) would change to {arrived!r:.80}: {remedy}"
 
 
