@@ -220,9 +220,9 @@ def test_new_nested_record_with_its_defaults_is_dropped():
 @pytest.mark.parametrize(
     "field", ["root: Path = Path('/')", "tags: list[str] = Field(default_factory=lambda: ['a'])"]
 )
-def test_snapshot_knows_defaults_that_a_signature_omits(field):
+def test_new_field_may_default_to_a_path_or_a_literal(field):
     old, new = version(MODELS[1], BARE, ITEM), version(MODELS[1], BARE, ITEM, field)
-    assert install(new, old, order(new)) == order(old)
+    assert_compatible(old, new)
 
 
 def test_field_of_the_same_name_in_another_record_is_not_confused():
@@ -250,11 +250,10 @@ def test_array_with_shared_names_can_change_at_its_end():
         place_order(new, old, order(new, gift_note=""))
 
 
-def test_array_with_ambiguous_positions_is_refused_in_a_call():
+def test_array_with_shared_names_can_lose_a_middle_field():
     old, new = shared_names(NOTE, RATE), shared_names(RATE, retired=["Order.gift_note"])
     assert install(old, new, order(old, rate=1.5)) == order(new, rate=1.5)
-    with pytest.raises(TypeError, match="position of 'gift_note'"):
-        place_order(old, new, order(old))
+    assert place_order(old, new, order(old, rate=1.5))[0] == order(new, rate=1.5)
 
 
 @pytest.mark.parametrize("transfer", [place_order, install])

@@ -126,7 +126,7 @@ class Machine:
         values, self._machine_loaded = attributes_of(type(self)).decode(snapshot.read())
         if self._machine_loaded.removed:
             logger.warning(
-                "%s has no attribute %s any more; snapshots keep the data for a rollback until the "
+                "%s has no attribute %s any more; snapshots keep any data for a rollback until the "
                 "class is declared with retired=[...]",
                 type(self).__name__,
                 ", ".join(self._machine_loaded.removed),
@@ -197,7 +197,7 @@ def resolve(machine: Machine, change: Any, signature: bytes = b"") -> tuple[Meth
     if name == REJECTED:
         raise RejectedCallError(*args)
     method = method_of(type(machine), name)
-    if signature and signature != method.encoded_signature:
+    if signature and signature not in method.own_signatures:
         written = decode_signature(signature)
         return method.for_caller(written), method.bind_as(written, machine, args, named)
     return method, method.bind(machine, args, named)

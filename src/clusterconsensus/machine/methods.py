@@ -65,7 +65,16 @@ class Signature(msgspec.Struct, frozen=True, array_like=True):
     results: Records = {}
 
 
-decode_signature = msgspec.msgpack.Decoder(Signature).decode
+class DetailedSignature(Signature, frozen=True, array_like=True):
+    """A signature with the records of its arguments, which members below feature level 5 ignore.
+
+    They are logged only if ``fields`` omits a default or an order of fields.
+    """
+
+    arguments: Records = {}
+
+
+decode_signature = msgspec.msgpack.Decoder(DetailedSignature).decode
 
 
 def _check_argument(name: str, sent: Any, arrived: Any) -> None:
@@ -122,7 +131,9 @@ class Method:
             records_in(self._returns),
         )
         self._caller_records: Records = {}
-        self.encoded_signature = msgspec.msgpack.encode(self.signature)
+        self.encoded_signature = msgspec.msgpack.encode(self._detailed_signature())
+        self.own_signatures = (self.encoded_signature, msgspec.msgpack.encode(self.signature))
+        """The encodings that this version of the method has in the log."""
         self._positional_types = [self.annotations.get(name) for name in self.signature.positional]
         self._simple_counts = set()
         """The numbers of positional arguments that make a valid call by themselves."""
@@ -130,6 +141,17 @@ class Method:
             with contextlib.suppress(TypeError):
                 self._python.bind(None, *range(count))
                 self._simple_counts.add(count)
+
+    def _detailed_signature(self) -> Signature:
+        arguments = GenericAlias(tuple, tuple(self.annotations.values()))
+        records = records_in(arguments, full_defaults=True)
+        has_arrays = any(
+            getattr(getattr(kind, "__struct_config__", None), "array_like", False)
+            for kind in types_in(arguments)
+        )
+        if records == records_in(arguments) and not has_arrays:
+            return self.signature
+        return DetailedSignature(**msgspec.structs.asdict(self.signature), arguments=records)
 
     def bind(self, machine: object, args: Sequence[Any], named: Mapping[str, Any]) -> Arguments:
         """Convert plain arguments to their annotated types.
@@ -187,7 +209,10 @@ class Method:
             named = {**named, **self.changed_defaults(written, args, named)}
         bound = self._python.bind(machine, *args, **named)
         writer = Writer(
-            None if written is None else written.fields, self.signature.fields, self._retired
+            None if written is None else written.fields,
+            self.signature.fields,
+            self._retired,
+            written.arguments if isinstance(written, DetailedSignature) else None,
         )
         adapter = Adapter(writer, *self.annotations.values())
         for name, value in bound.arguments.items():
@@ -258,9 +283,14 @@ class Method:
             arrived = self.result(_decode(encode(returned)))
         except (ApplyError, *_CODEC_ERRORS):
             return  # the codec or the caller reports it
-        found = differences(returned, arrived)
+        # A subclass arrives as the annotated class, which is what the caller expects.
+        found = (
+            each
+            for each in differences(returned, arrived)
+            if each.is_other_class and not isinstance(each.sent, type(each.arrived))
+        )
         # The minimum does not depend on the order of sets, so all members raise the same error.
-        text = min((each.describe("result") for each in found if each.is_other_class), default="")
+        text = min((each.describe("result") for each in found), default="")
         if text:
             raise TypeError(f"{self.function.__qualname__} was applied, but its {text}")
 

@@ -20,7 +20,7 @@ class Writer:
         fields: The fields of the other version; None if unknown.
         current: The fields of this version.
         retired: Names whose data may be dropped.
-        records: The fields of the other version by record type, which only snapshots have.
+        records: The fields of the other version by record type, if they were stored.
     """
 
     def __init__(
