@@ -29,7 +29,7 @@ PAGES = sorted(DOCS.rglob("*.md"))
 TEXTS = [*PAGES, *(ROOT / name for name in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md"))]
 
 SIZES = (("GiB", 1024**3), ("MiB", 1024**2), ("KiB", 1024))
-RULE = re.compile(r"\b([DERSLXIMWKT]\d{1,2}[a-g]?|[IC]-\d{1,2})\b")
+RULE = re.compile(r"\b([DERSLXIMWKTV]\d{1,2}[a-g]?|[IC]-\d{1,2})\b")
 FENCE = re.compile(r"^( *)```python\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 SOLD = re.compile(r"^([abc]) sold apple number (\d+)$")
@@ -159,8 +159,8 @@ def test_troubleshooting_messages_exist_in_source() -> None:
 
 def defined_rules() -> set[str]:
     text = read(DOCS / "protocol.md")
-    bold = re.findall(r"\*\*([DERSLXIMWKT]\d{1,2}[a-g]?)\b", text)
-    cells = re.findall(r"^\| ([DERSLXIMWKT]\d{1,2}|I-\d{1,2}) \|", text, re.MULTILINE)
+    bold = re.findall(r"\*\*([DERSLXIMWKTV]\d{1,2}[a-g]?)\b", text)
+    cells = re.findall(r"^\| ([DERSLXIMWKTV]\d{1,2}|I-\d{1,2}) \|", text, re.MULTILINE)
     prevented = re.findall(r"^\| (C-\d{1,2}) \|", text, re.MULTILINE)
     return {*bold, *cells, *prevented}
 
@@ -186,7 +186,7 @@ def test_every_rule_that_the_source_cites_is_on_the_protocol_page() -> None:
 def test_the_source_cites_every_rule() -> None:
     """The protocol page names no modules, so readers search the source for rule numbers."""
     cited = {rule for path in members() for rule in RULE.findall(read(path))}
-    rules = {rule for rule in defined_rules() if rule[0] in "DERSLXIMW" and "-" not in rule}
+    rules = {rule for rule in defined_rules() if rule[0] in "DERSLXIMWV" and "-" not in rule}
     assert rules - cited == {"E12"}  # which follows from others
 
 
@@ -203,6 +203,7 @@ def test_no_rule_is_missing_from_the_protocol_page() -> None:
         "W": 8,
         "K": 8,
         "T": 5,
+        "V": 7,
     }
     expected = {f"{letter}{n}" for letter, end in last.items() for n in range(1, end + 1)}
     expected |= {"I0", *(f"I-{n}" for n in range(1, 23)), *(f"R1{part}" for part in "abcdefg")}

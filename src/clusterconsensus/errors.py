@@ -36,7 +36,7 @@
     ├── TransportError             an address or a certificate is unusable
     └── BrokenInvariantError       a defect or a divergence: the participant has stopped
         ├── ReplayError            this version of the program cannot reproduce the history
-        └── DivergedError          this member's state differs from the majority's
+        └── DivergedError          this member's copy of the state awaits a repair
 
 Three attributes let a caller handle an error without checking its class: ``code`` is a short stable
 name for logs and metrics, ``retryable`` indicates whether a retry may succeed, and ``outcome``
@@ -358,9 +358,10 @@ class ReplayError(BrokenInvariantError):
 
 
 class DivergedError(BrokenInvariantError):
-    """This member's state machine computed different results than the majority (R9).
+    """This member's copy of the state differs from the master's, or cannot be brought up to date.
 
-    A diverged member rejects changes and reads.
+    The member keeps running and repairs itself. Until then it serves no reads and no external
+    clients.
     """
 
     code = "diverged"

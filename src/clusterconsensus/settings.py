@@ -161,7 +161,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     looks like a torn write from a crash (W3).
     """
     verify_replay: bool = True
-    """Refuse to start if a changed state machine cannot reproduce the logged history."""
+    """If a changed state machine cannot reproduce the logged history, start only if another member
+    repairs it.
+    """
 
     @property
     def lease_seconds(self) -> float:

@@ -31,7 +31,7 @@ class Context(msgspec.Struct, frozen=True, gc=False):
     time: float
     session: int
     token: int = 0
-    level: int = 4
+    level: int = 5
     position: int = 0
 
 
@@ -52,6 +52,10 @@ class State(Protocol):
     ``apply`` and ``snapshot`` run in the event loop. Every method must be deterministic: no clock
     (``Context.time``), no random numbers, no I/O, no iteration over sets; the same changes must
     give the same results on every member.
+
+    Members compare their results. With an optional method ``state_digest()`` they compare their
+    states too. It is called like ``snapshot``, and must return bytes or chunks that are equal
+    whenever the states are, in every process and version of the program.
     """
 
     def apply(self, change: Any, context: Context) -> Any:

@@ -1,121 +1,202 @@
-"""Detection of diverged state machines by comparing checksums (R9)."""
+"""Which of two differing copies is quarantined, and how it is repaired (R9, V2 to V5)."""
 
 from __future__ import annotations
 
+import pytest
+
+from clusterconsensus.checksum import crc32
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.divergence import CHECKSUMS_KEPT
-from clusterconsensus.consensus.effects import Effect
 from clusterconsensus.consensus.messages import (
     Accepted,
+    Action,
+    Condition,
     ProbeReply,
     Promise,
     Quarantine,
     Refusal,
-    Reject,
+    SnapshotAck,
+    StartParticipation,
+    StateMatched,
+    TransferMaster,
 )
-from clusterconsensus.consensus.types import Ballot, Incarnation
-from tests.core.one import FIRST, A, B, C, One, of_kind, sent
+from clusterconsensus.consensus.trust import certain, likely
+from clusterconsensus.consensus.types import Ballot, Member, Position, Role, SnapshotId
+from tests.core.one import FIRST, A, B, C, One, noop, of_kind, sent
+
+PROGRAM = 7
+BALLOT = Ballot(2, B)
 
 
-def led(voters: tuple[Incarnation, ...] = (A, B, C)) -> One:
+def led(voters=(A, B, C)):
     """A master that has applied 2, with checksum 2."""
     one = One(voters=voters)
     one.lead()
+    one.local.program = PROGRAM
     return one
 
 
-def report(one: One, source: Incarnation, checksum: int, applied: int = 2) -> list[Effect]:
-    number = one.replica.master._round
-    return one.receive(source, Accepted(one.ballot, 2, number, applied, checksum))
+def report(one, source, checksum, applied=2, **fields):
+    match, number = one.local.log.last_seq, one.replica.master._round
+    fields = {"program": PROGRAM} | fields
+    return one.receive(source, Accepted(one.ballot, match, number, applied, checksum, **fields))
 
 
-def test_equal_checksums_quarantine_no_member() -> None:
+def test_equal_checksums_quarantine_no_member():
     one = led()
-    found = report(one, B, 2) + report(one, C, 2)
+    assert not sent(report(one, B, 2) + report(one, C, 2), Quarantine)
+
+
+@pytest.mark.parametrize("checksums", [(98, 99), (99, 99)])
+def test_followers_do_not_outvote_the_master(checksums):
+    one = led()
+    for name, checksum in zip((B, C), checksums, strict=True):
+        (send,) = of_kind(report(one, name, checksum), effects.Send)
+        assert send == effects.Send((name,), Quarantine(one.ballot, 2, 2, checksum))
+    assert one.local.role is Role.MASTER
+
+
+def test_master_yields_to_a_more_trusted_copy():
+    one = led()
+    found = report(one, B, 99, trust=certain(1))
+    assert "on member 'b'" in of_kind(found, effects.Diverged)[0].reason
     assert not sent(found, Quarantine)
-    assert not of_kind(found, effects.Halt)
+    assert not one.local.leads
 
 
-def test_follower_with_minority_checksum_is_quarantined() -> None:
+def test_master_that_has_acknowledged_a_change_outranks_every_follower():
     one = led()
-    found = report(one, B, 99) + report(one, C, 2)
-    assert sent(found, Quarantine) == [Quarantine(one.ballot, 2, 2, 99)]
-    reported = [e.to for e in of_kind(found, effects.Send) if isinstance(e.message, Quarantine)]
-    assert reported == [(B,)]
-    assert one.local.leads
+    one.turn(events.Applied(2, 2, changed=2))
+    assert sent(report(one, B, 99, trust=certain(2)), Quarantine)
 
 
-def test_master_with_minority_checksum_halts() -> None:
+@pytest.mark.parametrize(("program", "yields"), [(PROGRAM, True), (PROGRAM + 1, False)])
+def test_master_yields_if_its_program_failed_to_replay_a_more_trusted_history(program, yields):
     one = led()
-    report(one, C, 0, applied=0)  # it is connected, so the decision waits for its report
-    assert not sent(report(one, B, 99), Quarantine)
-    found = report(one, C, 99)
-    assert of_kind(found, effects.Halt)[0].diverged
+    report(one, B, 0, condition=Condition.DIVERGED, trust=certain(1), program=program)
+    assert one.local.quarantined == yields != one.local.leads
 
 
-def test_master_checksum_wins_in_two_member_cluster() -> None:
-    one = led((A, B))
-    found = report(one, B, 99)
-    assert sent(found, Quarantine)
-    assert not of_kind(found, effects.Halt)
-
-
-def test_checksums_are_compared_only_at_equal_sequences() -> None:
+def test_checksums_are_compared_only_at_equal_sequences():
     one = led()
-    found = report(one, B, 99, applied=1) + report(one, C, 98, applied=1)
-    assert not sent(found, Quarantine)
-    assert not of_kind(found, effects.Halt)
+    assert not sent(report(one, B, 99, applied=3), Quarantine)
 
 
-def test_checksum_history_is_bounded() -> None:
-    one = led()
-    comparison = one.replica.master.divergence
+def test_checksum_history_is_bounded():
+    comparison = led().replica.master.divergence
     for seq in range(3, CHECKSUMS_KEPT + 100):
-        comparison.on_applied(seq, seq)
+        for _ in range(2):
+            comparison.on_applied(seq, seq)
     assert len(comparison._own) == len(comparison._order) == CHECKSUMS_KEPT
 
 
-def test_quarantined_member_reports_divergence_and_starts_no_election() -> None:
+def test_untrusted_master_serves_only_after_the_comparison():
     one = One()
-    ballot = Ballot(2, B)
-    one.accept(ballot)
-    assert one.receive(C, Quarantine(ballot, 1, 1, 2)) == []  # not its master
-    assert one.receive(B, Quarantine(Ballot(1, B), 1, 1, 2)) == []  # not its ballot
-    found = one.receive(B, Quarantine(ballot, 1, 1, 2))
-    assert of_kind(found, effects.Diverged) == [effects.Diverged(1)]
-    assert not of_kind(one.receive(B, Quarantine(ballot, 1, 1, 2)), effects.Diverged)
+    one.local.program = PROGRAM
     one.tick(5.0)
-    assert one.local.role.value == "follower"
-
-
-def test_tick_without_checksum_reports_quarantines_no_member() -> None:
-    one = led()
-    assert not sent(one.turn(events.Tick()), Quarantine)
-
-
-def test_repeated_sequence_is_stored_once_in_checksum_history() -> None:
-    one = led()
-    comparison = one.replica.master.divergence
-    for _ in range(CHECKSUMS_KEPT + 1):
-        one.turn(events.Applied(2, 2))
-    assert list(comparison._order) == list(comparison._own) == [2]
-    assert sent(report(one, B, 99) + report(one, C, 2), Quarantine)
-
-
-def test_checksums_reported_in_previous_mastership_are_discarded() -> None:
-    one = led()
-    report(one, C, 0, applied=0)  # it is connected, so the decision waits for its report
-    report(one, B, 99)
-    assert one.replica.master.divergence.found_differences
-    one.receive(C, Reject(one.ballot, Refusal.LOWER, Ballot(9, C), 2, 0, 1))
-    assert one.local.role.value == "follower"
-    one.now = one.replica.election.deadline
-    one.tick()
-    last = one.local.log.last
-    ballot = Ballot(10, A)
+    ballot, last = one.replica.election.candidacy.ballot, Position(FIRST, 1)
     one.receive(B, ProbeReply(ballot, Refusal.NONE, FIRST, last))
-    found = one.receive(B, Promise(ballot, Refusal.NONE, ballot, last))
-    assert one.ballot == ballot
-    assert one.local.leads
-    found += report(one, C, 2) + one.turn()
-    assert not sent(found, Quarantine)
+    one.receive(B, Promise(ballot, Refusal.NONE, ballot, last))
+    assert of_kind(report(one, B, 0, applied=0), effects.Compare)
+    one.turn(events.OpenSessionLocal(1), events.Verified(FIRST))
+    assert (one.local.role, one.local.commit, one.local.log.last_seq) == (Role.PENDING_MASTER, 2, 2)
+    one.turn(events.Verified(ballot))
+    assert (one.local.role, one.local.log.last_seq) == (Role.MASTER, 3)
+
+
+# -- the follower
+
+
+def follower():
+    one = One()
+    one.local.program = PROGRAM
+    one.accept(BALLOT, noop(2, BALLOT), commit=2)
+    one.apply()
+    return one
+
+
+def test_quarantined_member_keeps_storing_the_log_and_starts_no_election():
+    one = follower()
+    assert one.receive(C, Quarantine(BALLOT, 2, 1, 2)) == []  # not its master
+    assert one.receive(B, Quarantine(Ballot(1, B), 2, 1, 2)) == []  # not its ballot
+    found = one.receive(B, Quarantine(BALLOT, 2, 1, 2))
+    assert len(of_kind(found, effects.Diverged)) == 1
+    assert sent(found, Accepted)[0].condition is Condition.DIVERGED
+    assert not one.receive(B, Quarantine(BALLOT, 2, 1, 2))
+    found = one.accept(BALLOT, noop(3, BALLOT), previous=Position(BALLOT, 2))
+    assert sent(found, Accepted)[-1].match == 3
+    one.tick(5.0)
+    assert one.local.role is Role.FOLLOWER
+
+
+@pytest.mark.parametrize(("program", "rank"), [(PROGRAM, likely(3)), (PROGRAM + 1, certain(2))])
+def test_only_the_program_of_the_master_keeps_a_copy_trusted(program, rank):
+    one = follower()
+    one.receive(B, StateMatched(BALLOT, 2, certain(2), program))
+    one.accept(BALLOT, noop(3, BALLOT), previous=Position(BALLOT, 2), commit=3)
+    one.turn(events.Applied(3, 3, changed=3))
+    assert one.local.trust.rank == rank
+
+
+def test_repair_installs_a_snapshot_of_committed_entries_once_they_are_durable():
+    one = follower()
+    one.receive(B, Quarantine(BALLOT, 2, 1, 2))
+    assert sent(one.turn(events.RepairDue()), Accepted)[0].condition is Condition.NEEDS_SNAPSHOT
+    one.slow = True
+    found = one.accept(BALLOT, noop(3, BALLOT), previous=Position(BALLOT, 2), commit=3)
+    (write,) = of_kind(found, effects.Persist)
+    for seq in (2, 3):
+        snapshot = SnapshotId(Position(BALLOT, seq), 1, 0)
+        found = one.receive(B, StartParticipation(BALLOT, snapshot, 0, b"x", crc32(b"x")))
+        assert bool(of_kind(found, effects.StoreChunk)) == (seq > one.local.applied)
+    found = one.turn(events.SnapshotStored(snapshot, 1, one.local.log.configuration, 1.0))
+    assert not of_kind(found, effects.Install)
+    assert of_kind(one.turn(events.Persisted(write.ticket)), effects.Install)
+    assert of_kind(one.turn(events.Applied(3, 9), events.CopyReplaced()), effects.Repaired)
+    assert not one.receive(B, Quarantine(BALLOT, 2, 1, 2)), "it is about the former copy"
+    assert (one.local.quarantined, one.local.log.base.seq) == (False, 0)
+
+
+# -- the master's side of a repair
+
+
+def finish_repair(one, name):
+    """Take and send the snapshot that follows the NOOP at 3."""
+    report(one, B, 2)
+    one.apply()
+    snapshot = SnapshotId(Position(one.ballot, 3), 1, 0)
+    (load,) = of_kind(one.turn(events.SnapshotTaken(snapshot, 0)), effects.LoadChunk)
+    assert (load.to, load.snapshot) == (name, snapshot)
+    one.receive(name, SnapshotAck(one.ballot, snapshot, 1, 3))
+    return report(one, name, 3, applied=3, condition=Condition.UNCOMPARED)
+
+
+def test_master_repairs_from_a_snapshot_after_a_new_entry():
+    one = led()
+    assert not of_kind(report(one, C, 9, condition=Condition.DIVERGED), effects.TakeSnapshot)
+    found = report(one, C, 9, condition=Condition.NEEDS_SNAPSHOT)
+    found += report(one, C, 9, condition=Condition.NEEDS_SNAPSHOT)
+    assert of_kind(found, effects.TakeSnapshot) == [effects.TakeSnapshot(3)]
+    assert sent(finish_repair(one, C), StateMatched)[0].seq == 3
+
+
+def transfer_to_c():
+    one = led()
+    report(one, C, 2)
+    found = one.turn(events.ChangeMemberLocal(1, Action.TRANSFER, Member("c", "")))
+    assert of_kind(found, effects.CompareSuccessor) == [effects.CompareSuccessor(C, 2)]
+    assert not sent(found, TransferMaster)
+    return one
+
+
+def test_transfer_waits_for_the_comparison():
+    assert sent(transfer_to_c().turn(events.Compared(C, 2, 0, 2, 2)), TransferMaster)
+
+
+def test_transfer_repairs_a_successor_that_differs():
+    one = transfer_to_c()
+    found = one.turn(events.Compared(C, 2, 0, 2, 2, "total"))
+    assert sent(found, Quarantine)[0].difference == "total"
+    found += report(one, C, 2, condition=Condition.DIVERGED)
+    assert not sent(found, TransferMaster)
+    assert sent(finish_repair(one, C), TransferMaster) == [TransferMaster(one.ballot, 3)]

@@ -14,6 +14,7 @@ from clusterconsensus.consensus.messages import (
     Accepted,
     Action,
     ChangeMember,
+    Condition,
     Group,
     MembershipReply,
     Prepare,
@@ -414,7 +415,7 @@ def test_ineligible_member_ignores_handover_request(why: str) -> None:
     }.get(why, noop(2, FIRST))
     one = follower(entry)
     one.local.recovering = why == "recovering"
-    one.local.quarantined = why == "quarantined"
+    one.local.condition = Condition.DIVERGED if why == "quarantined" else Condition.INTACT
     one.local.removal_reported = why == "removed"
     message = TransferMaster(Ballot(2, B), one.local.log.last_seq)
     assert not sent(one.receive(B, message), Prepare)

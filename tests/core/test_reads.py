@@ -46,7 +46,7 @@ def test_read_waits_for_majority_to_acknowledge_new_heartbeat_round() -> None:
     assert not of_kind(one.receive(B, Accepted(one.ballot, 2, number - 1, 0, 0)), effects.ReadReady)
     answered = one.receive(B, Accepted(one.ballot, 2, number, 0, 0))
     assert of_kind(answered, effects.ReadReady) == [effects.ReadReady(7, 2)]
-    assert sent(answered, ReadTell) == [ReadTell(3, True, 2)]
+    assert sent(answered, ReadTell) == [ReadTell(3, True, 2, 2, 2)]
 
 
 def test_read_round_contacts_minimal_majority_then_falls_back_to_all() -> None:
@@ -164,11 +164,11 @@ def test_follower_read_in_three_member_cluster_needs_no_heartbeat_round() -> Non
     one = led()
     before = one.replica.master._round
     found = one.receive(C, ReadAsk(3, False, one.ballot, 2))
-    assert sent(found, ReadTell) == [ReadTell(3, True, 2)]
+    assert sent(found, ReadTell) == [ReadTell(3, True, 2, 2, 2)]
     assert not sent(found, Accept), "it knows all that is committed"
     # Where it does not, the answer would be of no use alone.
     found = one.receive(C, ReadAsk(4, False, one.ballot, 1))
-    assert sent(found, ReadTell) == [ReadTell(4, True, 2)]
+    assert sent(found, ReadTell) == [ReadTell(4, True, 2, 2, 2)]
     assert told(found) == {C: 2}
     assert one.replica.master._round == before
     assert not told(one.turn()), "once is enough"
@@ -192,7 +192,7 @@ def test_follower_read_with_different_promised_ballot_needs_heartbeat_round(
     found = one.receive(C, ReadAsk(3, False, promised, 2))
     assert not sent(found, ReadTell)
     answered = one.receive(C, Accepted(one.ballot, 2, rounds(found), 0, 0))
-    assert sent(answered, ReadTell) == [ReadTell(3, True, 2)]
+    assert sent(answered, ReadTell) == [ReadTell(3, True, 2, 2, 2)]
 
 
 def test_follower_read_waits_if_follower_and_master_are_not_a_majority() -> None:
@@ -256,7 +256,7 @@ def test_lease_read_needs_no_heartbeat_round() -> None:
     before = one.replica.master._round
     found = one.turn(events.ReadLocal(1, True), events.Received(C, ReadAsk(2, True)))
     assert of_kind(found, effects.ReadReady) == [effects.ReadReady(1, 2)]
-    assert sent(found, ReadTell) == [ReadTell(2, True, 2)]
+    assert sent(found, ReadTell) == [ReadTell(2, True, 2, 2, 2)]
     assert one.replica.master._round == before
     # A linearizable read still waits for a round.
     found = one.turn(events.ReadLocal(3))

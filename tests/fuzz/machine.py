@@ -1,4 +1,4 @@
-"""Fuzz targets for the interfaces, snapshots and replay records of a Machine."""
+"""Fuzz targets for the signatures, snapshots and replay records of a Machine."""
 
 import io
 from contextlib import suppress
@@ -9,10 +9,10 @@ from typing import Any, Literal
 
 import msgspec
 
-from clusterconsensus import Machine, ReplayError
+from clusterconsensus import Machine, MsgpackCodec, ReplayError
 from clusterconsensus.machine.attributes import DECODE_ERRORS
-from clusterconsensus.machine.guard import Guard
-from clusterconsensus.machine.interface import Interface, interface_of
+from clusterconsensus.machine.base import method_of
+from clusterconsensus.machine.guard import Guard, objection
 from clusterconsensus.runtime.replay import records
 from clusterconsensus.simulation.world.disk import Disk
 
@@ -38,19 +38,13 @@ class Forest(Machine):
 TREE = {"children": [None, {"children": [], "labels": {}}], "labels": {"x": [1, "a"]}}
 
 
-def interface_samples():
-    return [encode(interface_of(Forest))]
+def signature_samples():
+    return [encode({"plant": method_of(Forest, "plant").encoded_signature})]
 
 
-async def feed_interface(data):
-    try:
-        interface = msgspec.msgpack.decode(data, type=Interface)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return
-    for method in interface.values():
-        assert isinstance(method.type_error([TREE], {}), str)
-        with suppress(TypeError, ValueError):
-            method.check(method.signature, [TREE], {})
+async def feed_signatures(data):
+    call = encode(["plant", [TREE], {}])
+    assert isinstance(objection(Forest(), MsgpackCodec(), call, data), str)
 
 
 def snapshot_samples():

@@ -561,9 +561,9 @@ async def store_snapshot() -> AsyncIterator[Target]:
 
 
 @asynccontextmanager
-async def machine_interface() -> AsyncIterator[Target]:
-    """The interface of another member's Machine class."""
-    yield Target(machine.feed_interface, machine.interface_samples())
+async def machine_signatures() -> AsyncIterator[Target]:
+    """The method signatures that another member sends with its calls."""
+    yield Target(machine.feed_signatures, machine.signature_samples())
 
 
 @asynccontextmanager
@@ -596,7 +596,7 @@ TARGETS: dict[str, Callable[[], AbstractAsyncContextManager[Target]]] = {
         requests,
         etcd,
         etcd_json,
-        machine_interface,
+        machine_signatures,
         machine_snapshot,
         replay_records,
         responses,

@@ -8,10 +8,10 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from clusterconsensus import ApplyError, ReplayError
+from clusterconsensus import ApplyError, DivergedError, ReplayError
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
-from clusterconsensus.machine.interface import interface_of
+from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.runtime.replay import records
 from clusterconsensus.runtime.replay.fingerprint import fingerprint
 from clusterconsensus.storage.files import RealFiles
@@ -198,19 +198,31 @@ def test_documented_procedure_replaces_a_method_and_admits_a_new_member(tmp_path
     run(main())
 
 
-@pytest.mark.parametrize(
-    "change", [["clear", [], {}], ["place", [{"cents": 1, "currency": "USD"}], {}]]
-)
-def test_old_member_stops_rather_than_lose_a_newer_call(tmp_path, change):
-    new = version(*NEW_METHOD, *NEW_FIELD)
+def test_old_member_is_repaired_after_a_call_of_a_newer_method(tmp_path):
+    new = version(*NEW_METHOD)
 
     async def main():
         async with cluster(tmp_path) as members:
             await form_cluster(members, new)
             await deploy(members, "c", version().Shop())
-            await members["a"].submit(change)
-            with pytest.raises(ReplayError, match="incompatible versions"):
-                await members["c"].wait_closed()
+            await members["a"].call(new.Shop.clear)
+            assert await members["c"].read(summary) == ([], 0)
+            assert "no method 'clear'" in members["c"].status().divergence
+
+    run(main())
+
+
+def test_old_member_serves_nothing_rather_than_lose_a_newer_field(tmp_path):
+    new = version(*NEW_FIELD)
+
+    async def main():
+        async with cluster(tmp_path) as members:
+            await form_cluster(members, new)
+            await deploy(members, "c", version().Shop())
+            await members["a"].call(new.Shop.place, new.Order(1, currency="USD"))
+            await until(lambda: "cannot be installed" in members["c"].status().divergence)
+            with pytest.raises(DivergedError, match="no field 'currency'"):
+                await members["c"].read(summary)
             await deploy(members, "c", new.Shop())
             assert vars(members["c"].state) == vars(members["a"].state) != vars(new.Shop())
 
@@ -244,14 +256,6 @@ def test_call_that_would_stop_the_majority_is_rejected(tmp_path, master):
                 await members["c"].call(method, *arguments)
 
     run(main())
-
-
-def test_interface_detects_a_new_required_parameter():
-    edits = ("copies: int = 1", "shelf: int, copies=1")
-    old, new = (interface_of(version(*each).Shop)["place"] for each in ((), edits))
-    old.check(old.signature, [{"cents": 1}], {})
-    with pytest.raises(TypeError, match="it requires"):
-        new.check(old.signature, [{"cents": 1}], {})
 
 
 def test_members_with_different_defaults_use_those_of_the_caller(tmp_path):
@@ -324,7 +328,7 @@ def test_diverged_member_starts_with_the_correct_program(tmp_path):
         async with cluster(tmp_path, "abc") as members:
             await deploy(members, "c", returning(str))
             await members["a"].submit(["x", 1])
-            await until(lambda: members["c"].status().diverged)
+            await until(lambda: members["c"].status().divergences)
             await deploy(members, "c", Book())
             assert members.x("c") == 1
 
@@ -340,13 +344,13 @@ def test_fingerprint_ignores_layout_and_comments():
     assert fingerprint(version().Shop()) == fingerprint(version("\n\n", "\n# remark\n\n").Shop())
 
 
-def test_level_4_is_visible_and_allows_results_of_4_mib(tmp_path):
+def test_feature_level_is_visible_and_allows_results_of_4_mib(tmp_path):
     async def main():
         async with cluster(tmp_path, "ab", state=returning(bytes)) as members:
             assert members.make("c").feature_level == 0
             assert len(await members["b"].submit(4 * 2**20 - 5)) == 4 * 2**20 - 5
             with pytest.raises(ApplyError, match="exceeds MAX_RESULT_BYTES"):
                 await members["b"].submit(4 * 2**20 - 4)
-            assert members["a"].feature_level == members["b"].feature_level == 4
+            assert members["a"].feature_level == members["b"].feature_level == FEATURE_LEVEL
 
     run(main())

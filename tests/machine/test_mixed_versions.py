@@ -1,5 +1,6 @@
 """Changed argument types, result fields and constants, at a restart and during a deploy."""
 
+import asyncio
 import io
 import sys
 from asyncio import run
@@ -8,8 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 from clusterconsensus import ApplyError, InvalidChangeError, Participant
-from clusterconsensus.machine.interface import interface_of
-from clusterconsensus.runtime.replay.deploy_gate import DeployGate
 from clusterconsensus.runtime.replay.fingerprint import fingerprint
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http import HttpTransport
@@ -31,32 +30,6 @@ RETURNS_ORDERS = (
 )
 
 
-@pytest.mark.parametrize(
-    ("annotation", "accepted", "refused"),
-    [
-        ("int", 1, 1.5),
-        ("float", 1, "1"),
-        ("str | None", None, 1),
-        ("uuid.UUID", "0" * 32, "x"),
-        ("typing.Literal['a']", "a", "b"),
-        ("enum.Enum('Size', 'S M')", 2, 3),
-        ("typing.NewType('Id', int)", 1, "1"),
-        ("tuple[int, str]", [1, ""], [1]),
-        ("set[int]", [1], [""]),
-        ("dict[int, str]", {1: ""}, {"1": ""}),
-        ("Order", {"cents": 1}, {"note": ""}),
-        ("dict[str, list[Order | None]]", {"": [None, {"cents": 1}]}, {"": [{}]}),
-        ("typing.TypedDict('T', {'x': int})", {"x": 1}, {}),
-        ("pydantic.create_model('M', x=(list[int], ...))", {"x": [1]}, {"x": 1}),
-        ("msgspec.defstruct('A', [], tag=True)", {"type": "A"}, {"type": "B"}),
-    ],
-)
-def test_interface_checks_argument_types(annotation, accepted, refused):
-    pay = interface_of(version(*IMPORTS, "rebate: int", f"*rebate: {annotation}").Shop)["pay"]
-    assert not pay.type_error([1, accepted], {})
-    assert "it requires" in pay.type_error([1, accepted, refused], {})
-
-
 @pytest.mark.parametrize("transport", [TcpTransport, HttpTransport, GrpcTransport])
 def test_changed_argument_type_does_not_stop_the_majority(tmp_path, transport):
     old, new = version(), version("rebate: int", "rebate: int | None")
@@ -70,10 +43,52 @@ def test_changed_argument_type_does_not_stop_the_majority(tmp_path, transport):
             for name in "bc":
                 await members["a"].add_participant(members.member(name))
             await trade(members["a"], new)
-            with pytest.raises(ApplyError, match="another type or value for 'rebate'"):
+            with pytest.raises(ApplyError, match=r"another version.*Expected `int`, got `null`"):
                 await members["a"].call(new.Shop.pay, 1, None)
             for name in "abc":
                 assert await members[name].read(summary) == TRADED
+
+    run(main())
+
+
+@pytest.mark.parametrize("master", "ac")
+def test_looser_constraint_of_one_member_does_not_stop_the_others(tmp_path, master):
+    edits = (*IMPORTS, "@dataclass\nclass Order", "class Order(pydantic.BaseModel)", "cents: int\n")
+    old, new = (version(*edits, f"cents: int = pydantic.Field(le={limit})\n") for limit in (9, 99))
+
+    async def main():
+        async with cluster(tmp_path) as members:
+            await form_cluster(members, old)
+            await deploy(members, "c", new.Shop())
+            await members["a"].transfer_master(master)
+            calls = [
+                members["c"].call(new.Shop.place, new.Order(cents=n % 20)) for n in range(1000)
+            ]
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            assert [type(each) is ApplyError for each in results] == [
+                n % 20 > 9 for n in range(1000)
+            ]
+            for name in "abc":
+                assert await members[name].read(lambda shop: len(shop.orders)) == 500
+                assert members[name].status().divergences == 0
+
+    run(main())
+
+
+def test_rejections_that_exceed_the_size_of_an_entry_omit_their_reasons(tmp_path):
+    new, settings = (
+        version(*NEW_METHOD),
+        replace(STEADY, max_change_bytes=4096, max_batch_bytes=4096),
+    )
+
+    async def main():
+        async with cluster(tmp_path, settings=settings) as members:
+            await form_cluster(members, version())
+            await deploy(members, "c", new.Shop())
+            *failed, count = await members["c"].submit_all(
+                [["clear", [], {}]] * 200 + [["count", [], {}]]
+            )
+            assert (set(map(type, failed)), count) == ({ApplyError}, 0)
 
     run(main())
 
@@ -145,13 +160,12 @@ def test_call_made_before_the_first_election_keeps_its_signature(tmp_path):
     run(main())
 
 
-def test_caller_keeps_its_defaults_if_its_announcement_is_lost(tmp_path, monkeypatch):
+def test_first_call_after_a_restart_keeps_the_defaults_of_its_caller(tmp_path):
     new = version("copies: int = 1", "copies: int = 10")
 
     async def main():
         async with cluster(tmp_path) as members:
             await form_cluster(members, version())
-            monkeypatch.setattr(DeployGate, "announce", lambda self: None)
             await deploy(members, "c", new.Shop())
             await members["c"].call(new.Shop.place, new.Order(1))
             assert await members["c"].call(new.Shop.count) == 10

@@ -38,7 +38,7 @@ def test_healthy_cluster_has_no_findings(master: Status) -> None:
 def test_liveness_fails_only_if_restart_is_required(master: Status) -> None:
     name = master.member.id
     assert "the disk is broken" in why_not_alive(replace(master, stopped="the disk is broken"))
-    assert why_not_alive(replace(master, diverged=True))
+    assert not why_not_alive(replace(master, diverged=True)), "it repairs itself"
     lonely = replace(master, role=Role.CANDIDATE, master=None, master_unchanged_seconds=75.0)
     assert why_not_alive(lonely) == ""
     assert why_not_ready(lonely) == "no master for 1 min 15 s"

@@ -11,7 +11,6 @@ import pytest
 
 from clusterconsensus import (
     Context,
-    DivergedError,
     NotAppliedError,
     OutcomeUnknownError,
     ParticipantClosedError,
@@ -30,7 +29,7 @@ from tests.participant.helpers import (
     run,
     until,
 )
-from tests.participant.test_events import Reader, reader_of
+from tests.participant.test_events import reader_of
 
 SMALL = msgspec.structs.replace(
     STEADY,
@@ -222,77 +221,7 @@ def test_a_master_whose_disk_hangs_is_replaced(tmp_path: Path) -> None:
     run(main())
 
 
-# -- divergence (R9)
-
-
-class Odd(Book):
-    """A state whose results differ from those of the other members."""
-
-    def apply(self, change: Any, context: Context) -> Any:
-        result = super().apply(change, context)
-        return result + 1 if change == ["odd", 1] else result
-
-
-async def formed(held: Any, odd: str) -> dict[str, Reader]:
-    readers = {}
-    for name in "abc":
-        await held.start(name, state=Odd() if name in odd else Book())
-        readers[name] = await reader_of(held[name])
-    await held["a"].init_master()
-    for name in "bc":
-        await held["a"].add_participant(held.member(name))
-    return readers
-
-
-def test_a_follower_whose_state_differs_stops_serving(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with cluster(tmp_path) as held:
-            readers = await formed(held, "c")
-            assert await held["a"].submit(["x", 1]) == 1
-            assert await held["a"].submit(["odd", 1]) == 1
-            c = held["c"]
-            await until(lambda: c.status().diverged)
-            assert [event.code for event in readers["c"].of(Trouble)] == ["diverged"]
-            for call in (
-                c.submit(["x", 1]),
-                c.submit_all([["x", 1]]),
-                c.read(lambda book: book.items),
-                c.read(lambda book: book.items, consistency="local"),
-                c.start_election(),
-            ):
-                assert isinstance(await error_of(call), DivergedError)
-            assert await held["b"].submit(["x", 1]) == 2
-            assert not held["a"].status().diverged
-            assert not held["b"].status().diverged
-            await held.stop("c")
-            await held.start("c")
-            assert await held["c"].submit(["x", 1]) == 3, "with a sound state it serves again"
-            await held.settled()
-            await held.close()
-            await asyncio.gather(*(reader.task for reader in readers.values()))
-
-    run(main())
-
-
-def test_master_that_diverges_from_majority_stops(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with cluster(tmp_path) as held:
-            readers = await formed(held, "a")
-            a = held["a"]
-            await held["b"].submit(["odd", 1])
-            error = await error_of(a.wait_closed())
-            assert isinstance(error, DivergedError)
-            assert "not deterministic" in str(error)
-            assert isinstance(await error_of(a.submit(["x", 1])), ParticipantClosedError)
-            assert await held["b"].submit(["x", 1]) == 1
-            await held.stop("a")
-            await held.start("a")
-            assert await held["a"].submit(["x", 1]) == 2
-            await held.settled()
-            await held.close()
-            await asyncio.gather(*(reader.task for reader in readers.values()))
-
-    run(main())
+# -- failures of one member's state machine (R8)
 
 
 class Tired(Book):

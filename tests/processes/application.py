@@ -97,6 +97,33 @@ class MachineApplication:
         return await self.participant.read(summary)
 
 
+class DeployedApplication(MachineApplication):
+    """The version with the given edits, whose payments return a receipt."""
+
+    def __init__(self, member, edits, **options):
+        self.app = version(*edits)
+        self.participant = self.service = Participant(
+            cluster="shop", member=member, state=self.app.Shop(), **options
+        )
+
+    async def work(self):
+        calls = [self.participant.call(self.app.Shop.pay, 10, 3) for _ in range(5)]
+        await self.participant.call(self.app.Shop.place, self.app.Order(7))
+        return await asyncio.gather(*calls)
+
+    async def dump(self):
+        return await self.participant.read(
+            lambda shop: [shop.receipts.copy(), shop.total, [each.cents for each in shop.orders]]
+        )
+
+
+APPLICATIONS = {
+    "store": StoreApplication,
+    "machine": MachineApplication,
+    "deployed": DeployedApplication,
+}
+
+
 async def obey(application, command):
     participant = application.participant
     if command == "status":
@@ -106,6 +133,7 @@ async def obey(application, command):
             "master": "" if status.master is None else status.master.id,
             "level": status.feature_level,
             "diverged": status.diverged,
+            "divergences": getattr(status, "divergences", 0),
         }
     if command == "snapshot":
         await participant.snapshot()
@@ -114,8 +142,12 @@ async def obey(application, command):
 
 
 async def main(order):
-    application = {"store": StoreApplication, "machine": MachineApplication}[order["kind"]](
-        order["id"], members=order["members"], directory=order["directory"], settings=SETTINGS
+    application = APPLICATIONS[order["kind"]](
+        order["id"],
+        members=order["members"],
+        directory=order["directory"],
+        settings=SETTINGS,
+        **order.get("options", {}),
     )
     reader = asyncio.StreamReader()
     loop = asyncio.get_running_loop()

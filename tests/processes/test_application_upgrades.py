@@ -141,6 +141,6 @@ def test_rolling_upgrade_under_traffic_loses_nothing(tmp_path, released, kind):
         for name in "abc":
             assert set(await ask(group, name, "rounds")) == {rounds}
             assert await ask(group, name, "dump") == await ask(group, "a", "dump")
-            assert not (await group.running[name].ask("status"))["diverged"]
+            assert not (await group.running[name].ask("status"))["divergences"]
 
     run(tmp_path, "abc", released, story)

@@ -125,11 +125,13 @@ class Mixed(Group):
         raise AssertionError(f"{do} was not refused")
 
 
-def run(base: Path, names: str, old: Path, story: Callable[[Mixed], Awaitable[Any]]) -> None:
+def run(
+    base: Path, names: str, old: Path, story: Callable[[Mixed], Awaitable[Any]], patience: int = 1
+) -> None:
     async def main() -> None:
         group = Mixed(base, names, old)
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(patience * PATIENCE):
                 await story(group)
         except BaseException:
             print(group.logs(), file=sys.stderr)

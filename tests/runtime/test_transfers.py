@@ -10,7 +10,7 @@ import pytest
 
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.types import NOWHERE, Incarnation, SnapshotId
-from clusterconsensus.errors import BrokenInvariantError, DamagedError, SnapshotError
+from clusterconsensus.errors import DamagedError, SnapshotError
 from clusterconsensus.runtime.applier import Capture
 from clusterconsensus.runtime.snapshots.snapshotter import Snapshotter
 from clusterconsensus.runtime.snapshots.transfers import SnapshotTransfers
@@ -235,7 +235,7 @@ def flip(path: Path, offset: int) -> None:
     path.write_bytes(content)
 
 
-def test_error_in_state_install_stops_member(tmp_path: Path) -> None:
+def test_error_in_state_install_quarantines_the_copy(tmp_path: Path) -> None:
     class Refusing(Recorder):
         def install(self, snapshot: Any) -> None:
             raise ValueError("no")
@@ -246,10 +246,10 @@ def test_error_in_state_install_stops_member(tmp_path: Path) -> None:
         snapshot = stand.take()
         stand.transfers.install(effects.Install(snapshot))
         stand.worker.steps()
-        (failure,) = stand.failures
-        assert isinstance(failure, BrokenInvariantError)
-        assert isinstance(failure.__cause__, ValueError)
-        assert stand.transfers.installing, "nothing is applied to a state that nobody knows"
+        assert not stand.failures
+        assert isinstance(stand.events[-1], events.CopyFailed)
+        assert "ValueError: no" in stand.events[-1].reason
+        assert not stand.applier.is_between_entries, "an undefined state must not be saved"
 
     run(main())
 

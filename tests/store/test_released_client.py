@@ -9,6 +9,7 @@ from asyncio.subprocess import PIPE
 
 import pytest
 
+from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.store import StoreClient
 from tests.participant.helpers import Ports, run
 from tests.processes.children import SOURCE
@@ -18,9 +19,9 @@ from tests.store import sharing
 from tests.store.sharing import ROUNDS
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    return unpacked("911e203", tmp_path_factory)
+@pytest.fixture(scope="module", params=["911e203", "6d15076"])
+def released(request, tmp_path_factory):
+    return unpacked(request.param, tmp_path_factory)
 
 
 @contextlib.asynccontextmanager
@@ -98,12 +99,12 @@ def test_holders_and_waiters_continue_through_a_rolling_upgrade(order, released,
                     new = tasks.create_task(sharing.work(everywhere, "new", "old"))
                     await wait_for_contenders(3)
                     for number, name in enumerate(order):
-                        assert await store._feature_level() < 4
+                        assert await store._feature_level() < FEATURE_LEVEL
                         members[name].stdin.close()
                         assert await members[name].wait() == 0
                         assert await (await start(SOURCE, name)).stdout.readline() == b"ready\n"
                         assert await store.counter("upgrades").add() == number + 1
-                    while await store._feature_level() < 4:
+                    while await store._feature_level() < FEATURE_LEVEL:
                         await store.put("noise", "")
                     assert lock.held
                     assert (await store.range("guarded/")).count == 0

@@ -22,10 +22,11 @@ Reading order
 ``types``, ``messages``, ``events``, ``effects``: data types. ``quorum``: majorities. ``log``: the
 replicated log. ``replica_state``: one member's shared state. ``acceptor``: safety, which no other
 module may weaken. ``election`` and ``master`` (with ``progress``, ``reads``, ``handover``,
-``commit_notices``, ``replicated_time``, ``divergence``): liveness and performance. ``catchup``:
-snapshot transfers. ``membership`` (with ``membership_changes``, ``promotion``,
-``removal_notices``): reconfiguration. ``sessions``: deduplication. ``tokens``: the token counter.
-``restart``, ``lost_log`` and ``recovery``: startup, also after corruption. ``replica``: the facade.
+``commit_notices``, ``replicated_time``): liveness and performance. ``catchup``: snapshot
+transfers. ``divergence`` (with ``trust``, ``repair``): copies of the state that differ.
+``membership`` (with ``membership_changes``, ``promotion``, ``removal_notices``): reconfiguration.
+``sessions``: deduplication. ``tokens``: the token counter. ``restart``, ``lost_log`` and
+``recovery``: startup, also after corruption. ``replica``: the facade.
 """
 
 from typing import TYPE_CHECKING

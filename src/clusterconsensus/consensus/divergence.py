@@ -1,49 +1,43 @@
-"""Early detection of nondeterministic state machines (R9).
+"""The master's decision on copies of the state that differ from its own (R9, V4).
 
 Every member keeps a rolling checksum of the applied changes and their results. Followers report it
-with each acknowledgement, and the master compares checksums at equal sequences. A follower that
-differs from the majority is quarantined; a master that differs halts. In a tie (two voters) the
-master wins, because clients have seen its results.
+with each acknowledgement, and the master compares checksums at equal sequences. The runtime also
+compares the states themselves (V3). Of two copies that differ, the one with less ``trust`` is
+quarantined. Followers are never counted: however many agree, their results were not acknowledged.
 """
 
 from __future__ import annotations
 
 from collections import deque
 
-from clusterconsensus.consensus.messages import Accepted, Quarantine
-from clusterconsensus.consensus.quorum import majority_size
+from clusterconsensus.consensus.events import Compared
+from clusterconsensus.consensus.messages import Accepted, Condition, Quarantine, StateMatched
+from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.replica_state import ReplicaState
-from clusterconsensus.consensus.types import Ballot, Incarnation
+from clusterconsensus.consensus.trust import certain
+from clusterconsensus.consensus.types import Incarnation, member_id_of
 
 CHECKSUMS_KEPT = 8_192
 """How many of its latest checksums a master keeps to compare followers with."""
 
 
-CAUSES = (
-    "its state machine is not deterministic or its snapshots lack something, a query changed the "
-    "state, or members run different versions of the program"
-)
+def describe(other: str, seq: int, difference: str) -> str:
+    """Return the reason for a quarantine. ``difference`` is empty if the results differ."""
+    what = f"state ({difference}) differs" if difference else "results differ"
+    return f"its {what} from {other} at or before sequence {seq}"
 
 
 class DivergenceDetector:
-    """The master's comparison of its own checksums with those of its followers."""
+    """The master's comparison of its own copy with those of its followers."""
 
     def __init__(self, local: ReplicaState) -> None:
         self._local = local
         self._own: dict[int, int] = {}
         self._order: deque[int] = deque()
-        self._agreeing: dict[Incarnation, int] = {}
-        """The last sequence at which each follower's checksum matched."""
-        self._differing: dict[Incarnation, Quarantine] = {}
-        self.diverged: dict[Incarnation, None] = {}
-        """The quarantined members whose checksums have not matched since."""
 
     def clear(self) -> None:
         self._own.clear()
         self._order.clear()
-        self._agreeing.clear()
-        self._differing.clear()
-        self.diverged.clear()
 
     def on_applied(self, seq: int, checksum: int) -> None:
         """Record the master's own checksum at ``seq``."""
@@ -53,52 +47,57 @@ class DivergenceDetector:
         if len(self._order) > CHECKSUMS_KEPT:
             del self._own[self._order.popleft()]
 
-    def on_accepted(self, source: Incarnation, ballot: Ballot, message: Accepted) -> None:
-        """Compare a follower's checksum with the master's at the same sequence."""
-        own = self._own.get(message.applied)
-        if own is None:
-            return
-        if own == message.checksum:
-            self._agreeing[source] = max(message.applied, self._agreeing.get(source, 0))
-            self._differing.pop(source, None)
-            self.diverged.pop(source, None)
-        else:
-            self._agreeing.pop(source, None)
-            self._differing[source] = Quarantine(ballot, message.applied, own, message.checksum)
+    def agrees(self, message: Accepted) -> bool:
+        """Return whether a follower's checksum equals the master's at the same sequence."""
+        return self._own.get(message.applied) == message.checksum
 
-    def knows(self, source: Incarnation, message: Accepted) -> bool:
-        """Return whether a follower is repeating a checksum that has already matched."""
-        return (
-            self._agreeing.get(source) == message.applied
-            and self._own.get(message.applied) == message.checksum
+    def on_accepted(self, source: Incarnation, progress: Progress, message: Accepted) -> None:
+        """Compare a follower's checksum with the master's at the same sequence."""
+        local = self._local
+        if message.condition >= Condition.DIVERGED:
+            # Only a member that failed to replay its own history keeps its rank in quarantine.
+            if message.program == local.program and self._outranks(source, message.trust):
+                local.quarantine(
+                    f"member {member_id_of(source)!r} holds acknowledged results that this version "
+                    "of the program does not reproduce"
+                )
+            return
+        own = self._own.get(message.applied)
+        if own is not None and own != message.checksum:
+            self._decide(
+                progress, Compared(source, message.applied, message.trust, own, message.checksum)
+            )
+
+    def on_compared(self, progress: Progress, event: Compared) -> bool:
+        """Return whether a follower's copy is equal. If not, decide which of the two is wrong."""
+        if event.difference or event.expected != event.found:
+            self._decide(progress, event)
+            return False
+        self._local.trust.rank = max(self._local.trust.rank, event.trust)
+        progress.on_matched(event.seq, self._local.now)
+        return True
+
+    def confirm(self, name: Incarnation, progress: Progress) -> None:
+        """Notify a follower that its copy has matched the master's."""
+        local, seq = self._local, progress.matched_seq
+        rank = min(local.trust.rank, certain(seq))
+        local.send(name, StateMatched(local.promised, seq, rank, local.program))
+
+    def _decide(self, progress: Progress, event: Compared) -> None:
+        local = self._local
+        if self._outranks(event.member, event.trust):
+            other = f"the acknowledged history on member {member_id_of(event.member)!r}"
+            local.quarantine(describe(other, event.seq, event.difference))
+            return
+        if not progress.program:
+            progress.condition = Condition.DIVERGED  # older versions do not report it
+        local.send(
+            event.member,
+            Quarantine(local.promised, event.seq, event.expected, event.found, event.difference),
         )
 
-    @property
-    def found_differences(self) -> bool:
-        """Whether a checksum mismatch awaits a decision."""
-        return bool(self._differing)
-
-    def decide(self, reachable: frozenset[Incarnation]) -> None:
-        """Once all reachable voters have reported, quarantine the differing members or halt."""
+    def _outranks(self, name: Incarnation, rank: int) -> bool:
+        """Return whether a member has a more trusted copy, and could be master instead."""
         local = self._local
-        voters = local.log.voters
-        # The checksum is cumulative: a match at or after a sequence implies a match at it.
-        since = min(finding.seq for finding in self._differing.values())
-        agreeing = {name for name, seq in self._agreeing.items() if seq >= since}
-        reported = agreeing | self._differing.keys()
-        if any(voter in reachable and voter not in reported for voter in voters):
-            return
-        against = [voter for voter in voters if voter in self._differing]
-        if len(against) >= majority_size(len(voters)):
-            finding = self._differing[against[0]]
-            local.halt(
-                f"the state of this member differs from the majority's at sequence {finding.seq}: "
-                + CAUSES,
-                diverged=True,
-            )
-            return
-        for name in sorted(self._differing):
-            local.send(name, self._differing[name])
-            self.diverged[name] = None
-        self._differing.clear()
-        self._agreeing.clear()
+        seat = local.log.seats.get(name)
+        return rank > local.trust.rank and seat is not None and seat.is_voter and seat.priority > 0

@@ -169,16 +169,43 @@ class Recovered(msgspec.Struct, frozen=True, gc=False):
 
 
 class Diverged(msgspec.Struct, frozen=True, gc=False):
-    """The master found that this member's state is not the majority's: stop serving it (R9)."""
+    """The local copy is quarantined: stop applying, reading and saving it (V2)."""
+
+    reason: str
+
+
+class Repaired(msgspec.Struct, frozen=True, gc=False):
+    """The quarantine has ended: apply and serve reads again."""
+
+
+class Matched(msgspec.Struct, frozen=True, gc=False):
+    """The master found that the local copy equals its own (V3)."""
+
+
+class Compare(msgspec.Struct, frozen=True, gc=False):
+    """Compare the copies of the followers that need it, and report ``Compared`` for each (V3)."""
+
+
+class CompareSuccessor(msgspec.Struct, frozen=True, gc=False):
+    """Compare the copy of a transfer's target at ``seq``, and report ``Compared`` (E11).
+
+    Repeated until the result is known.
+    """
+
+    member: Incarnation
+    seq: int
+
+
+class TakeSnapshot(msgspec.Struct, frozen=True, gc=False):
+    """Take a snapshot as soon as ``seq`` is applied, and report ``SnapshotTaken`` (V5)."""
 
     seq: int
 
 
 class Halt(msgspec.Struct, frozen=True, gc=False):
-    """Stop the participant with a fatal error; ``diverged`` if its state has diverged."""
+    """Stop the participant with a fatal error."""
 
     reason: str
-    diverged: bool = False
 
 
 Effect = (
@@ -201,5 +228,10 @@ Effect = (
     | FoundRegressed
     | Recovered
     | Diverged
+    | Repaired
+    | Matched
+    | Compare
+    | CompareSuccessor
+    | TakeSnapshot
     | Halt
 )

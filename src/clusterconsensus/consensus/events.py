@@ -11,6 +11,7 @@ import msgspec
 from clusterconsensus.consensus.messages import Action, Group, Message
 from clusterconsensus.consensus.sessions import CloseSessions
 from clusterconsensus.consensus.types import (
+    Ballot,
     Configuration,
     Entry,
     Incarnation,
@@ -45,12 +46,48 @@ class Applied(msgspec.Struct, frozen=True, gc=False):
     """The entries up to ``seq`` have been applied.
 
     ``checksum`` is the rolling checksum at that point (R9), and ``level`` the feature level of the
-    newest applied changes (R8).
+    newest applied changes (R8). ``changed`` is the sequence of those changes, or 0 if unknown.
     """
 
     seq: int
     checksum: int
     level: int = 0
+    changed: int = 0
+
+
+class Compared(msgspec.Struct, frozen=True, gc=False):
+    """The master's runtime has compared a follower's copy with its own at ``seq`` (V3).
+
+    ``trust`` is the follower's. ``expected`` and ``found`` are the rolling checksums, and
+    ``difference`` names the parts of the state that differ.
+    """
+
+    member: Incarnation
+    seq: int
+    trust: int
+    expected: int
+    found: int
+    difference: str = ""
+
+
+class Verified(msgspec.Struct, frozen=True, gc=False):
+    """The master of this ballot has compared its copy with those of the reachable voters (V4)."""
+
+    ballot: Ballot
+
+
+class CopyFailed(msgspec.Struct, frozen=True, gc=False):
+    """The runtime found that the local copy is wrong, or cannot be brought up to date (V2)."""
+
+    reason: str
+
+
+class RepairDue(msgspec.Struct, frozen=True, gc=False):
+    """The pause before the next repair has ended (V5)."""
+
+
+class CopyReplaced(msgspec.Struct, frozen=True, gc=False):
+    """The quarantine ends: a snapshot was installed (V5), or an operator accepted the copy (V6)."""
 
 
 class SnapshotTaken(msgspec.Struct, frozen=True, gc=False):
@@ -175,6 +212,11 @@ Event = (
     | Persisted
     | Loaded
     | Applied
+    | Compared
+    | Verified
+    | CopyFailed
+    | RepairDue
+    | CopyReplaced
     | SnapshotTaken
     | SnapshotStored
     | ChunkStored

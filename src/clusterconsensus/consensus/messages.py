@@ -70,6 +70,20 @@ class Action(IntEnum):
     """Transfer leadership to the member (E11); an empty id lets the master choose."""
 
 
+class Condition(IntEnum):
+    """The condition of a member's copy of the state. From ``DIVERGED`` on it is quarantined."""
+
+    INTACT = 0
+    UNCOMPARED = 1
+    """The copy was not compared with the master's since it was loaded (V3)."""
+    DIVERGED = 2
+    """The copy is wrong, or the member cannot apply the log. It pauses before a repair (V5)."""
+    NEEDS_SNAPSHOT = 3
+    """Like DIVERGED, and the member requests a repair now."""
+    INSTALLING = 4
+    """The member has received the snapshot for its repair."""
+
+
 class Group(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Consecutive requests of one session, encoded once by the submitting member.
 
@@ -175,7 +189,8 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     ``applied`` (R9). ``level`` is the sender's feature level. ``recovering`` means that the sender
     has lost entries (W4). The sender votes for no other candidate for ``lease_seconds`` on its own
     clock, even across a restart (L2). ``leases`` is an obsolete flag without a duration and must
-    not be relied on.
+    not be relied on. ``condition`` and ``trust`` (V4) describe the sender's copy of the state.
+    ``program`` identifies the code of its state machine; 0 if it can neither compare nor repair.
     """
 
     ballot: Ballot
@@ -187,6 +202,9 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     leases: bool = False
     recovering: bool = False
     lease_seconds: float = 0.0
+    condition: Condition = Condition.INTACT
+    trust: int = 0
+    program: int = 0
 
 
 class Reject(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
@@ -208,11 +226,12 @@ class Submit(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
     """Any member to the master: append this group (X3).
 
     ``attempt`` increases with every transmission of a running participant, so that duplicates are
-    detected.
+    detected. ``signatures`` are the sender's, for the ``Machine`` methods that the group calls.
     """
 
     attempt: int
     group: Group
+    signatures: bytes = b""
 
 
 class SubmitReply(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
@@ -260,12 +279,14 @@ class ReadTell(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=False):
     """Master to follower: the read index, sent after a majority confirmed the leadership (L1).
 
     The confirming round must begin after the request arrived. ``granted`` is false if the sender is
-    not master.
+    not master. ``checksum`` is the master's rolling checksum at ``applied``, unless that is 0 (V1).
     """
 
     nonce: int
     granted: bool
     seq: int
+    applied: int = 0
+    checksum: int = 0
 
 
 class AddMember(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
@@ -302,13 +323,17 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
 
 
 class Quarantine(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
-    """Master to a member whose checksum differs from the majority's at ``seq``: stop serving
-    (R9)."""
+    """Master to a member whose copy differs from the master's at ``seq``: stop using it (V2).
+
+    ``expected`` and ``found`` are the rolling checksums. ``difference`` names the parts of the
+    state that differ, if the checksums are equal.
+    """
 
     ballot: Ballot
     seq: int
     expected: int
     found: int
+    difference: str = ""
 
 
 class StartParticipation(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
@@ -453,13 +478,67 @@ class FormTell(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
 
 
 class MachineInterface(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
-    """Any member to any other: the encoded methods of its ``Machine`` class.
+    """A member of feature level 4 to any other: the encoded methods of its ``Machine`` class.
 
-    Repeated until the receiver responds with its own. Needs feature level 4.
+    Repeated until the receiver responds. Later versions respond with the same methods, because
+    the library and the class are upgraded separately.
     """
 
     methods: bytes
     is_response: bool
+
+
+class CompareState(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
+    """Master to followers: report the copy as it is after entry ``seq`` (V3).
+
+    Without ``with_digests``, the rolling checksum is enough. Needs feature level 5.
+    """
+
+    ballot: Ballot
+    number: int
+    seq: int
+    with_digests: bool
+
+
+class StateReport(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False):
+    """Response to ``CompareState``.
+
+    ``digests`` is an encoded map from part to digest, or empty if the sender has passed the entry.
+    """
+
+    ballot: Ballot
+    number: int
+    checksum: int
+    trust: int
+    digests: bytes
+
+
+class StateMatched(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
+    """Master to a follower whose copy was equal at ``seq``, with its own trust and program (V4)."""
+
+    ballot: Ballot
+    seq: int
+    trust: int
+    program: int
+
+
+class CheckCalls(msgspec.Struct, frozen=True, array_like=True, tag=38, gc=False):
+    """Master to voters that run another program: would the class accept these calls (V7)?
+
+    ``body`` and ``signatures`` are those of a submitted group. Needs feature level 5.
+    """
+
+    number: int
+    body: bytes
+    signatures: bytes
+
+
+class CallsChecked(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False):
+    """Response to ``CheckCalls``: the indexes of the rejected calls, and the first reasons."""
+
+    number: int
+    rejected: tuple[int, ...]
+    reasons: tuple[str, ...]
 
 
 Message = (
@@ -496,5 +575,10 @@ Message = (
     | FormAsk
     | FormTell
     | MachineInterface
+    | CompareState
+    | StateReport
+    | StateMatched
+    | CheckCalls
+    | CallsChecked
 )
 """Any message."""

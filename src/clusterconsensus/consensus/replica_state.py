@@ -20,6 +20,7 @@ import msgspec
 from clusterconsensus.consensus.effects import (
     Apply,
     ConfigurationChanged,
+    Diverged,
     Effect,
     Halt,
     Persist,
@@ -28,8 +29,9 @@ from clusterconsensus.consensus.effects import (
 )
 from clusterconsensus.consensus.log import Log
 from clusterconsensus.consensus.lost_log import LostLog
-from clusterconsensus.consensus.messages import Message
+from clusterconsensus.consensus.messages import Condition, Message
 from clusterconsensus.consensus.replicated_time import ReplicatedTime
+from clusterconsensus.consensus.trust import Trust
 from clusterconsensus.consensus.types import (
     NO_MEMBER,
     ZERO,
@@ -43,11 +45,12 @@ from clusterconsensus.consensus.types import (
 )
 from clusterconsensus.settings import Settings
 
-FEATURE_LEVEL = 4
+FEATURE_LEVEL = 5
 """The feature level of this version. A cluster uses the lowest level among its members.
 
 Level 3 added the level to each entry, and secret session numbers for clients. Level 4 added the
-token counter (R11), and the store's atomic operations and limits.
+token counter (R11), and the store's atomic operations and limits. Level 5 added the
+comparison and repair of states (V1 to V7).
 """
 OLDEST_LEVEL = 2
 """The feature level of the oldest version, assumed for members that have not reported theirs."""
@@ -57,6 +60,9 @@ RECENT_SYNCS = 16
 
 MAX_INSTANCE_JUMP = 2**32
 """The largest accepted jump in ballot numbers; larger jumps could exhaust the number range."""
+
+_DIVERGED = Condition.DIVERGED
+"""Cached because every read checks the condition, and an enum lookup is slow."""
 
 
 class PendingWrite(msgspec.Struct):
@@ -140,7 +146,12 @@ class ReplicaState:
         self.last_contact_at = -math.inf
         """When a valid accept last arrived."""
         self.max_seen_instance = promised.instance
-        self.quarantined = False
+        self.program = 0
+        """Identifies the code of the state machine; 0 if the runtime cannot compare or repair."""
+        self.condition = Condition.INTACT
+        self.trust = Trust()
+        self.installed_seq = 0
+        """The newest snapshot that replaced the copy. Earlier differences no longer matter."""
         self.now = 0.0
         self.random_value = 0.0
         self.wall_seconds = 0.0
@@ -171,6 +182,27 @@ class ReplicaState:
             return True
         return self.name in self.log.committed_configuration(self.commit)[1].removed
 
+    @property
+    def quarantined(self) -> bool:
+        """Whether the copy of the state must not be applied to, read or saved (V2)."""
+        return self.condition >= _DIVERGED
+
+    @property
+    def awaits_repair(self) -> bool:
+        """Whether the copy is quarantined, and no snapshot has arrived to replace it."""
+        return self.quarantined and self.condition is not Condition.INSTALLING
+
+    @property
+    def covered_seq(self) -> int:
+        """The sequence up to which a snapshot is of no use to this member (S3, V5)."""
+        return self.applied if self.awaits_repair else self.commit
+
+    def rank_after(self, changed: int) -> tuple[int, int]:
+        """Return the copy's rank and newest changes once the entry ``changed`` is applied (V4)."""
+        changed = max(changed, self.trust.changed)
+        led = self.promised if self.leads else None
+        return self.trust.rank_after(changed, self.log, led), changed
+
     def has_active_master(self) -> bool:
         """Return whether this member is master or had contact with one within the timeout (E2).
 
@@ -199,9 +231,15 @@ class ReplicaState:
         if to:
             self.effects.append(Send(to, message))
 
-    def halt(self, reason: str, *, diverged: bool = False) -> None:
+    def quarantine(self, reason: str) -> None:
+        """Stop using the copy until it is repaired (V2). A master must then step down."""
+        self.condition = Condition.DIVERGED
+        self.trust.clear()
+        self.effects.append(Diverged(reason))
+
+    def halt(self, reason: str) -> None:
         """Make the runtime stop this participant permanently."""
-        self.effects.append(Halt(reason, diverged))
+        self.effects.append(Halt(reason))
 
     def persist(
         self,
@@ -302,4 +340,6 @@ class ReplicaState:
                     self.passive_role(), self.master_ballot, self.master, "configuration changed"
                 )
         if self.log.cached_bytes > self.settings.log_cache_bytes:
-            self.log.evict(min(self.applied, self.log.durable_seq), self.settings.log_cache_bytes)
+            # A quarantine may last long. Afterwards, evicted entries are read from the journal.
+            needless = self.apply_asked if self.awaits_repair else self.applied
+            self.log.evict(min(needless, self.log.durable_seq), self.settings.log_cache_bytes)

@@ -12,6 +12,7 @@ import msgspec
 
 from clusterconsensus.consensus.log import Log
 from clusterconsensus.consensus.lost_log import LostLog
+from clusterconsensus.consensus.messages import Condition
 from clusterconsensus.consensus.replica import Replica
 from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import (
@@ -72,6 +73,7 @@ def restart(
     *,
     time: float = 0.0,
     checksum: int = 0,
+    applied: int | None = None,
 ) -> Replica:
     """Build the core of a member that has applied all entries up to ``commit``.
 
@@ -82,8 +84,9 @@ def restart(
         durable: The state recovered from disk.
         commit: See ``known_commit``.
         rest: The log entries after ``commit``.
-        time: The replicated time of the last entry that was applied.
+        time: The replicated time at ``commit``.
         checksum: The rolling checksum at ``commit``.
+        applied: For a quarantined copy (V2), the last entry that was applied instead.
 
     Raises:
         LogError: the rest does not continue the log.
@@ -99,7 +102,7 @@ def restart(
     for entry in rest:
         log.append(entry)
     log.durable_seq = log.last_seq
-    return Replica(
+    replica = Replica(
         ReplicaState(
             name,
             settings,
@@ -115,3 +118,6 @@ def restart(
             durable.lease_seconds,
         )
     )
+    if applied is not None:
+        replica.local.applied, replica.local.condition = applied, Condition.DIVERGED
+    return replica

@@ -2,7 +2,7 @@
 
 ``base`` has the class, ``methods`` the calls, and ``attributes`` the snapshot format. ``encoder``
 and ``repairs`` make snapshots exact. ``fields`` and ``guard`` detect a new version of a class that
-would lose or rewrite the data of an earlier one, and ``interface`` describes a class to its peers.
+would lose or rewrite the data of an earlier one.
 """
 
 from clusterconsensus.machine.base import Machine, call, check_machine

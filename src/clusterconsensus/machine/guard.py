@@ -3,7 +3,7 @@
 The first is only its caller's error. The second may have been acknowledged, so skipping it would
 lose data. The member that receives a call therefore validates it (``screen``), and logs a rejection
 in place of an invalid one. From ``CHECKED_LEVEL`` all members do so, and any other call that does
-not fit stops the member (``Guard``). Older entries are checked at startup, by weaker evidence.
+not fit quarantines the member (``Guard``). Older entries are checked at startup, by weaker signs.
 """
 
 from __future__ import annotations
@@ -46,6 +46,20 @@ def screen(state: Machine, codec: Codec, data: bytes) -> bytes:
         except Exception:
             raise base.invalid_call(state, RejectedCallError(error)) from None
     return data
+
+
+def objection(state: Machine, codec: Codec, data: bytes, signatures: bytes) -> str:
+    """Return why a class would fail to apply another member's encoded call, or "" if it would not.
+
+    A change that no class accepts, such as a rejection, has an ordinary error as its result.
+    """
+    try:
+        change = codec.decode_change(data)
+        if is_call(change):
+            base.resolve(state, change, _signature(change, signatures))
+    except Exception as error:
+        return printable(str(error) or type(error).__name__, MAX_REASON_CHARACTERS)
+    return ""
 
 
 @lru_cache(maxsize=64)

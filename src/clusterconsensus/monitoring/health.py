@@ -38,8 +38,6 @@ def why_not_alive(status: Status) -> str:
     """Return why the process must be restarted, or an empty string if it need not be."""
     if status.stopped:
         return f"it has stopped: {status.stopped}"
-    if status.diverged:
-        return "its state differs from the majority's"
     return ""
 
 
@@ -53,6 +51,8 @@ def why_not_ready(status: Status) -> str:
         return "it belongs to no cluster yet"
     if status.recovering:
         return "it has lost data and is recovering it from the other members"
+    if status.diverged:
+        return f"it serves no reads until it is repaired: {status.divergence or 'it has diverged'}"
     if status.master is None:
         return f"no master for {duration(status.master_unchanged_seconds)}"
     return ""
@@ -70,6 +70,9 @@ def findings(status: Status) -> list[Finding]:
         found.append(Finding("error" if serious else "warning", f"{name}: {why}"))
     if status.rival and status.rival != status.obstacle:
         found.append(Finding("error", f"{name}: {status.rival}"))
+    if status.divergence and not status.diverged:
+        count = f"divergences since its start: {status.divergences}"
+        found.append(Finding("warning", f"{name}: had diverged ({count}): {status.divergence}"))
     if status.disk_full:
         found.append(Finding("error", f"{name}: its disk is full"))
     if status.out_of_files:

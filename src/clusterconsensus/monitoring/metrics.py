@@ -345,8 +345,20 @@ METRICS: tuple[Metric[Status], ...] = (
     Metric(
         "server_diverged",
         "gauge",
-        "Whether this member has stopped serving because its state differs from the majority's.",
+        "Whether this member serves no reads because its copy of the state awaits a repair.",
         lambda status: status.diverged,
+    ),
+    Metric(
+        "server_divergences_total",
+        "counter",
+        "Number of times that this member's copy differed, or could not be brought up to date.",
+        lambda status: status.divergences,
+    ),
+    Metric(
+        "server_repairs_total",
+        "counter",
+        "Number of times that a snapshot of the master has repaired this member's copy.",
+        lambda status: status.repairs,
     ),
     # -- the store; absent for other states
     Metric(

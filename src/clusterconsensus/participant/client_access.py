@@ -80,6 +80,12 @@ class ClientAccess:
         era = driver.parts.applier.tokens.sequence_offset
         return ClusterInfo(driver.parts.envelopes.cluster_id, level, seconds, era)
 
+    def check_copy(self) -> None:
+        """Raise ``DivergedError`` during a quarantine: a client need not wait for the repair."""
+        driver = self._driver()
+        if driver is not None and driver.replica.local.quarantined:
+            raise driver.repairer.error()
+
     def term(self) -> int:
         """Return the highest ballot number that this member has promised or followed."""
         if (driver := self._driver()) is None:

@@ -114,11 +114,13 @@ class ParticipantClientHandler(Responder):
         _check_timeout(call)
         if isinstance(call, calls.Submit):
             return await service.submit(call, caller)
+        self._access.check_copy()
         return await service.read(call, caller)
 
     async def watch(self, request: bytes, caller: Caller) -> Body:
         if self._access.service is None:
             return await super().watch(request, caller)
+        self._access.check_copy()
         return await self._access.service.watch(request, caller)
 
     async def answer(self, call: calls.Call, caller: str = "") -> object:
@@ -159,6 +161,7 @@ class ParticipantClientHandler(Responder):
             except Exception as error:
                 raise QueryError(f"query raised {type(error).__name__}: {error}") from error
 
+        self._access.check_copy()
         answer = await self._participant.read(
             ask,
             consistency=call.consistency,

@@ -12,7 +12,6 @@ from clusterconsensus import machine
 from clusterconsensus.affinity import LoopAffinity
 from clusterconsensus.clock import duration_clock
 from clusterconsensus.codec import MsgpackCodec
-from clusterconsensus.consensus.divergence import CAUSES
 from clusterconsensus.consensus.membership_changes import (
     MAX_PRIORITY,
     WITH_ADDRESS,
@@ -24,13 +23,13 @@ from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import (
     ConsensusError,
     DirectoryInUseError,
-    DivergedError,
     ElectionError,
     InvalidChangeError,
     NoMasterError,
     NotReadyError,
     OutcomeUnknownError,
     ParticipantClosedError,
+    ReadFailedError,
     RemovedError,
     SessionExpiredError,
     SettingsError,
@@ -166,7 +165,7 @@ class Participant(Generic[StateT]):
         self._error: Exception | None = None
         self._error_raised = False
         self.client_access = ClientAccess(
-            self._serving,
+            self._intact,
             lambda: self._driver,
             self._encoder.encode_batch,
             self._codec,
@@ -184,7 +183,8 @@ class Participant(Generic[StateT]):
             WrongDirectoryError: the directory belongs to another member or cluster.
             DamagedError: acknowledged data is corrupt, and either no other member can have a copy
                 or ``repair`` is off.
-            ReplayError: this version of the state machine would lose or rewrite saved data.
+            ReplayError: this version of the state machine would lose or rewrite saved data, and no
+                other member could repair that. ``start`` waits for the attempt.
             TransportError: the address cannot be listened on.
         """
         await start_when_free(self._start, self._directory_timeout)
@@ -237,6 +237,12 @@ class Participant(Generic[StateT]):
         driver.start()
         if self._environment is None:
             look_for_handler(opened.parts.logger)
+        if opened.parts.replay.depends_on_repair:
+            try:
+                await driver.repairer.wait_for_repair()
+            except BaseException:
+                await self.aclose()
+                raise
 
     async def aclose(self) -> None:
         """Stop cleanly.
@@ -244,8 +250,8 @@ class Participant(Generic[StateT]):
         Pending calls fail, a final snapshot is taken, and the connections are closed. Idempotent,
         and safe to call before ``start``.
 
-        A master hands over first, if another voter could lead: that takes a moment, and at most
-        ``election_timeout_seconds`` (see ``hand_over_on_close``).
+        A master hands over first, if another voter could lead (see ``hand_over_on_close``). That
+        takes a moment, or a few election timeouts if the successor must be repaired.
 
         **Cancellation** stops the wait, but the shutdown continues.
         """
@@ -291,8 +297,8 @@ class Participant(Generic[StateT]):
         """Wait until the participant has stopped.
 
         Raises:
-            ConsensusError: a fatal error stopped the participant: a disk failure, a broken
-                invariant or divergence.
+            ConsensusError: a fatal error stopped the participant: a disk failure or a broken
+                invariant.
         """
         if self._ended is None:
             raise ParticipantClosedError("the participant was never started")
@@ -334,12 +340,13 @@ class Participant(Generic[StateT]):
         if driver is not None and driver.serving and self._closing is None:
             self._check_loop()
             return driver
-        driver = self._participating()
+        return self._participating()
+
+    def _intact(self) -> Driver:
+        """Return the driver of a member that serves, and whose copy is not quarantined."""
+        driver = self._serving()
         if driver.replica.local.quarantined:
-            raise DivergedError(
-                f"the state of member {self._member.id!r} differs from the majority's, so it "
-                f"rejects requests: {CAUSES}"
-            )
+            raise driver.repairer.error()
         return driver
 
     @property
@@ -587,6 +594,9 @@ class Participant(Generic[StateT]):
 
         Raises:
             ReadFailedError: the read timed out.
+            InvalidChangeError: the query tried to change a ``Machine``.
+            DivergedError: this member's copy awaits a repair. A read that must be current waits
+                for the repair until it times out, unless the last repair has failed.
             NotReadyError: the read is local, and no master has contacted this member since it
                 started.
             SettingsError: ``consistency`` is invalid, ``"lease"`` is used without ``lease_reads``,
@@ -598,43 +608,57 @@ class Participant(Generic[StateT]):
             and driver.leadership.holds_lease()
             and max_staleness_seconds is None
         ):
-            return query(self._state)
-        reads = driver.reads
-        if consistency == "linearizable" and max_staleness_seconds is None:
-            await reads.read(timeout)
-            if not driver.serving:
-                self._serving()
-        elif consistency == "local":  # L4
-            if max_staleness_seconds is not None:
-                if not max_staleness_seconds >= 0:
-                    raise SettingsError(
-                        f"max_staleness_seconds must be 0 or more, not {max_staleness_seconds}"
-                    )
-                if reads.staleness_seconds() > max_staleness_seconds:
-                    await reads.read(timeout)
-                    self._serving()
-            elif not driver.leadership.master_contact:
+            return self._run_query(driver, query)
+        try:
+            if driver.repairer.is_failing:
+                raise driver.repairer.error()
+            if consistency == "linearizable" and max_staleness_seconds is None:
+                await driver.reads.read(timeout)
+            elif self._must_confirm(driver, consistency, max_staleness_seconds):
+                await driver.reads.read(timeout, lease=consistency == "lease")
+        except ReadFailedError:
+            if driver.replica.local.quarantined:
+                raise driver.repairer.error() from None
+            raise
+        if not driver.serving:
+            self._serving()
+        local, applier = driver.replica.local, driver.parts.applier
+        while applier.installing and not local.quarantined:
+            await driver.snapshots.installed()
+            self._serving()
+        if local.quarantined or applier.failure:
+            raise driver.repairer.error()
+        return self._run_query(driver, query)
+
+    def _run_query(self, driver: Driver, query: Callable[[StateT], AnswerT]) -> AnswerT:
+        ownership = driver.parts.applier.ownership
+        return query(self._state) if ownership is None else ownership.run_query(query)
+
+    def _must_confirm(self, driver: Driver, consistency: str, max_staleness: float | None) -> bool:
+        """Check the arguments of a read, and return whether it needs the master (L2, L4)."""
+        is_quarantined = driver.replica.local.quarantined
+        if consistency == "local" and max_staleness is not None:
+            if not max_staleness >= 0:
+                raise SettingsError(f"max_staleness_seconds must be 0 or more, not {max_staleness}")
+            return is_quarantined or driver.reads.staleness_seconds() > max_staleness
+        if consistency == "local":
+            if not driver.leadership.master_contact:
                 raise NotReadyError(
                     f"member {self._member.id!r} has had no contact with a master since it started"
                 )
-        elif max_staleness_seconds is not None:
+            return False
+        if max_staleness is not None:
             raise SettingsError(
-                f"max_staleness_seconds ({max_staleness_seconds}) is for local reads; a "
-                f"{consistency} read is never stale"
+                f"max_staleness_seconds ({max_staleness}) is for local reads; a {consistency} read "
+                "is never stale"
             )
-        elif consistency == "lease":
-            if not self._settings.lease_reads:
-                raise SettingsError("a lease read needs the setting lease_reads on every member")
-            await reads.read(timeout, lease=True)
-            self._serving()
-        else:
+        if consistency != "lease":
             raise SettingsError(
                 f"consistency must be 'linearizable', 'lease' or 'local', not {consistency!r}"
             )
-        while driver.parts.applier.installing:
-            await driver.snapshots.installed()
-            self._serving()
-        return query(self._state)
+        if not self._settings.lease_reads:
+            raise SettingsError("a lease read needs the setting lease_reads on every member")
+        return True
 
     # -- snapshots
 
@@ -657,7 +681,7 @@ class Participant(Generic[StateT]):
 
         **Cancellation** stops the wait, but the snapshot is still taken.
         """
-        return await self._serving().snapshots.take()
+        return await self._intact().snapshots.take()
 
     # -- membership
 
@@ -1008,14 +1032,20 @@ class Participant(Generic[StateT]):
         """Start an election now, and wait until this member is master.
 
         The voters refuse while they have a healthy master. A member with priority 0 becomes a
-        candidate only after several election timeouts without a master.
+        candidate only after several election timeouts without a master. So does a diverged member,
+        whose copy then **replaces the acknowledged state**: use that only if the former master's
+        data is lost.
 
         Raises:
+            DivergedError: this member has diverged, and cannot or may not lead yet.
             ElectionError: a majority refused, or nothing was decided in ``timeout`` seconds
                 (``read_timeout_seconds`` by default).
         """
         seconds = self._settings.read_timeout_seconds if timeout is None else timeout
-        leadership = self._serving().leadership
+        driver = self._serving()
+        leadership = driver.leadership
+        if driver.replica.local.quarantined:
+            driver.repairer.accept_copy()
         try:
             async with asyncio.timeout(seconds):
                 await leadership.start_election()

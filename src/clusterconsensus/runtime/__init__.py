@@ -7,7 +7,8 @@ durable. ``apply_loop`` passes committed entries to ``applier`` and reports the 
 
 **Packages**: ``requests`` tracks pending requests, ``membership`` tracks the members and the
 master, ``snapshots`` takes, transfers and restores snapshots, ``replay`` guards against
-incompatible state machines, and ``monitors`` detects operational problems.
+incompatible state machines, ``repair`` compares and repairs copies of the state, and ``monitors``
+detects operational problems.
 
 **Support**: ``startup`` opens a directory, ``host`` is the driver's interface for its components,
 ``messenger`` and ``envelope`` handle peer messages, ``environment`` and ``worker`` abstract the

@@ -1,8 +1,8 @@
 """Schedules the applier and delivers its results.
 
 The first slice runs at the end of a driver iteration, while other members' disks work. Further
-slices are scheduled until nothing is left, and the event loop runs between them. Results go to
-local callers, to the members that submitted the changes, and to the core.
+slices are scheduled until nothing is left, and the event loop runs between them. Callers receive
+only the results that the master computed, because a follower may run another program (V1).
 
 Applying opens sessions, so this module also closes idle ones (X2).
 """
@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from operator import attrgetter
 from typing import Any
@@ -20,12 +20,14 @@ from typing import Any
 from clusterconsensus.clock import duration_clock
 from clusterconsensus.consensus import events, messages
 from clusterconsensus.consensus.sessions import CloseSessions
-from clusterconsensus.consensus.types import ITSELF, Role
-from clusterconsensus.errors import BrokenInvariantError, ReplayError, SnapshotError
+from clusterconsensus.consensus.types import ITSELF, Entry, Role
+from clusterconsensus.errors import BrokenInvariantError, DamagedError, ReplayError, SnapshotError
 from clusterconsensus.runtime.events import EventPublisher
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.monitors.histograms import EntrySizes, Histogram
 from clusterconsensus.runtime.monitors.loop_monitor import LoopMonitor
+from clusterconsensus.runtime.repair.digester import Digester
+from clusterconsensus.runtime.replay.verifier import REPLAY_BYTES
 from clusterconsensus.runtime.requests.client_requests import ClientRequests
 from clusterconsensus.runtime.requests.reads import ReadRequests
 from clusterconsensus.runtime.requests.submits import SubmitQueue
@@ -54,6 +56,7 @@ class ApplyLoop:
         snapshots: Is notified if the trial snapshot fails.
         publisher: Receives the changes and encoded results of each entry, if they are collected.
         monitor: Reports slow changes.
+        digester: Names a sequence at which applying pauses.
     """
 
     def __init__(
@@ -65,6 +68,7 @@ class ApplyLoop:
         snapshots: SnapshotManager,
         publisher: EventPublisher,
         monitor: LoopMonitor,
+        digester: Digester,
     ) -> None:
         parts = host.parts
         self._loop = asyncio.get_running_loop()
@@ -74,13 +78,16 @@ class ApplyLoop:
         self._local = parts.replica.local
         self._master = parts.replica.master
         self._applier = parts.applier
-        self._recorder = parts.recorder
+        self._recorder = parts.replay.recorder
         self._submits = submits
         self._clients = clients
         self._reads = reads
         self._snapshots = snapshots
         self._publisher = publisher
         self._monitor = monitor
+        self._digester = digester
+        self._loaded: dict[int, Entry] = {}
+        """Entries that were evicted from the log's cache during a quarantine, and read back."""
         self._tried = bool(parts.store.ids)
         """Whether ``State.snapshot`` has been tried."""
         self._stopped = False
@@ -106,22 +113,36 @@ class ApplyLoop:
         """Stop applying."""
         self._stopped = True
 
+    def resume(self) -> None:
+        """Schedule a slice, after the callbacks that are already scheduled."""
+        if not self.busy:
+            self.busy = True
+            self._loop.call_soon(self.take_slice)
+
     def take_slice(self) -> None:
         """Apply committed entries for one slice."""
         if self._stopped:
             return
-        applier, local = self._applier, self._local
-        if applier.installing:
-            self.busy = False
+        applier, local, digester = self._applier, self._local, self._digester
+        self.busy = False
+        if applier.installing or applier.failure or local.quarantined:
+            self._loaded.clear()
             return
+        if applier.applied >= digester.seq and not digester.advance():
+            self.resume()
+            return
+        up_to = min(local.apply_asked, digester.seq)
+        entry_at: Callable[[int], Entry] = local.log.entry
+        if applier.applied < up_to and not local.log.is_cached(applier.applied + 1):
+            if applier.applied + 1 not in self._loaded:
+                self._load(applier.applied + 1)
+                return
+            up_to, entry_at = min(up_to, next(reversed(self._loaded))), self._loaded.__getitem__
         before, level, began = applier.applied, applier.level, self._clock()
         try:
-            finished = applier.run(local.log.entry, local.apply_asked)
+            finished = applier.run(entry_at, up_to)
         except ReplayError as error:
-            remedy = "Members run incompatible versions: start one that accepts the calls of both"
-            self._host.fail(
-                ReplayError(f"cannot apply entry {applier.applied + 1}: {error}. {remedy}")
-            )
+            self._on_stuck(error)
             return
         except BaseException as error:
             if not isinstance(error, Exception):
@@ -138,7 +159,9 @@ class ApplyLoop:
             )
         if applier.applied > before:
             # The core is not waiting for this, so it needs no wake-up.
-            self._host.enter(events.Applied(applier.applied, applier.checksum, applier.level))
+            self._host.enter(
+                events.Applied(applier.applied, applier.checksum, applier.level, applier.changed)
+            )
             self._reads.on_applied(applier.applied)
             if self._recorder is not None:
                 self._recorder.on_applied()
@@ -148,9 +171,37 @@ class ApplyLoop:
             else:
                 finished = False
         self._snapshots.snapshotter.take()
-        self.busy = not finished
-        if not finished:
-            self._loop.call_soon(self.take_slice)
+        if self._loaded and applier.applied + 1 not in self._loaded:
+            self._loaded.clear()
+        if not finished or applier.applied < local.apply_asked or applier.applied >= digester.seq:
+            self.resume()
+
+    def _load(self, first: int) -> None:
+        """Read entries from the journal, and continue with them."""
+        parts, last = self._host.parts, self._local.log.first_cached - 1
+        self.busy = True
+
+        def done(entries: list[Entry] | None, error: Exception | None) -> None:
+            if error is not None:
+                self._host.fail(error)
+            elif entries or self._applier.installing or self._applier.applied >= first:
+                self._loaded = {entry.seq: entry for entry in entries or ()}
+                self.take_slice()
+            else:
+                self._host.fail(DamagedError(f"{parts.directory}: entry {first} cannot be read"))
+
+        parts.reader.call(lambda: parts.journal.read(first, last, REPLAY_BYTES), done)
+
+    def _on_stuck(self, error: ReplayError) -> None:
+        """Quarantine the copy, or stop if no other member could repair it (V2)."""
+        applier, local = self._applier, self._local
+        applier.failure = f"cannot apply entry {applier.applied + 1}: {error}"
+        if local.log.voters == (local.name,):
+            remedy = "Start a version of the program that accepts the change"
+            self._host.fail(ReplayError(f"{applier.failure}. {remedy}"))
+        else:
+            self._host.enter(events.Applied(applier.applied, applier.checksum, applier.level))
+            self._host.post(events.CopyFailed(f"it {applier.failure}"))
 
     def _try_snapshot(self) -> None:
         """Try ``State.snapshot`` once after the first change, to report mistakes early. The first
@@ -179,14 +230,19 @@ class ApplyLoop:
         """Deliver the outcomes of a group to its submitter."""
         self.entry_sizes.on_group(len(found) + self._applier.batch_surplus)
         self._applier.batch_surplus = 0
+        origins = self._master.origins.get(seq)  # only for this member's entries as master
         if session == self._submits.session:
             if found[0] is None:
                 self._submits.on_session_ended()
+            elif origins is None:
+                self._submits.on_executed(first + len(found))
             else:
                 self._submits.on_outcomes(first, found)
         elif self._clients:
-            self._clients.on_outcome(session, first, found[0])
-        origins = self._master.origins.get(seq)
+            if origins is None and found[0] is not None:
+                self._clients.on_executed(session, first)
+            else:
+                self._clients.on_outcome(session, first, found[0])
         if origins is not None:
             origin = origins[place]
             if origin.source != ITSELF:

@@ -15,7 +15,7 @@ from clusterconsensus.runtime.envelope import EnvelopeValidator
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.logger import MemberLog
 from clusterconsensus.runtime.messenger import Messenger
-from clusterconsensus.runtime.replay.recorder import Recorder
+from clusterconsensus.runtime.replay.verifier import Replay
 from clusterconsensus.runtime.status import ParticipantEvent
 from clusterconsensus.runtime.worker import Worker
 from clusterconsensus.settings import Settings
@@ -58,8 +58,8 @@ class MemberComponents:
     """Persists whether this member is the only voter; blocking."""
     founding: Callable[[], bool]
     """Returns whether this member bootstrapped its cluster."""
-    recorder: Recorder | None = None
-    """Records checkpoints for the replay check; None for the library's own states."""
+    replay: Replay
+    """What the replay at startup found, and the recorder of checkpoints for the next one."""
 
 
 class Host(Protocol):

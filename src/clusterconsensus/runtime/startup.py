@@ -2,7 +2,8 @@
 
 Opening locks the directory, reads the identity, recovers the journal (``restore``), installs the
 newest snapshot, and replays the later entries that are known to be committed (W7). The remaining
-entries stay in memory until the next master decides on them.
+entries stay in memory until the next master decides on them. If the program cannot load that data,
+the member opens in quarantine, unless it has no peer that could repair it (V6).
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from dataclasses import dataclass
 
 from clusterconsensus.clock import duration_clock
 from clusterconsensus.consensus import events
+from clusterconsensus.consensus.messages import Condition
+from clusterconsensus.consensus.replica import Replica
 from clusterconsensus.consensus.restart import DurableState, known_commit, restart
 from clusterconsensus.consensus.types import (
     Configuration,
@@ -24,8 +27,8 @@ from clusterconsensus.consensus.types import (
 from clusterconsensus.errors import (
     DirectoryNotEmptyError,
     DiskFullError,
-    DivergedError,
     InvalidChangeError,
+    ReplayError,
     StoragePoisonedError,
 )
 from clusterconsensus.runtime.applier import Applier, Installed, NullListener
@@ -36,12 +39,11 @@ from clusterconsensus.runtime.host import MemberComponents
 from clusterconsensus.runtime.logger import MemberLog
 from clusterconsensus.runtime.membership.bootstrap import look_seconds, replacement_of
 from clusterconsensus.runtime.replay.verifier import Replay
-from clusterconsensus.runtime.snapshots.restore import restore
+from clusterconsensus.runtime.snapshots.restore import Restored, restore
 from clusterconsensus.runtime.worker import Worker, call
 from clusterconsensus.settings import Settings
 from clusterconsensus.state import Codec, State
 from clusterconsensus.storage.identity import Directory, open_directory
-from clusterconsensus.storage.snapshot_format import SnapshotHead
 from clusterconsensus.storage.snapshot_store import SnapshotStore
 from clusterconsensus.transport.base import Transport
 
@@ -91,7 +93,8 @@ class OpenedMember:
         if snapshot is not None:
             # Reject it now, or every start of every member would fail.
             try:
-                parts.applier.state.install(io.BytesIO(snapshot))
+                with parts.applier.writing:
+                    parts.applier.state.install(io.BytesIO(snapshot))
             except Exception as error:
                 raise InvalidChangeError(
                     f"the state failed to install the snapshot of {len(snapshot)} bytes: {error}"
@@ -146,14 +149,13 @@ class OpenedMember:
             await parts.archiver.aclose()
         else:
             # The state of a failed or diverged member must not be saved.
-            sound = not driver.failed and not local.quarantined
+            sound = not (driver.failed or local.quarantined or parts.applier.failure)
             await driver.snapshots.snapshotter.aclose(take=sound)
             await driver.journal_writer.aclose()
-            if parts.recorder is not None:
-                if local.quarantined or isinstance(driver.error, DivergedError):
-                    parts.recorder.discard()
-                await parts.recorder.aclose(record=sound)
+            if parts.replay.recorder is not None:
+                await parts.replay.recorder.aclose(record=sound)
 
+        parts.applier.release()
         is_free = local.now >= local.bound_until
 
         def close() -> None:
@@ -191,7 +193,8 @@ async def open_member(
 
     Raises:
         StorageError: the directory is in use, corrupt, or belongs to another member.
-        BrokenInvariantError: a committed entry cannot be replayed.
+        ReplayError: this program cannot load the data of the only voter.
+        BrokenInvariantError: a committed entry is malformed.
     """
     writer = environment.make_worker(f"clusterconsensus-writer-{member.id}")
     reader = environment.make_worker(f"clusterconsensus-reader-{member.id}")
@@ -224,18 +227,92 @@ async def open_member(
 
 
 async def _install(
-    applier: Applier, store: SnapshotStore, snapshot: SnapshotId, reader: Worker
-) -> SnapshotHead:
-    def install() -> tuple[SnapshotHead, Installed]:
+    applier: Applier, store: SnapshotStore, snapshot: SnapshotId | None, reader: Worker
+) -> None:
+    if snapshot is None:
+        return
+
+    def install() -> Installed:
         head, sessions, content = store.load(snapshot)
-        return head, applier.install(
+        return applier.install(
             snapshot.seq, head.checksum, head.time, sessions, content, head.level, head.tokens
         )
 
     applier.begin_install()
-    head, installed = await call(reader, install)
-    applier.end_install(installed)
-    return head
+    try:
+        applier.end_install(await call(reader, install))
+    except ReplayError as error:
+        applier.abandon_install(snapshot.seq, error)
+        raise
+
+
+async def _load(
+    held: Directory,
+    member: Member,
+    settings: Settings,
+    store: SnapshotStore,
+    restored: Restored,
+    applier: Applier,
+    replay: Replay,
+    reader: Worker,
+) -> Replica:
+    """Bring the state up to the known commit, and build the core."""
+    identity, recovered, snapshot = held.identity, restored.found, restored.snapshot
+    head = None if snapshot is None else await call(reader, lambda: store.head(snapshot))
+    snapshot_seq = 0 if snapshot is None else snapshot.seq
+    commit = await replay.run(
+        lambda: _install(applier, store, snapshot, reader),
+        snapshot_seq,
+        known_commit(recovered.commit_hint, recovered.last_seq, snapshot),
+        recovered,
+        verify=settings.verify_replay,
+    )
+    time = applier.time if head is None else max(applier.time, head.time)
+    if commit > applier.applied:
+        time = (await replay.entries(commit, commit))[0].time
+    bound = identity.lease_seconds
+    if bound is None:
+        # Older versions did not record it, and used the same election timeout on all members.
+        bound = settings.election_timeout_seconds if recovered.last_seq else 0.0
+    durable = DurableState(
+        promised=recovered.promised,
+        base=recovered.base,
+        runs=recovered.runs,
+        configurations=recovered.configurations,
+        snapshot=snapshot,
+        configuration=(head.configuration_seq, head.configuration)
+        if head
+        else (0, Configuration()),
+        recovering=recovered.recovering,
+        acquaintances=tuple(seat.incarnation for seat in restored.remembered),
+        lost=restored.lost,
+        lease_seconds=bound,
+    )
+    replica = restart(
+        incarnation(member.id, identity.disk_id),
+        identity.cluster_id,
+        settings,
+        durable,
+        commit,
+        await replay.entries(commit + 1, recovered.last_seq),
+        time=time,
+        checksum=applier.checksum,
+        applied=applier.applied if replay.is_quarantined else None,
+    )
+    local = replica.local
+    if replay.refusal and local.log.voters == (local.name,):
+        raise ReplayError(replay.refusal) from replay.cause
+    local.rules_level, local.program = applier.level, replay.code
+    local.trust.rank, local.trust.changed = replay.trust, replay.changed
+    if not local.quarantined:
+        local.condition = Condition.UNCOMPARED
+    # A member that lags this far gets a snapshot, not entries that its program may not accept.
+    local.log.compact(replay.since_seq)
+    if replay.recorder is not None:
+        replay.recorder.rank = lambda: local.rank_after(applier.changed)
+    if not replay.depends_on_repair:
+        replay.save_program()
+    return replica
 
 
 async def _open(
@@ -255,51 +332,22 @@ async def _open(
     restored = await call(
         workers.writer, lambda: restore(files, held.path, identity, settings, store)
     )
-    journal, recovered, snapshot = restored.journal, restored.found, restored.snapshot
+    journal = restored.journal
     clock = duration_clock(asyncio.get_running_loop())
     applier = Applier(state, codec, NullListener(), clock, settings.apply_slice_seconds)
-    configuration = (0, Configuration())
     try:
+        applier.own()
         replay = Replay(files, held.path, journal, reader, applier, codec)
-        if snapshot is not None:
-            head = await _install(applier, store, snapshot, reader)
-            configuration = (head.configuration_seq, head.configuration)
-        commit = known_commit(recovered.commit_hint, recovered.last_seq, snapshot)
-        rest = await replay.run(commit, recovered, verify=settings.verify_replay)
-    except Exception:
-        await call(workers.writer, journal.abandon)
+        replica = await _load(held, member, settings, store, restored, applier, replay, reader)
+        await call(reader, lambda: None)  # the program must be recorded before it applies more
+        bound = max(replica.local.lease_seconds, settings.lease_seconds)
+        await call(workers.writer, lambda: held.note_lease(bound))
+    except BaseException as error:
+        applier.release()
+        if isinstance(error, Exception):
+            await call(workers.writer, journal.abandon)
         raise
-    bound = held.identity.lease_seconds
-    if bound is None:
-        # Older versions did not record it, and used the same election timeout on all members.
-        bound = settings.election_timeout_seconds if recovered.last_seq else 0.0
-    await call(workers.writer, lambda: held.note_lease(max(bound, settings.lease_seconds)))
-    durable = DurableState(
-        promised=recovered.promised,
-        base=recovered.base,
-        runs=recovered.runs,
-        configurations=recovered.configurations,
-        snapshot=snapshot,
-        configuration=configuration,
-        recovering=recovered.recovering,
-        acquaintances=tuple(seat.incarnation for seat in restored.remembered),
-        lost=restored.lost,
-        lease_seconds=bound,
-    )
-    replica = restart(
-        incarnation(member.id, identity.disk_id),
-        identity.cluster_id,
-        settings,
-        durable,
-        applier.applied,
-        rest,
-        time=applier.time,
-        checksum=applier.checksum,
-    )
     local = replica.local
-    local.rules_level = applier.level
-    # A member that lags this far gets a snapshot, not entries that its program may not accept.
-    local.log.compact(replay.since_seq)
     if environment.watch is not None:
         environment.watch(replica)
     envelopes = EnvelopeValidator(member, identity.disk_id, identity.cluster_id)
@@ -328,6 +376,6 @@ async def _open(
         found=held.found,
         note_alone=held.note_alone,
         founding=lambda: held.identity.founder,
-        recorder=replay.recorder,
+        replay=replay,
     )
     return OpenedMember(parts, held)

@@ -64,7 +64,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     disk_full: bool
     """Whether a write is blocked by a full disk."""
     diverged: bool
-    """Whether this member's state differs from the majority's, so that it serves nothing (R9)."""
+    """Whether this member's copy of the state is quarantined, so that it serves no reads (V2)."""
     log_cache_bytes: int
     """The size of the log entries cached in memory."""
     first_sequence: int
@@ -132,6 +132,15 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     """For a store: ``keys``, ``leases``, ``revision``, ``lock_contenders``, ``size_bytes``,
     ``history_bytes`` and, once a quota applies, ``quota_bytes`` and ``quota_used_percent``.
     Empty for other states."""
+
+    divergence: str = ""
+    """How the copy differed, while it is quarantined and for ten minutes afterwards."""
+
+    divergences: int = 0
+    """How often since the start the copy differed, or could not be brought up to date."""
+
+    repairs: int = 0
+    """How often since the start a snapshot of the master has repaired the copy."""
 
     def behind(self) -> dict[str, int]:
         """On a master, return the lag in entries of each follower that has responded, by id."""

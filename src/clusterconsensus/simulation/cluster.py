@@ -235,9 +235,8 @@ class Cluster:
     def on_stopped(self, machine: Machine, reason: str, lost: bool) -> None:
         """Check why a process exited by itself, and schedule its restart if it can run again."""
         kind = reason.partition(":")[0]
-        if kind in ("BrokenInvariantError", "DivergedError"):
+        if kind in ("BrokenInvariantError", "ReplayError"):
             rule, text = rule_of(reason)
-            rule = "I-13" if kind == "DivergedError" else rule
             self.violated(BrokenError(rule, f"{machine.id} stopped: {text}"))
             return
         if lost or kind == "DamagedError":

@@ -68,10 +68,10 @@ class EffectObserver:
             elif isinstance(effect, effects.Load):
                 cluster.sometimes["entries read back from the journal"] += 1
             elif isinstance(effect, effects.Diverged):
-                checker.fail("I-13", f"{incarnation} was notified that it has diverged")
+                checker.fail("I-13", f"{incarnation} has diverged: {effect.reason}")
             elif isinstance(effect, effects.Halt):
                 rule, text = rule_of(effect.reason)
-                checker.fail("I-13" if effect.diverged else rule, f"{incarnation} halted: {text}")
+                checker.fail(rule, f"{incarnation} halted: {text}")
 
     def _mark(
         self, recorder: Recorder, incarnation: MemberIncarnation, found: Sequence[Effect]

@@ -52,7 +52,10 @@ PACE_BYTES = 32 * 1024
 
 _NAME = re.compile(r"snapshot-(\d{20})\.snap")
 _DAMAGED = re.compile(r"damaged-\d{20}\.snap")
-_TEMPORARY = re.compile(r"snapshot-\d{20}\.(?:snap|received)\.new")
+_TEMPORARY = re.compile(r"snapshot-\d{20}\.(?:snap|received)\.new|diverged\.snap\.new")
+
+DIVERGED = "diverged.snap"
+"""The latest saved copy that differed from the master's. Members never read it."""
 
 
 def snapshot_path(directory: str, seq: int) -> str:
@@ -263,6 +266,23 @@ class SnapshotStore:
                 )
             self._publish(found, temporary, path)
         return found
+
+    def write_diverged(
+        self, head: SnapshotHead, sessions: Iterable[Data], state: Iterable[Data] | Data
+    ) -> None:
+        """Write a snapshot of a diverged copy for diagnosis, in place of the previous one.
+
+        Raises:
+            SnapshotError, DiskFullError: as for ``write``.
+        """
+        path = f"{self._directory}/{DIVERGED}"
+        with self._cleanup_on_error(path, f"{path}.new"):
+            with contextlib.closing(LargeFile(self._files, f"{path}.new")) as file:
+                for part in encode(head, sessions, state):
+                    file.append(part)
+                file.sync()
+            self._files.rename(f"{path}.new", path)
+            self._files.sync_directory(self._directory)
 
     def _refuse_older(self, path: str, seq: int) -> None:
         if self._ids and seq <= self._ids[0].seq:

@@ -14,6 +14,7 @@ from clusterconsensus.clock import boot_seconds
 from clusterconsensus.errors import (
     ApplyError,
     ConsensusError,
+    DivergedError,
     NoMasterError,
     OutcomeUnknownError,
     OverloadedError,
@@ -144,9 +145,12 @@ class StoreOnParticipant(BaseStore):
             async with contextlib.aclosing(self.participant.events()) as events:
                 while True:
                     self._housekeeping.on_master_changed()
-                    # Like every call, this raises once the member is removed, diverged or stopped.
-                    with contextlib.suppress(ReadFailedError):
-                        await self.participant.read(lambda _: None, consistency="local")
+                    # Like every call, this raises once the member is removed or stopped.
+                    try:
+                        with contextlib.suppress(ReadFailedError):
+                            await self.participant.read(lambda _: None, consistency="local")
+                    except DivergedError as error:
+                        self.state.watches.fail_all(error)  # new ones work after the repair
                     await anext(events, None)
         except ConsensusError as error:
             self.state.watches.close(error)

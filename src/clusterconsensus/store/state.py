@@ -338,6 +338,10 @@ class StoreState:
         quota = 0 if is_unused and self.quota_bytes == DEFAULT_QUOTA_BYTES else self.quota_bytes
         return snapshots.write(snapshots.Contents(self.space, self.leases, self.addresses, quota))
 
+    def state_digest(self) -> Iterator[bytes]:
+        """Return what members compare. Equal stores have equal snapshots."""
+        return self.snapshot()
+
     def install(self, snapshot: Readable) -> None:
         """Replace the state with that of a snapshot. May run in another thread."""
         self.space, self.leases, self.addresses, self.quota_bytes = snapshots.read(snapshot)

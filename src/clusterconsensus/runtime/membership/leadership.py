@@ -11,6 +11,7 @@ import asyncio
 import logging
 
 from clusterconsensus.consensus import effects, events, messages
+from clusterconsensus.consensus.handover import COMPARE_TIMEOUTS
 from clusterconsensus.consensus.membership_changes import MembershipChange
 from clusterconsensus.consensus.quorum import majority_size
 from clusterconsensus.consensus.types import (
@@ -217,7 +218,7 @@ class Leadership:
         """Transfer leadership before a clean shutdown, if this member is master and has a
         successor.
 
-        Waits for at most one election timeout.
+        Waits for one election timeout, or longer while the successor is compared and repaired.
         """
         replica = self._parts.replica
         if self._local.role is not Role.MASTER or replica.membership.handover.best() == NO_MEMBER:
@@ -225,8 +226,9 @@ class Leadership:
         transfer = MembershipChange(messages.Action.TRANSFER, Member("", ""))
         seconds = self._parts.settings.election_timeout_seconds
         try:
+            # The core ends each phase of the transfer by its own deadline.
+            await self._requests.change(transfer, (COMPARE_TIMEOUTS + 2) * seconds)
             async with asyncio.timeout(seconds):
-                await self._requests.change(transfer, seconds)
                 await self.wait_for_master()
         except (ConsensusError, TimeoutError) as error:
             why = str(error) or f"timed out after {seconds} s"

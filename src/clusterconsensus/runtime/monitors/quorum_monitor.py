@@ -146,6 +146,12 @@ class QuorumMonitor:
                 "which has a copy of its directory, and delete the copy; if not, start all members "
                 "with a list of their present addresses"
             )
+        if left >= needed and local.quarantined:
+            return (
+                "this member's copy of the state is quarantined, and no member with an intact copy "
+                "has taken over. Start the former master with the version of the program that it "
+                "ran last. If its data is lost, run `master elect` on a diverged member"
+            )
         if left >= needed:
             here = f"{left} of {len(voters)} voters are reachable, but"
             if any(seat.priority for seat in voters if seat not in missing):

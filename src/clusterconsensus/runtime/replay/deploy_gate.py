@@ -1,209 +1,285 @@
-"""Keeps a call out of the log if it would stop the cluster during a rolling deploy.
+"""Keeps a call of a ``Machine`` out of the log unless the master and a majority accept it (V7).
 
-A member stops at a call that its ``Machine`` class does not accept. So members exchange the
-interfaces of their classes, and the master replaces a call by a rejection unless a majority of the
-voters accepts it, or no voter is known to object. This protects availability only. While all
-interfaces are equal, no call is checked.
+Each member sends the signatures of its methods with its calls, and the master logs both. The master
+tries every forwarded call on its own class. While fewer than a majority of the voters run the
+master's program, it also sends the calls to the others, which try them on theirs. A call that fails
+is replaced by a rejection.
 
-The master also adds the submitter's method signatures to each group of calls (``SignedGroup``).
+This protects availability only: a member that cannot apply a logged call is repaired (V2).
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-from collections.abc import Callable
-from functools import partial
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from itertools import count, takewhile
 
 import msgspec
 
 from clusterconsensus.codec.msgpack import MsgpackCodec
-from clusterconsensus.consensus.messages import Group, MachineInterface
+from clusterconsensus.consensus import events, messages
+from clusterconsensus.consensus.messages import Group
 from clusterconsensus.consensus.quorum import majority_size
-from clusterconsensus.consensus.replica_state import OLDEST_LEVEL
 from clusterconsensus.consensus.sessions import (
     SignedGroup,
     decode_requests,
     encode_requests,
     is_well_formed,
 )
-from clusterconsensus.consensus.types import ITSELF, Ballot, Incarnation
-from clusterconsensus.machine.base import CHECKED_LEVEL, REJECTED, Machine, resolve
-from clusterconsensus.machine.guard import MAX_REASON_CHARACTERS, is_call
-from clusterconsensus.machine.interface import Interface, interface_of
+from clusterconsensus.consensus.types import ITSELF, Incarnation, Role, member_id_of
+from clusterconsensus.machine.base import REJECTED, Machine, methods_of
+from clusterconsensus.machine.guard import MAX_REASON_CHARACTERS, objection
 from clusterconsensus.printable import printable
 from clusterconsensus.runtime.host import Host
 
-_encode = msgspec.msgpack.Encoder().encode
+MAX_REASONS = 16
+"""The number of rejected calls in a group for which a voter sends the reason."""
+
 _split_call = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw, msgspec.Raw]).decode
+
+Objections = dict[int, str]
+"""The reason for each rejected call, by its index in the group."""
+
+
+class Submission:
+    """A group that waits at the master for the verdicts of other voters."""
+
+    def __init__(self, source: Incarnation, message: messages.Submit, since: float) -> None:
+        self.source = source
+        self.message = message
+        self.since = since
+        self.number = 0
+        """The number of the ``CheckCalls`` request, once the voters to ask are known."""
+        self.needed = 0
+        """How many of the asked voters must accept a call."""
+        self.verdicts: dict[Incarnation, Objections | None] = {}
 
 
 class DeployGate:
-    """The interfaces of all members of one cluster. Inactive unless the state is a ``Machine``."""
+    """The path of submitted groups to the core. It checks them only if the state is a ``Machine``.
 
-    def __init__(self, host: Host) -> None:
+    Arguments:
+        host: The running member.
+        receive: Passes a message of another member to the core.
+    """
+
+    def __init__(self, host: Host, receive: Callable[[events.Event], None]) -> None:
         self._host = host
+        self._receive = receive
         self._max_bytes = max(host.settings.max_batch_bytes, host.settings.max_change_bytes)
         self._local = host.parts.replica.local
-        self._applier = applier = host.parts.applier
-        state = applier.state
+        self._master = host.parts.replica.master
+        applier = host.parts.applier
+        state, self._codec = applier.state, applier.codec
         self._machine = state if isinstance(state, Machine) and applier.guarded_apply else None
-        self._own = {} if self._machine is None else interface_of(type(self._machine))
-        self._encoded = msgspec.msgpack.encode(self._own)
-        self._differing: dict[Incarnation, Interface] = {}
-        self._known: set[Incarnation] = set()
-        self._informed: set[Incarnation] = set()
-        """The members that have confirmed this member's interface."""
-        self._ballot: Ballot | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self.is_active = self._machine is not None
+        methods = {} if self._machine is None else methods_of(type(self._machine))
+        self._signatures = {name: method.encoded_signature for name, method in methods.items()}
+        self._queue: deque[Submission] = deque()
+        self._queued_bytes = 0
+        self._number = host.first_number
 
-    def announce(self) -> None:
-        """Send the interface to each member that has not confirmed it, now and periodically."""
-        if self._machine is None:
-            return
-        everyone = self._local.log.configuration.everyone
-        for name in everyone:
-            self._inform(name)
-        self._known.intersection_update(everyone)
-        self._informed.intersection_update(everyone)
-        self._differing = {name: each for name, each in self._differing.items() if name in everyone}
-        if self._timer is not None:
-            self._timer.cancel()
-        seconds = self._host.settings.retry_seconds
-        self._timer = asyncio.get_running_loop().call_later(seconds, self.announce)
+    # -- the submitter's side
 
-    def _inform(self, member: Incarnation) -> None:
-        local = self._local
-        if member == local.name or member in self._informed:
-            return
-        level = (
-            self._host.parts.replica.master.feature_level if local.leads else local.cluster_level
-        )
-        # Older versions reject the message, which over HTTP also drops the connection.
-        if (level if level > OLDEST_LEVEL else self._applier.level) >= CHECKED_LEVEL:
-            self._host.messenger.send(member, MachineInterface(self._encoded, False))
-
-    def before_submit(self, master: Incarnation, group: Group) -> Group:
-        """Return the group to submit. Until the master confirms this member's interface, send it
-        ahead of every group, so that no call is signed with the interface of an earlier version.
-        """
+    def submit(self, master: Incarnation, attempt: int, group: Group) -> None:
+        """Pass a group of this member to the master, which may be the local core."""
+        message = messages.Submit(attempt, group, self._sign(group))
         if master == ITSELF:
-            return self.screen(group)
-        if self._machine is not None:
-            is_new = self._ballot != self._local.promised
-            if is_new:  # the master may have restarted
-                self._ballot = self._local.promised
-                self._informed.discard(master)
-            # A master that announces no level may be an older version, so try it only once.
-            if is_new or self._local.cluster_level >= CHECKED_LEVEL:
-                self._inform(master)
-        return group
-
-    def stop(self) -> None:
-        """Stop announcing."""
-        self._machine = None
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def on_interface(self, source: Incarnation, message: MachineInterface) -> None:
-        """Record the interface of another member, and respond with this member's."""
-        if self._machine is None:
-            return
-        self._known.add(source)
-        self._differing.pop(source, None)
-        if message.methods != self._encoded:
-            with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
-                self._differing[source] = msgspec.msgpack.decode(message.methods, type=Interface)
-        if message.is_response:
-            self._informed.add(source)
+            self._admit(ITSELF, message, self._host.enter)
         else:
-            self._host.messenger.send(source, MachineInterface(self._encoded, True))
+            self._host.messenger.send(master, message)
 
-    def screen(self, group: Group, source: Incarnation | None = None) -> Group:
-        """Return the group to append, with rejections in place of calls that lack a majority.
-
-        Arguments:
-            source: The member that submitted the group; by default this one.
-        """
-        if self._machine is None or not self._local.leads or not is_well_formed(group):
-            return group
-        caller = self._interface(source or self._local.name)
-        if self._differing:
-            for characters in (MAX_REASON_CHARACTERS, 0):  # omit the reasons if they do not fit
-                if screened := self._rewrite(group, partial(self._screen, caller, characters)):
-                    group = screened
-                    break
-        return self._sign(group, caller) if caller else group
-
-    def _interface(self, member: Incarnation) -> Interface | None:
-        is_known = member == self._local.name or member in self._known
-        return self._differing.get(member, self._own) if is_known else None
-
-    def _rewrite(self, group: Group, convert: Callable[[bytes], bytes]) -> Group | None:
-        """Convert each call of a group. Return None if the result is too large for an entry."""
-        body = encode_requests(
-            [
-                convert(request) if isinstance(request, bytes) else list(map(convert, request))
-                for request in decode_requests(group.body)
-            ]
-        )
-        if len(body) > max(len(group.body), self._max_bytes):
-            return None
-        return msgspec.structs.replace(group, body=body)
-
-    def _sign(self, group: Group, caller: Interface) -> Group:
-        if type(self._applier.codec) is not MsgpackCodec:
-            return group
+    def _sign(self, group: Group) -> bytes:
+        """Return this member's signatures of the methods that a group calls, if they fit."""
+        if type(self._codec) is not MsgpackCodec:
+            return b""
         names: dict[str, None] = {}
-        with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
-            for request in decode_requests(group.body):
-                for data in [request] if isinstance(request, bytes) else request:
-                    names[_split_call(data)[0]] = None
-        signatures = _encode(
-            {name: _encode(caller[name].signature) for name in names if name in caller}
-        )
-        if len(group.body) + len(signatures) > self._max_bytes:
-            return group
-        return SignedGroup(
-            group.session, group.acked_below, group.first, group.count, group.body, signatures
-        )
+        for data in _calls(group.body):
+            with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
+                names[_split_call(data)[0]] = None
+        own = self._signatures
+        signatures = msgspec.msgpack.encode({name: own[name] for name in names if name in own})
+        return signatures if len(group.body) + len(signatures) <= self._max_bytes else b""
 
-    def _screen(self, caller: Interface | None, characters: int, data: bytes) -> bytes:
-        codec, voters = self._applier.codec, self._local.log.voters
-        with contextlib.suppress(Exception):  # a custom codec may fail in any way
-            if not is_call(codec.decode_change(data)):
-                return data
-            verdicts = {
-                name: self._objection(interface, caller, data)
-                for name in voters
-                if (interface := self._interface(name)) is not None
-            }
-            objections = [(name, why) for name, why in verdicts.items() if why]
-            if objections and len(verdicts) - len(objections) < majority_size(len(voters)):
-                name, why = objections[0]
-                reason = printable(
-                    f"member {name.partition('@')[0]!r} runs another version of the class, so "
-                    f"finish or roll back the deploy first: {why}",
-                    MAX_REASON_CHARACTERS,
+    # -- a voter's side
+
+    def on_check(self, source: Incarnation, message: messages.CheckCalls) -> None:
+        """Tell the master which calls this member's class rejects."""
+        with contextlib.suppress(msgspec.MsgspecError, RecursionError):
+            found = self._objections(message.body, message.signatures)
+            reasons = tuple(found.values())[:MAX_REASONS]
+            self._host.messenger.send(
+                source, messages.CallsChecked(message.number, tuple(found), reasons)
+            )
+
+    def on_interface(self, source: Incarnation, message: messages.MachineInterface) -> None:
+        """Confirm the class of a member of feature level 4, which then signs this one's calls."""
+        if self.is_active and not message.is_response:
+            self._host.messenger.send(source, messages.MachineInterface(message.methods, True))
+
+    def _objections(self, body: bytes, signatures: bytes) -> Objections:
+        machine = self._machine
+        if machine is None:
+            return {}
+        reasons = (objection(machine, self._codec, data, signatures) for data in _calls(body))
+        return {index: reason for index, reason in enumerate(reasons) if reason}
+
+    # -- the master's side
+
+    def on_submit(self, source: Incarnation, message: messages.Submit) -> None:
+        """Check a group of another member, and pass it to the core."""
+        if not self.is_active or not self._local.leads or not is_well_formed(message.group):
+            self._receive(events.Received(source, message))
+            return
+        # Older versions send no signatures, and run the same class during an upgrade.
+        signatures = message.signatures or self._sign(message.group)
+        own = self._objections(message.group.body, signatures)
+        group = self._reject(
+            message.group, {index: _blame(self._local.name, why) for index, why in own.items()}
+        )
+        if group is not None:
+            self._admit(source, messages.Submit(message.attempt, group, signatures), self._receive)
+
+    def _admit(
+        self, source: Incarnation, message: messages.Submit, pass_on: Callable[[events.Event], None]
+    ) -> None:
+        """Pass a group to the core now, or queue it. Groups must keep their order (X4)."""
+        if not self._queue and self._local.role is Role.MASTER and not self._doubters()[0]:
+            pass_on(_event(source, message, message.group))
+            return
+        # The submitter resends a group that is dropped, here or in ``advance``.
+        if self._queued_bytes < self._host.settings.max_staged_bytes:
+            self._queue.append(Submission(source, message, self._host.clock()))
+            self._queued_bytes += len(message.group.body)
+        self.advance()
+
+    def _doubters(self) -> tuple[list[Incarnation], int]:
+        """Return the voters to ask about a call, and how many of them must accept it."""
+        local, master = self._local, self._master
+        seconds = self._host.settings.election_timeout_seconds
+        needed, others = majority_size(len(local.log.voters)) - 1, []
+        for name, progress in master.progress.items():
+            if name in local.log.voters and master.responded_within(name, seconds):
+                if progress.program in (0, local.program):
+                    needed -= 1
+                else:
+                    others.append(name)
+        return (others, needed) if needed > 0 else ([], 0)
+
+    def on_checked(self, source: Incarnation, message: messages.CallsChecked) -> None:
+        """Record a voter's verdict."""
+        for waiting in self._queue:
+            if waiting.number == message.number and source in waiting.verdicts:
+                found = dict.fromkeys(message.rejected, "it rejects the call")
+                waiting.verdicts[source] = found | dict(
+                    zip(message.rejected, message.reasons, strict=False)
                 )
-                rejection = codec.encode_change([REJECTED, [reason[:characters]], {}])
-                codec.decode_change(rejection)
-                return rejection
-        return data
+                self.advance()
+                return
 
-    def _objection(self, interface: Interface, caller: Interface | None, data: bytes) -> str:
-        """Return why a member with this interface would not accept a call, or ""."""
-        name, args, named = change = self._applier.codec.decode_change(data)
-        theirs, written = interface.get(name), (caller or {}).get(name)
-        if theirs is None:
-            return f"it has no method {name!r}"
-        try:
-            if self._machine is not None and theirs == self._own.get(name):
-                resolve(self._machine, change, _encode((written or theirs).signature))
-                return ""
-            theirs.check((written or theirs).signature, args, named)
-        except Exception as error:
-            return str(error) or type(error).__name__
-        if written and written.type_error(args, named):
-            return ""  # the caller's class accepted the call, so a validator converts the value
-        return theirs.type_error(args, named)
+    def on_leader(self) -> None:
+        """Drop the queued groups, which their submitters resend to the next master."""
+        self._queue.clear()
+        self._queued_bytes = 0
+
+    def advance(self) -> None:
+        """Ask about new groups, and pass on the leading groups that are decided."""
+        if self._local.role is not Role.MASTER:
+            return  # the programs of the voters are not known yet
+        unasked = takewhile(lambda each: not each.number, reversed(self._queue))
+        for waiting in reversed(list(unasked)):
+            self._ask(waiting)
+        overdue = self._host.clock() - self._host.settings.retry_seconds
+        while self._queue:
+            waiting = self._queue[0]
+            rejected = _decide(waiting)
+            if rejected is None and waiting.since > overdue:
+                return
+            self._queue.popleft()
+            self._queued_bytes -= len(waiting.message.group.body)
+            group = None if rejected is None else self._reject(waiting.message.group, rejected)
+            if group is not None:
+                self._host.post(_event(waiting.source, waiting.message, group))
+
+    def _ask(self, waiting: Submission) -> None:
+        self._number += 1
+        names, waiting.needed = self._doubters()
+        waiting.number, waiting.since = self._number, self._host.clock()
+        waiting.verdicts = dict.fromkeys(names)
+        message = waiting.message
+        request = messages.CheckCalls(self._number, message.group.body, message.signatures)
+        for name in names:
+            self._host.messenger.send(name, request)
+
+    def _reject(self, group: Group, reasons: Objections) -> Group | None:
+        """Replace calls by rejections. Return None if no form of them fits or can be encoded."""
+        if not reasons:
+            return group
+        forms: list[Callable[[str], object]] = [
+            lambda reason: [REJECTED, [reason], {}],
+            lambda reason: None,  # invalid for every class, and no longer than any call
+        ]
+        for form in forms:
+            with contextlib.suppress(Exception):  # a custom codec may fail in any way
+                rejections = {
+                    index: self._codec.encode_change(form(why)) for index, why in reasons.items()
+                }
+                for data in rejections.values():
+                    self._codec.decode_change(data)
+                body = _replaced(group.body, rejections)
+                if len(body) <= max(len(group.body), self._max_bytes):
+                    return msgspec.structs.replace(group, body=body)
+        return None
+
+
+def _calls(body: bytes) -> Iterator[bytes]:
+    for request in decode_requests(body):
+        yield from [request] if isinstance(request, bytes) else request
+
+
+def _replaced(body: bytes, replacements: dict[int, bytes]) -> bytes:
+    """Return the body of a group with other calls at some indexes."""
+    indexes = count()
+
+    def replaced(data: bytes) -> bytes:
+        return replacements.get(next(indexes), data)
+
+    return encode_requests(
+        [
+            replaced(request) if isinstance(request, bytes) else list(map(replaced, request))
+            for request in decode_requests(body)
+        ]
+    )
+
+
+def _decide(waiting: Submission) -> Objections | None:
+    """Return the calls that lack a majority, or None while that depends on missing verdicts."""
+    verdicts = {name: each for name, each in waiting.verdicts.items() if each is not None}
+    spare = len(verdicts) - waiting.needed
+    objections = Counter(index for each in verdicts.values() for index in each)
+    rejected: Objections = {}
+    for name, each in verdicts.items():
+        for index, why in each.items():
+            if objections[index] > spare:
+                rejected.setdefault(index, _blame(name, why))
+    is_complete = len(verdicts) == len(waiting.verdicts)
+    return rejected if is_complete or (spare >= 0 and not rejected) else None
+
+
+def _blame(name: Incarnation, why: str) -> str:
+    return printable(
+        f"member {member_id_of(name)!r} runs another version of the class, so finish or roll back "
+        f"the deploy first: {why}",
+        MAX_REASON_CHARACTERS,
+    )
+
+
+def _event(source: Incarnation, message: messages.Submit, group: Group) -> events.Event:
+    """Return the event that submits a group to the core, with the signatures of its submitter."""
+    if message.signatures:
+        fields = (group.session, group.acked_below, group.first, group.count, group.body)
+        group = SignedGroup(*fields, message.signatures)
+    if source == ITSELF:
+        return events.SubmitLocal(message.attempt, group)
+    return events.Received(source, messages.Submit(message.attempt, group))

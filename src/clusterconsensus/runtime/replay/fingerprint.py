@@ -67,9 +67,14 @@ def is_application_code(owner: Any) -> bool:
 
 def fingerprint(state: object) -> bytes:
     """Return the fingerprint of a state that has not applied any change yet."""
+    return fingerprint_of([state], type(state))
+
+
+def fingerprint_of(roots: list[Any], owner: type) -> bytes:
+    """Return the fingerprint of some objects. Only the package of ``owner`` counts as own code."""
     digest = blake2b(digest_size=16)
-    pending: list[Any] = [state]
-    package = type(state).__module__.partition(".")[0]
+    pending = list(roots)
+    package = owner.__module__.partition(".")[0]
     seen: set[int] = set()
     for value in map(unwrapped, pending):  # the list grows, breadth first
         if type(value) in SIMPLE or type(value) in _CONSTANTS:

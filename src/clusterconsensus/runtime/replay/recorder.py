@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Callable
 
 from clusterconsensus.clock import duration_clock
 from clusterconsensus.machine.guard import Guard
@@ -37,6 +38,9 @@ class Recorder:
         self._worker = worker
         self._applier = applier
         self._guard = guard
+        self.rank: Callable[[], tuple[int, int]] = lambda: (0, 0)
+        """Returns the trust in the copy (V4), and the newest entry with changes."""
+        self._rank = (0, 0)
         self._result_bytes = 0
         self._with_digests: list[Checkpoint] = []
         self._digest_at = -math.inf
@@ -47,40 +51,37 @@ class Recorder:
         self._has_warned = False
 
     def on_applied(self) -> None:
-        """Record a checkpoint if changes were applied, unless one was written recently."""
-        if self._busy or self._stopped:
+        """Record a checkpoint if the copy or its rank changed, unless one was written recently."""
+        applier = self._applier
+        if self._busy or self._stopped or applier.installing or applier.failure:
             return
-        if self._applier.result_bytes != self._result_bytes or self._lacks_digests:
-            self._record()
+        if (
+            applier.result_bytes != self._result_bytes
+            or self._lacks_digests
+            or self.rank() != self._rank
+        ):
+            self._record(sync=False)
 
     async def aclose(self, *, record: bool) -> None:
         """Record a last checkpoint if requested, and wait for all writes."""
-        if record and not self._stopped and self._applier.result_bytes:
+        if record and not self._stopped and (self._applier.result_bytes or any(self.rank())):
             self._digest_at = -math.inf
-            self._record()
-        self._stop()
-        await call(self._worker, lambda: None)
-
-    def discard(self) -> None:
-        """Erase the checkpoints of a diverged member: they would reject the correct program."""
-        self._stop()
-        self._write([], sync=True)
-
-    def _stop(self) -> None:
+            self._record(sync=True)
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
+        await call(self._worker, lambda: None)
 
-    def _record(self) -> None:
+    def _record(self, *, sync: bool) -> None:
         applier, began = self._applier, self._clock()
-        self._result_bytes = applier.result_bytes
+        self._result_bytes, self._rank = applier.result_bytes, self.rank()
         newest = (applier.applied, applier.entry_crc, applier.checksum)
         self._lacks_digests = self._guard is not None
         if self._guard is not None and began >= self._digest_at and applier.is_between_entries:
             self._with_digests = [Checkpoint(*newest, self._guard.digests(DIGEST_OBJECTS))]
             self._digest_at = began + (self._clock() - began) / DIGEST_SHARE
             self._lacks_digests = False
-        self._write([*self._with_digests, Checkpoint(*newest)], sync=False)
+        self._write([*self._with_digests, Checkpoint(*newest, {}, *self._rank)], sync=sync)
 
     def _write(self, checkpoints: list[Checkpoint], *, sync: bool) -> None:
         def write() -> None:

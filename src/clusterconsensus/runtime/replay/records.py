@@ -1,4 +1,4 @@
-"""Two small files that record which program ran on a directory, and what it computed.
+"""Small files that record which program ran on a directory, and what it computed.
 
 They are evidence, not data: a file that is missing or corrupt is ignored, and only weakens the
 check. Each has a length, a CRC-32 and MessagePack. All functions block.
@@ -18,6 +18,7 @@ from clusterconsensus.storage.files import Files
 
 PROGRAM = "replay-program"
 CHECKPOINTS = "replay-checkpoints"
+QUARANTINE = "quarantine"
 
 _HEADER = struct.Struct("<II")
 RecordT = TypeVar("RecordT")
@@ -30,6 +31,8 @@ class Program(msgspec.Struct, frozen=True):
     machine: Description | None
     since_seq: int = 0
     """The snapshot that it first started from. It may be unable to apply earlier entries."""
+    code: int = 0
+    """Its ``program_of``; 0 in records of feature level 4."""
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
@@ -39,6 +42,17 @@ class Checkpoint(msgspec.Struct, frozen=True):
     entry_crc: int
     checksum: int
     digests: dict[str, int] = {}
+    trust: int = 0
+    """The rank of the copy at this entry (V4)."""
+    changed: int = 0
+    """The newest entry with changes."""
+
+
+class Quarantine(msgspec.Struct, frozen=True):
+    """The copy was wrong at ``seq`` (V2). A later snapshot is the master's, and ends that."""
+
+    seq: int
+    reason: str
 
 
 def read(files: Files, path: str, kind: type[RecordT]) -> RecordT | None:

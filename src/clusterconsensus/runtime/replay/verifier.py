@@ -1,12 +1,14 @@
-"""Replays the log at startup, and refuses a changed program that would rewrite history.
+"""Loads the snapshot and replays the log at startup, without rewriting history (V6).
 
-The check must never lock out a healthy cluster, so:
+A program that cannot load its data, or has changed and computes other results, gets no usable copy.
+The only voter of a cluster then refuses to start, and any other member needs a repair. The check
+must never lock out a healthy cluster, so:
 
-* Differing results refuse the start only if the program has changed. The program that ran last can
-  always start, even if it is not deterministic.
+* Differing results count only if the program has changed. The program that ran last can always
+  start, even if it is not deterministic.
 * Results are compared by the rolling checksum (R9), which excludes the text of errors.
 * The library's own states are exempt. They replay each entry by its feature level (R8).
-* Nothing is recorded until the check has passed.
+* A changed program is recorded only when it has a usable copy.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 import msgspec
@@ -27,8 +29,9 @@ from clusterconsensus.machine.guard import Guard
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.runtime.replay import records
 from clusterconsensus.runtime.replay.fingerprint import fingerprint, is_application_code
+from clusterconsensus.runtime.replay.program import program_of
 from clusterconsensus.runtime.replay.recorder import DIGEST_OBJECTS, Recorder
-from clusterconsensus.runtime.replay.records import Checkpoint, Program
+from clusterconsensus.runtime.replay.records import Checkpoint, Program, Quarantine
 from clusterconsensus.runtime.worker import Worker, call
 from clusterconsensus.state import Codec, Context
 from clusterconsensus.storage.files import Files
@@ -41,7 +44,7 @@ REPLAY_BYTES = 4 * 1024 * 1024
 """How much of the journal is in memory at a time."""
 
 REMEDY = (
-    "No data was changed. Start the version of the program that wrote these entries and take a "
+    "No data was lost. Start the version of the program that wrote these entries and take a "
     "snapshot (a clean close takes one) before deploying this version. To accept the difference "
     "instead, start once with the setting verify_replay=False and take a snapshot"
 )
@@ -73,52 +76,112 @@ class Replay:
         self._program: Program | None = None
         self._checkpoints: list[Checkpoint] = []
         self._is_strict = False
+        self._is_new = True
+        """Whether the program is not the one that is recorded in the directory."""
         self.recorder: Recorder | None = None
+        self.code = program_of(applier.state)
         self.since_seq = 0
         """This program may be unable to apply entries up to this sequence."""
+        self.problem = ""
+        """Why the copy is quarantined, or else how it differs from the last run's, if it does."""
+        self.is_quarantined = False
+        self.refusal = ""
+        """The error of a start that found no usable copy, with the remedy."""
+        self.cause: ReplayError | None = None
+        self.trust = 0
+        """The rank of the copy (V4). In quarantine, that of the history that was not reproduced."""
+        self.changed = 0
+        """The newest entry with changes in the copy, or 0 if unknown."""
         state = applier.state
         if isinstance(state, Machine) and type(state).apply is Machine.apply:
             self._guard = Guard(state, self._is_client)
         if self._guard is not None or is_application_code(type(state)):
             description = None if self._guard is None else self._guard.description
-            self._program = Program(fingerprint(state), description)
+            self._program = Program(fingerprint(state), description, code=self.code)
             self.recorder = Recorder(files, directory, reader, applier, self._guard)
 
-    async def run(self, commit: int, scan: ScanResult, *, verify: bool) -> list[Entry]:
-        """Apply the entries known to be committed, and return the remaining ones.
+    @property
+    def depends_on_repair(self) -> bool:
+        """Whether the start must fail unless the member is repaired."""
+        return bool(self.refusal) and self._is_new
 
-        Raises:
-            ReplayError: this program cannot reproduce the history.
+    async def run(
+        self,
+        install: Callable[[], Awaitable[None]],
+        snapshot_seq: int,
+        commit: int,
+        scan: ScanResult,
+        *,
+        verify: bool,
+    ) -> int:
+        """Install the snapshot, and apply the entries that are known to be committed.
+
+        Return the last of those. If that fails, quarantine the copy.
+
+        Arguments:
+            install: Installs the newest snapshot, if any, which ends with ``snapshot_seq``.
         """
-        program, last_seq = self._program, scan.last_seq
-        if program is None:
-            return await self._replay(commit, scan)
-        previous = await self._load(last_seq)
-        if previous is not None and previous == msgspec.structs.replace(
-            program, since_seq=previous.since_seq
-        ):
-            program = previous
-        elif previous is not None or self._guard is not None:
-            program = msgspec.structs.replace(program, since_seq=self._applier.applied)
-            self._is_strict = verify
-        self.since_seq = min(program.since_seq, self._applier.applied)
-        if self._is_strict:
-            # The journal's commit hint lags. An applied entry is committed, and so are all entries
-            # before it in a log that holds it (I-3).
-            commit = max([commit, *(each.seq for each in self._checkpoints)])
+        previous, quarantine = await self._load(snapshot_seq, scan.last_seq)
+        self._identify(previous, snapshot_seq, verify=verify)
         if self._guard is not None:
             self._guard.previous = None if previous is None else previous.machine
-            self._install_guard(self._guard, 0 if verify else last_seq)
+            self._install_guard(self._guard, 0 if verify else scan.last_seq)
+        # The journal's commit hint lags. An applied entry is committed, and so are all entries
+        # before it in a log that holds it (I-3).
+        commit = max([commit, *(each.seq for each in self._checkpoints)])
         try:
-            remaining = await self._replay(commit, scan)
+            await install()
+            if quarantine is None:
+                await self._replay(commit, scan)
         except ReplayError as error:
-            raise ReplayError(
-                f"cannot replay the log in {self._directory}: {error}. {REMEDY}"
-                + (UNKNOWN_PREDECESSOR if previous is None else "")
-            ) from error
-        if program is not previous:
-            await call(self._reader, lambda: self._save(program))
-        return remaining
+            self._on_failed(error, previous)
+        if quarantine is not None:
+            self.problem = self.problem or quarantine.reason
+            self.is_quarantined, self.refusal = True, ""
+        if not self.depends_on_repair:
+            # A changed program was checked only against the results, so its state is unconfirmed.
+            if self.problem or (self._is_new and self._applier.changed):
+                self.trust = 0
+            self.changed = max(self.changed, self._applier.changed)
+        return commit
+
+    def _identify(self, previous: Program | None, snapshot_seq: int, *, verify: bool) -> None:
+        """Determine whether the program has changed since the last start."""
+        program = self._program
+        if program is None:
+            return
+        if previous is not None and previous == msgspec.structs.replace(
+            program, since_seq=previous.since_seq, code=previous.code and program.code
+        ):
+            self._program, self._is_new = previous, False
+        elif previous is not None or self._guard is not None:
+            self._program = msgspec.structs.replace(program, since_seq=snapshot_seq)
+            self._is_strict = verify
+        assert self._program is not None
+        self.since_seq = min(self._program.since_seq, snapshot_seq)
+
+    def _on_failed(self, error: ReplayError, previous: Program | None) -> None:
+        self.problem = self.refusal = str(error)
+        self.cause = error
+        if not self._applier.failure:  # the snapshot was installed
+            self.refusal = f"cannot replay the log in {self._directory}: {error}. {REMEDY}"
+            self.refusal += UNKNOWN_PREDECESSOR if previous is None and self._guard else ""
+        self._applier.failure = self.problem
+        self.is_quarantined = True
+
+    def save_program(self) -> None:
+        """Record the program in the background, unless it is recorded already."""
+        program = self._program
+        if self._is_new and program is not None:
+            self._reader.call(lambda: self._save(program), lambda *_: None)
+        self._is_new = False
+
+    async def entries(self, first: int, last: int) -> list[Entry]:
+        """Read a range of entries from the journal."""
+        found: list[Entry] = []
+        while first + len(found) <= last:
+            found += await self._read(first + len(found), last)
+        return found
 
     def _install_guard(self, guard: Guard, unchecked_seq: int) -> None:
         applier = self._applier
@@ -133,22 +196,34 @@ class Replay:
         session = self._applier.sessions.get(number)
         return session is None or session.owner.startswith(CLIENT)
 
-    async def _load(self, last_seq: int) -> Program | None:
-        """Load the checkpoints that refer to this log, and return the previous program."""
+    async def _load(
+        self, snapshot_seq: int, last_seq: int
+    ) -> tuple[Program | None, Quarantine | None]:
+        """Load the checkpoints that refer to this log, and return the other two records."""
         files, path = self._files, self._directory
-        previous, checkpoints = await call(
+        previous, checkpoints, quarantine = await call(
             self._reader,
             lambda: (
                 records.read(files, f"{path}/{records.PROGRAM}", Program),
                 records.read(files, f"{path}/{records.CHECKPOINTS}", list[Checkpoint]),
+                records.read(files, f"{path}/{records.QUARANTINE}", Quarantine),
             ),
         )
+        if quarantine is not None and quarantine.seq < snapshot_seq:
+            quarantine = None
+        if previous is None or self._program is None:
+            checkpoints = None
         for checkpoint in checkpoints or ():
-            if previous is not None and self._applier.applied < checkpoint.seq <= last_seq:
+            if checkpoint.seq > last_seq:
+                continue
+            if checkpoint.seq > snapshot_seq:
                 (entry,) = await self._read(checkpoint.seq, checkpoint.seq)
-                if entry.crc == checkpoint.entry_crc:
-                    self._checkpoints.append(checkpoint)
-        return previous
+                if entry.crc != checkpoint.entry_crc:
+                    continue
+                self._checkpoints.append(checkpoint)
+            self.trust = max(self.trust, checkpoint.trust)
+            self.changed = max(self.changed, checkpoint.changed)
+        return previous, quarantine
 
     def _save(self, program: Program) -> None:
         try:
@@ -162,24 +237,20 @@ class Replay:
             raise DamagedError(f"{self._directory}: entries {first} to {last} cannot be read back")
         return entries
 
-    async def _replay(self, commit: int, scan: ScanResult) -> list[Entry]:
+    async def _replay(self, commit: int, scan: ScanResult) -> None:
         snapshot_seq, last_seq = self._applier.applied, scan.last_seq
         for checkpoint in self._checkpoints:
             if self._applier.applied <= checkpoint.seq <= commit:
                 await self._apply_up_to(checkpoint.seq)
                 self._compare(checkpoint)
         await self._apply_up_to(commit)
-        remaining: list[Entry] = []
-        while commit + len(remaining) < last_seq:
-            remaining += await self._read(commit + len(remaining) + 1, last_seq)
-        for entry in remaining:  # these may have been acknowledged, too
-            # After a clean close, only another member can have applied them, and the members will
-            # compare their checksums (R9).
-            self._checked(entry, has_checksum=scan.clean)
         if self._is_strict and self._guard is not None:
+            for entry in await self.entries(commit + 1, last_seq):  # possibly acknowledged, too
+                # After a clean close, only another member can have applied them, and the members
+                # will compare their checksums (R9).
+                self._checked(entry, has_checksum=scan.clean)
             await self._note_earlier_calls(self._guard, scan.base.seq + 1, snapshot_seq)
             self._guard.check_log()
-        return remaining
 
     async def _note_earlier_calls(self, guard: Guard, first: int, last: int) -> None:
         with contextlib.suppress(DamagedError, ReplayError):  # the snapshot covers these entries
@@ -238,11 +309,7 @@ class Replay:
             f"{type(self._applier.state).__name__}"
         )
         if not self._is_strict:
-            logger.error(
-                "%s: %s; the state machine is not deterministic, or has changed",
-                self._directory,
-                problem,
-            )
+            self.problem = f"{problem}; the state machine is not deterministic, or has changed"
             return
         if self._guard is not None:
             self._guard.check_initial_values()  # a more precise cause

@@ -80,7 +80,7 @@ class _Waiting:
         """``since`` is the time of sending, or after a refusal the time of the next attempt."""
         self.was_sent = False
         self.was_skipped = False
-        """Whether it may have been executed in an entry that this member never applied."""
+        """Whether it may have been executed, here or in an entry that a snapshot replaced."""
 
 
 class ClientRequests:
@@ -287,7 +287,7 @@ class ClientRequests:
             self.on_outcome(*key, outcomes[0])
 
     def on_outcome(self, session: int, number: int, outcome: bytes | None) -> None:
-        """Handle a request applied here or by the master; None means an unknown session."""
+        """Handle the master's outcome of a request; None means an unknown session."""
         if outcome is None:
             waiting = self._waiting.get((session, number))
             text = f"the session of request {number} is not known any more: it has ended"
@@ -301,6 +301,12 @@ class ClientRequests:
             self._end((session, number), SessionExpiredError(text))
         else:
             self._end((session, number), outcome)
+
+    def on_executed(self, session: int, number: int) -> None:
+        """Note that a request was applied here. Its outcome comes from the master (V1)."""
+        waiting = self._waiting.get((session, number))
+        if waiting is not None:
+            waiting.was_skipped = True
 
     def on_installed(self) -> None:
         """Note that a snapshot has replaced entries that were never applied here."""

@@ -26,6 +26,7 @@ from clusterconsensus.consensus.sessions import (
     Request,
     Session,
 )
+from clusterconsensus.consensus.trust import likely
 from clusterconsensus.consensus.types import FIRST_SECRET_NUMBER, ITSELF, SECRET_BITS
 from clusterconsensus.errors import (
     ConsensusError,
@@ -162,10 +163,15 @@ class ClientSessions:
         _demand(held, session, caller)
         self._check_repetition(held, number, fingerprint)
         outcome = held.outcomes.get(number)
-        if outcome is not None:
+        if outcome is not None and self._has_acknowledged_results():
             return outcome  # it was applied here, so it is committed
         left = max(0.0, deadline - self._clock())
         return await self._requests.submit(held.number, number, request, size, left, acked_below)
+
+    def _has_acknowledged_results(self) -> bool:
+        """Return whether the cached outcomes are those that the master computed (V1)."""
+        rank, changed = self._host.parts.replica.local.rank_after(self._applier.changed)
+        return rank > 0 and rank >= likely(changed)
 
     def _check_repetition(self, session: Session, number: int, fingerprint: int) -> None:
         """Refuse a request that would get the result of a different one with the same number.

@@ -40,16 +40,17 @@ class SendWindow:
 
     Arguments:
         host: The running member. Its ``window_bytes`` setting is the maximum window size.
+        deliver: Passes a group and its attempt number to a master; by default without checks.
     """
 
     def __init__(
         self,
         host: Host,
-        screen: Callable[[Incarnation, messages.Group], messages.Group] = lambda _, group: group,
+        deliver: Callable[[Incarnation, int, messages.Group], None] | None = None,
     ) -> None:
         settings = host.settings
         self._host = host
-        self._screen = screen
+        self._deliver = deliver or self._deliver_directly
         self._least = min(LEAST_BYTES, settings.window_bytes)
         self._most = settings.window_bytes
         self._size = self._least
@@ -66,12 +67,14 @@ class SendWindow:
 
     def send(self, leader: Incarnation, attempt: int, group: messages.Group, size: int) -> None:
         """Send a group of requests to the master, which may be the local core."""
-        group = self._screen(leader, group)
+        self._deliver(leader, attempt, group)
+        self._sent += size
+
+    def _deliver_directly(self, leader: Incarnation, attempt: int, group: messages.Group) -> None:
         if leader == ITSELF:
             self._host.enter(events.SubmitLocal(attempt, group))
         else:
             self._host.messenger.send(leader, messages.Submit(attempt, group))
-        self._sent += size
 
     def on_answered(self, size: int, seconds: float) -> None:
         """Release ``size`` acknowledged bytes, and adapt the window to the response time."""

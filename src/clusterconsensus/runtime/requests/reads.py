@@ -1,7 +1,9 @@
 """Linearizable reads of this member's application (L1 to L3).
 
 The reads of one driver iteration share one request to the master. The master returns a read index,
-and the reads wait until this member has applied the log up to it.
+and the reads wait until this member has applied the log up to it. A follower also checks that it
+computed the master's results (V1). If not, or if its copy is quarantined, the reads wait for the
+repair.
 """
 
 from __future__ import annotations
@@ -19,11 +21,14 @@ from clusterconsensus.runtime.requests.busy_polling import BusyPolling
 from clusterconsensus.runtime.requests.pending import PendingRequest, PendingRequests
 from clusterconsensus.runtime.requests.shared_future import SharedFuture
 
+FIRST_COMPARISON_TIMEOUTS = 2
+"""The election timeouts for which reads wait for the first comparison after a start."""
+
 
 class SharedRead(PendingRequest):
     """Reads that share one request."""
 
-    __slots__ = ("began_at", "count", "future", "lease", "timeout")
+    __slots__ = ("began_at", "count", "expected", "future", "lease", "timeout")
 
     def __init__(
         self,
@@ -36,6 +41,8 @@ class SharedRead(PendingRequest):
         super().__init__(deadline)
         self.future = future
         self.count = 0
+        self.expected = (0, 0)
+        """A sequence and the master's rolling checksum there; zeros if there is none."""
         self.began_at = began_at
         self.lease = lease
         self.timeout = timeout
@@ -50,6 +57,9 @@ class ReadRequests(PendingRequests[SharedRead]):
 
     def __init__(self, host: Host) -> None:
         super().__init__(host, host.first_number)
+        self._is_suspended = False
+        self._unchecked_until = -math.inf
+        """Until when reads on a follower wait for the first comparison of its copy (V3)."""
         self._replica = host.parts.replica
         self._applier = host.parts.applier
         self._loop = asyncio.get_running_loop()
@@ -149,17 +159,18 @@ class ReadRequests(PendingRequests[SharedRead]):
     def on_read_tell(self, message: messages.ReadTell) -> None:
         """Handle a read index, or a rejection, from another member."""
         if message.granted:
-            self._on_ready(message.nonce, message.seq)
+            self._on_ready(message.nonce, message.seq, (message.applied, message.checksum))
         else:
             self._on_refused(message.nonce)
             self._host.wake()
 
-    def _on_ready(self, number: int, seq: int) -> None:
+    def _on_ready(self, number: int, seq: int, expected: tuple[int, int] = (0, 0)) -> None:
         read = self._waiting.pop(number, None)
         if read is not None:
+            read.expected = expected
             took = self._clock() - read.sent_at
             self._polling.on_answer(took, expects_more=bool(self._waiting))
-            self._ready.append((seq, read))
+            self._ready.append((max(seq, expected[0]), read))
             self.on_applied(self._applier.applied)
 
     def _on_refused(self, number: int) -> None:
@@ -173,10 +184,44 @@ class ReadRequests(PendingRequests[SharedRead]):
         Read indexes arrive in ascending order, except from a former master; such reads merely wait
         a little longer than necessary.
         """
-        while self._ready and self._ready[0][0] <= applied:
+        while self._ready and self._ready[0][0] <= applied and not self._is_suspended:
             read = self._ready.popleft()[1]
-            self._proven_at = max(self._proven_at, read.began_at)
-            self._finish(read)
+            if read.expected[0] and not self._is_confirmed(read):
+                self._ask_again(read)
+            else:
+                self._proven_at = max(self._proven_at, read.began_at)
+                self._finish(read)
+
+    def _is_confirmed(self, read: SharedRead) -> bool:
+        """Return whether nothing suggests that the local copy differs from the master's."""
+        if self._unchecked_until > -math.inf:
+            now, seconds = self._clock(), self._settings.election_timeout_seconds
+            limit = now + FIRST_COMPARISON_TIMEOUTS * seconds
+            self._unchecked_until = min(self._unchecked_until, limit)
+            if now < self._unchecked_until:
+                return False
+        seq, checksum = read.expected
+        return self._applier.checksum_at(seq) in (None, checksum)
+
+    def _ask_again(self, read: SharedRead) -> None:
+        """Repeat a request shortly. By then the master has decided which copy is right."""
+        self._retry_soon(read)
+        self._waiting[self._next_number] = read
+        self._next_number += 1
+        self._host.wake()
+
+    def wait_for_comparison(self) -> None:
+        """Let reads on a follower wait briefly for ``resume``, because the copy is unconfirmed."""
+        self._unchecked_until = math.inf
+
+    def suspend(self) -> None:
+        """Complete no read until ``resume``, because the copy is quarantined."""
+        self._is_suspended = True
+
+    def resume(self) -> None:
+        """Complete reads again, because the copy has matched the master's or was repaired."""
+        self._is_suspended, self._unchecked_until = False, -math.inf
+        self.on_applied(self._applier.applied)
 
     def _finish(self, read: SharedRead, error: ConsensusError | None = None) -> None:
         self._count -= read.count

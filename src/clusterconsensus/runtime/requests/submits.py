@@ -86,6 +86,8 @@ class SubmitQueue:
         self._retried: set[int] = set()
         self._skipped: set[int] = set()
         """Requests that may have been executed in an entry that this member never applied."""
+        self._executed_below = 0
+        """Lower numbers may have been executed, although the master's response is outstanding."""
         self._queue: list[int] = []
         self._attempts: dict[int, Attempt] = {}
         """All attempts that may still receive a response."""
@@ -364,14 +366,19 @@ class SubmitQueue:
         self._queue.clear()
         self._skipped.clear()
 
+    def on_executed(self, below: int) -> None:
+        """Note that requests up to ``below`` were applied here. The master has their outcomes."""
+        self._executed_below = max(self._executed_below, below)
+
     def on_session_ended(self) -> None:
         """Handle a locally applied entry that shows that this member's session has ended.
 
-        Entries are applied in order, so requests that are still pending were never executed and are
-        resent in a new session (X2). Requests passed to ``retry`` or possibly covered by an
-        installed snapshot fail with an unknown outcome instead.
+        Entries are applied in order, so the other pending requests were never executed, and are
+        resent in a new session (X2). Requests that were applied here, were passed to ``retry`` or
+        may be covered by an installed snapshot fail with an unknown outcome instead.
         """
-        self._expire(self._pending.keys() - self._retried - self._skipped)
+        unexecuted = {number for number in self._pending if number >= self._executed_below}
+        self._expire(unexecuted - self._retried - self._skipped)
 
     def on_installed(self) -> None:
         """Mark the sent requests as possibly executed in entries that a snapshot has replaced."""

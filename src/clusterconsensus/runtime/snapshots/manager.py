@@ -12,10 +12,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 
 import msgspec
 
 from clusterconsensus.consensus import effects, events
+from clusterconsensus.consensus.sessions import encode_saved
 from clusterconsensus.consensus.types import Incarnation, SnapshotId
 from clusterconsensus.errors import DamagedError, SnapshotError
 from clusterconsensus.printable import LONGEST_ERROR, printable
@@ -24,7 +26,7 @@ from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.journal_writer import JournalWriter
 from clusterconsensus.runtime.membership.tracker import MembershipTracker
 from clusterconsensus.runtime.monitors.scrubber import Kind, Scrubber
-from clusterconsensus.runtime.snapshots.snapshotter import Snapshotter
+from clusterconsensus.runtime.snapshots.snapshotter import Snapshotter, checked_chunks
 from clusterconsensus.runtime.snapshots.transfers import SnapshotTransfers
 from clusterconsensus.runtime.status import Recovered, SnapshotInstalled, SnapshotTaken, Trouble
 from clusterconsensus.storage.snapshot_format import SnapshotHead
@@ -123,6 +125,10 @@ class SnapshotManager:
 
         self._parts.archiver.call(check, done)
 
+    def on_take_snapshot(self, effect: effects.TakeSnapshot) -> None:
+        """Take the snapshot that will repair a follower (V5)."""
+        self.snapshotter.request_after(effect.seq)
+
     def on_compact(self, effect: effects.Compact) -> None:
         """Compact the log up to a sequence, and delete old snapshots."""
         self.transfers.forget(effect.keep)
@@ -195,11 +201,39 @@ class SnapshotManager:
         path = snapshot_path(self._parts.directory, snapshot.seq)
         return SnapshotTaken(snapshot.seq, snapshot.size_bytes, path)
 
+    def save_diverged(self, then: Callable[[], None]) -> None:
+        """Save the quarantined copy for diagnosis, if it is complete, and then call ``then``."""
+        parts, applier = self._parts, self._parts.applier
+        if self._stopped or not self._local.awaits_repair or not applier.is_between_entries:
+            then()
+            return
+        if not applier.prepare_capture():
+            asyncio.get_running_loop().call_soon(self.save_diverged, then)
+            return
+
+        def done(_: None, error: Exception | None) -> None:
+            if error is not None:
+                detail = printable(error, LONGEST_ERROR)
+                parts.logger.warning("failed to save the diverged state: %s", detail)
+            then()
+
+        try:
+            capture = applier.capture()
+        except SnapshotError as error:
+            done(None, error)
+            return
+        head, state = self.describe(capture), capture.state
+        content = state if isinstance(state, bytes) else checked_chunks(state)
+        parts.archiver.call(
+            lambda: parts.store.write_diverged(head, encode_saved(capture.sessions), content), done
+        )
+
     def on_installed(self) -> None:
         """See ``SnapshotListener``."""
         seq = self._parts.applier.applied
-        self._parts.logger.info("installed a snapshot of sequence %d", seq)
-        self._host.publish(SnapshotInstalled(seq))
+        if not self.transfers.has_failed:
+            self._parts.logger.info("installed a snapshot of sequence %d", seq)
+            self._host.publish(SnapshotInstalled(seq))
         waiting, self._waiting = self._waiting, []
         for future in waiting:
             if not future.done():

@@ -45,6 +45,8 @@ BURST = 4
 ``snapshot_log_bytes``.
 """
 
+QUARANTINED = "no snapshot can be taken until this member's copy of the state is repaired"
+
 
 class AbandonedError(Exception):
     """Aborts a snapshot because a newer one is being received or the member is stopping."""
@@ -89,7 +91,7 @@ class SnapshotListener(Protocol):
         """Handle a newly durable snapshot. ``older_seq`` is the previous one's sequence, or 0."""
 
     def on_installed(self) -> None:
-        """Handle the completed installation of a snapshot from the master."""
+        """Handle the end of the installation of a snapshot from the master, even if it failed."""
 
     def on_trouble(self, code: str, detail: str) -> None:
         """Report a non-fatal failure with its error code and description."""
@@ -122,6 +124,10 @@ class Snapshotter:
         self._closing = False
         self._held_until = 0.0
         """No snapshot starts before this time, because a newer one is being received."""
+        self.is_suspended = False
+        """Whether the copy is quarantined."""
+        self._wanted_seq = 0
+        """A snapshot must cover this sequence as soon as it is applied."""
         self._retry_at = 0.0
         self._retry_seconds = RETRY_SECONDS
         self._timer: asyncio.TimerHandle | None = None
@@ -147,12 +153,15 @@ class Snapshotter:
 
     def _next_at(self) -> float:
         """Return when the next snapshot should start; infinite if none is needed."""
-        if self._busy is not None or self._stopped:
+        is_unusable = self.is_suspended or self._applier.failure
+        if self._busy is not None or self._stopped or is_unusable:
             return math.inf
         if self._waiting:
             return self._held_until
         applier, settings = self._applier, self._settings
         begin = max(self._retry_at, self._held_until)
+        if self._since_seq < self._wanted_seq <= applier.applied:
+            return begin
         new_entries = applier.applied - self._since_seq
         if new_entries >= settings.snapshot_entries or (new_entries and self._retry_at):
             return begin  # always retry after a failure, so that ``trouble`` stays accurate
@@ -188,11 +197,29 @@ class Snapshotter:
         if self._stopped or self._closing:
             future.set_exception(ParticipantClosedError("this member has stopped taking snapshots"))
             return future
+        if self.is_suspended:
+            future.set_exception(SnapshotError(QUARANTINED))
+            return future
         self._waiting.append(future)
         self.take()
         return future
 
+    def request_after(self, seq: int) -> None:
+        """Take a snapshot as soon as ``seq`` is applied."""
+        self._wanted_seq = seq
+        self.take()
+
     # -- interruptions
+
+    def suspend(self) -> None:
+        """Start no snapshot until ``resume``, because the copy is quarantined (V2)."""
+        self.is_suspended = True
+        waiting, self._waiting = self._waiting, []
+        _end(waiting, SnapshotError(QUARANTINED))
+
+    def resume(self) -> None:
+        """Take snapshots again."""
+        self.is_suspended = False
 
     def abandon(self) -> None:
         """Abort and postpone local snapshots while a newer one is received from the master."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.types import SnapshotId
-from clusterconsensus.errors import ConsensusError, DiskFullError, SnapshotError
+from clusterconsensus.errors import ConsensusError, DiskFullError, ReplayError, SnapshotError
 from clusterconsensus.runtime.applier import Installed
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.snapshots.snapshotter import SnapshotListener, Snapshotter
@@ -45,6 +45,8 @@ class SnapshotTransfers:
         """The number of installations that are requested but not complete."""
         self._receiving: SnapshotId | None = None
         """The snapshot that may be partially received on disk."""
+        self.has_failed = False
+        """Whether the state machine failed to install the latest snapshot."""
         self._trouble = ""
         """The last reported error code; cleared when a snapshot is fully received."""
 
@@ -108,14 +110,14 @@ class SnapshotTransfers:
 
         self._worker.call(keep, done)
 
-    def abandon_obsolete(self, commit: float) -> None:
-        """Delete a partially received snapshot if ``commit`` has reached its sequence."""
-        if self._receiving is not None and self._receiving.seq <= commit:
+    def abandon_obsolete(self, covered_seq: float) -> None:
+        """Delete a partially received snapshot if it ends at or before ``covered_seq``."""
+        if self._receiving is not None and self._receiving.seq <= covered_seq:
             self._receiving = None
             self._worker.call(self._store.drop_received, lambda *_: None)
 
     def install(self, effect: effects.Install) -> None:
-        """Perform ``Install``. A failure is fatal, because it leaves the state undefined."""
+        """Perform ``Install``. If the state machine fails, the copy is quarantined (V2)."""
         store, applier = self._store, self._applier
         applier.begin_install()
         self._installs += 1
@@ -137,16 +139,35 @@ class SnapshotTransfers:
             self._installs -= 1
             if self._stopped:
                 return
-            if error is not None:
+            if error is not None and not isinstance(error, ReplayError):
                 self._host.fail(error)
-            elif installed is not None and not self._installs:
+            elif not self._installs:
                 # Resume only after the last installation: the log after earlier ones is gone.
-                applier.end_install(installed)
-                self._snapshotter.on_installed()
-                self._listener.on_installed()
-                self._host.post(events.Applied(installed.seq, installed.checksum, installed.level))
+                self._end_install(effect.snapshot, installed, error)
 
         self._worker.call(install, done)
+
+    def _end_install(
+        self, snapshot: SnapshotId, installed: Installed | None, error: ReplayError | None
+    ) -> None:
+        applier, host = self._applier, self._host
+        is_repair = self._snapshotter.is_suspended or bool(applier.failure)
+        self.has_failed = error is not None
+        if error is not None:
+            applier.abandon_install(snapshot.seq, error)
+        elif installed is not None:
+            applier.end_install(installed)
+        self._snapshotter.on_installed()
+        self._listener.on_installed()
+        host.post(events.Applied(applier.applied, applier.checksum, applier.level))
+        if error is not None:
+            host.post(events.CopyFailed(str(error)))
+        elif is_repair:
+            host.post(events.CopyReplaced())
+        if is_repair:
+            # The log was kept, and a quarantined member takes no snapshots that would compact it.
+            older = [other.seq for other in self._store.ids if other.seq < snapshot.seq]
+            host.post(events.SnapshotTaken(snapshot, max(older, default=0)))
 
     def forget(self, keep: tuple[SnapshotId, ...]) -> None:
         """Delete all snapshots except the newest two and those in ``keep``."""

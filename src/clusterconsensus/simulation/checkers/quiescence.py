@@ -41,6 +41,7 @@ KEPT = frozenset(
         # dispatch tables
         "Driver._active",  # the request queues in it are checked through their own attributes
         "Driver._answers",
+        "Driver._from_members",
         "Driver._perform",
         "Replica._events",
         "Replica._messages",
@@ -54,9 +55,13 @@ KEPT = frozenset(
         "QuorumMonitor._absences",  # ``lagging_follower`` checks the running members
         "QuorumMonitor._contact_at",  # of a member that has no master, such as a removed one
         "MembershipTracker._catch_up_reported_at",
-        "DivergenceDetector._agreeing",
         "DivergenceDetector._order",
         "DivergenceDetector._own",
+        "Applier._checksums",
+        "StateComparison._asked",
+        "StateComparison._included",
+        "Round.pending",  # comparisons are periodic
+        "Round.reports",
         "LoopMonitor._reported",
         "EnvelopeValidator._logged",
         "EnvelopeValidator.dropped",

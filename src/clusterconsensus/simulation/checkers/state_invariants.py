@@ -426,6 +426,10 @@ class InstrumentedState:
         snapshot = self.state.snapshot()
         return head + snapshot if isinstance(snapshot, bytes) else chain((head,), snapshot)
 
+    def state_digest(self) -> bytes | Iterable[bytes]:
+        """Let members compare their states. Equal ones must have equal snapshots here (I-14)."""
+        return self.snapshot()
+
     def install(self, snapshot: Readable) -> None:
         applied = int.from_bytes(snapshot.read(APPLIED_BYTES), "big")
         self.state.install(snapshot)

@@ -10,8 +10,11 @@ from clusterconsensus.consensus.messages import (
     Accepted,
     Action,
     AddMember,
+    CallsChecked,
     ChangeMember,
+    CheckCalls,
     CloseSession,
+    CompareState,
     FormAsk,
     FormTell,
     Identify,
@@ -39,6 +42,8 @@ from clusterconsensus.consensus.messages import (
     SessionOpened,
     SnapshotAck,
     StartParticipation,
+    StateMatched,
+    StateReport,
     Submit,
     SubmitReply,
     TransferMaster,
@@ -229,5 +234,9 @@ def _describe_care(message: Message) -> str:
             return f"RecoverTell {message.ballot} up to {message.last_seq}"
         case TransferMaster():
             return f"TransferMaster {message.ballot} up to {message.last_seq}"
+        case CompareState() | StateMatched():
+            return f"{type(message).__name__} {message.ballot} at {message.seq}"
+        case StateReport() | CheckCalls() | CallsChecked():
+            return type(message).__name__
         case _:
             raise AssertionError(f"unknown message {message!r}")

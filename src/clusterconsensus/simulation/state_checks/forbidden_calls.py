@@ -147,7 +147,8 @@ class CallDetector:
                 self._note(Forbidden.CHANCE, frame, "random.Random() without a seed", None)
 
     def _note_hint(self, frame: FrameType, name: str) -> None:
-        if name not in self.hints and _distance(frame.f_code.co_filename) == 0:
+        is_library = frame.f_globals.get("__name__", "").startswith("clusterconsensus.machine")
+        if name not in self.hints and not is_library and _distance(frame.f_code.co_filename) == 0:
             self.hints[name] = _place(frame)
 
     def _note(self, kind: Forbidden, frame: FrameType, called: str, owner: object) -> None:

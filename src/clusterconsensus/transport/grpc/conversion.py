@@ -45,7 +45,7 @@ class _Shape:
         for index, field in enumerate(info.fields):
             inner = proto.fields_by_name[field.name].message_type
             self._fields.append((field.name, *_conversions(field.type, inner)))
-            if inner is None and field.default not in (msgspec.NODEFAULT, 0, ""):
+            if inner is None and field.default not in (msgspec.NODEFAULT, 0, "", b""):
                 self._defaults.append((index, field.name, field.default))
 
     def outward(self, value: Any) -> dict[str, Any]:

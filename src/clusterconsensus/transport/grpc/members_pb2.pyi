@@ -21,6 +21,14 @@ class Refusal(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     REFUSAL_REMOVED: _ClassVar[Refusal]
     REFUSAL_LOST: _ClassVar[Refusal]
 
+class Condition(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    CONDITION_INTACT: _ClassVar[Condition]
+    CONDITION_UNCOMPARED: _ClassVar[Condition]
+    CONDITION_DIVERGED: _ClassVar[Condition]
+    CONDITION_NEEDS_SNAPSHOT: _ClassVar[Condition]
+    CONDITION_INSTALLING: _ClassVar[Condition]
+
 class Action(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     ACTION_ADD: _ClassVar[Action]
@@ -43,6 +51,11 @@ REFUSAL_COMPACTED: Refusal
 REFUSAL_RECOVERING: Refusal
 REFUSAL_REMOVED: Refusal
 REFUSAL_LOST: Refusal
+CONDITION_INTACT: Condition
+CONDITION_UNCOMPARED: Condition
+CONDITION_DIVERGED: Condition
+CONDITION_NEEDS_SNAPSHOT: Condition
+CONDITION_INSTALLING: Condition
 ACTION_ADD: Action
 ACTION_ADD_LEARNER: Action
 ACTION_REMOVE: Action
@@ -148,7 +161,7 @@ class Header(_message.Message):
     def __init__(self, version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., source_id: _Optional[str] = ..., source_disk: _Optional[str] = ..., source_address: _Optional[str] = ..., to_id: _Optional[str] = ..., to_disk: _Optional[str] = ...) -> None: ...
 
 class Message(_message.Message):
-    __slots__ = ("probe", "probe_reply", "prepare", "promise", "promise_pull", "promise_part", "accept", "accepted", "reject", "submit", "submit_reply", "open_session", "session_opened", "read_ask", "read_tell", "add_member", "membership_reply", "identify", "identity", "quarantine", "start_participation", "snapshot_ack", "recover_ask", "recover_tell", "transfer_master", "change_member", "join_ask", "regressed", "open_client_session", "close_session", "form_ask", "form_tell", "machine_interface")
+    __slots__ = ("probe", "probe_reply", "prepare", "promise", "promise_pull", "promise_part", "accept", "accepted", "reject", "submit", "submit_reply", "open_session", "session_opened", "read_ask", "read_tell", "add_member", "membership_reply", "identify", "identity", "quarantine", "start_participation", "snapshot_ack", "recover_ask", "recover_tell", "transfer_master", "change_member", "join_ask", "regressed", "open_client_session", "close_session", "form_ask", "form_tell", "machine_interface", "compare_state", "state_report", "state_matched", "check_calls", "calls_checked")
     PROBE_FIELD_NUMBER: _ClassVar[int]
     PROBE_REPLY_FIELD_NUMBER: _ClassVar[int]
     PREPARE_FIELD_NUMBER: _ClassVar[int]
@@ -182,6 +195,11 @@ class Message(_message.Message):
     FORM_ASK_FIELD_NUMBER: _ClassVar[int]
     FORM_TELL_FIELD_NUMBER: _ClassVar[int]
     MACHINE_INTERFACE_FIELD_NUMBER: _ClassVar[int]
+    COMPARE_STATE_FIELD_NUMBER: _ClassVar[int]
+    STATE_REPORT_FIELD_NUMBER: _ClassVar[int]
+    STATE_MATCHED_FIELD_NUMBER: _ClassVar[int]
+    CHECK_CALLS_FIELD_NUMBER: _ClassVar[int]
+    CALLS_CHECKED_FIELD_NUMBER: _ClassVar[int]
     probe: Probe
     probe_reply: ProbeReply
     prepare: Prepare
@@ -215,7 +233,12 @@ class Message(_message.Message):
     form_ask: FormAsk
     form_tell: FormTell
     machine_interface: MachineInterface
-    def __init__(self, probe: _Optional[_Union[Probe, _Mapping]] = ..., probe_reply: _Optional[_Union[ProbeReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., promise_pull: _Optional[_Union[PromisePull, _Mapping]] = ..., promise_part: _Optional[_Union[PromisePart, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., reject: _Optional[_Union[Reject, _Mapping]] = ..., submit: _Optional[_Union[Submit, _Mapping]] = ..., submit_reply: _Optional[_Union[SubmitReply, _Mapping]] = ..., open_session: _Optional[_Union[OpenSession, _Mapping]] = ..., session_opened: _Optional[_Union[SessionOpened, _Mapping]] = ..., read_ask: _Optional[_Union[ReadAsk, _Mapping]] = ..., read_tell: _Optional[_Union[ReadTell, _Mapping]] = ..., add_member: _Optional[_Union[AddMember, _Mapping]] = ..., membership_reply: _Optional[_Union[MembershipReply, _Mapping]] = ..., identify: _Optional[_Union[Identify, _Mapping]] = ..., identity: _Optional[_Union[Identity, _Mapping]] = ..., quarantine: _Optional[_Union[Quarantine, _Mapping]] = ..., start_participation: _Optional[_Union[StartParticipation, _Mapping]] = ..., snapshot_ack: _Optional[_Union[SnapshotAck, _Mapping]] = ..., recover_ask: _Optional[_Union[RecoverAsk, _Mapping]] = ..., recover_tell: _Optional[_Union[RecoverTell, _Mapping]] = ..., transfer_master: _Optional[_Union[TransferMaster, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., join_ask: _Optional[_Union[JoinAsk, _Mapping]] = ..., regressed: _Optional[_Union[Regressed, _Mapping]] = ..., open_client_session: _Optional[_Union[OpenClientSession, _Mapping]] = ..., close_session: _Optional[_Union[CloseSession, _Mapping]] = ..., form_ask: _Optional[_Union[FormAsk, _Mapping]] = ..., form_tell: _Optional[_Union[FormTell, _Mapping]] = ..., machine_interface: _Optional[_Union[MachineInterface, _Mapping]] = ...) -> None: ...
+    compare_state: CompareState
+    state_report: StateReport
+    state_matched: StateMatched
+    check_calls: CheckCalls
+    calls_checked: CallsChecked
+    def __init__(self, probe: _Optional[_Union[Probe, _Mapping]] = ..., probe_reply: _Optional[_Union[ProbeReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., promise_pull: _Optional[_Union[PromisePull, _Mapping]] = ..., promise_part: _Optional[_Union[PromisePart, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., reject: _Optional[_Union[Reject, _Mapping]] = ..., submit: _Optional[_Union[Submit, _Mapping]] = ..., submit_reply: _Optional[_Union[SubmitReply, _Mapping]] = ..., open_session: _Optional[_Union[OpenSession, _Mapping]] = ..., session_opened: _Optional[_Union[SessionOpened, _Mapping]] = ..., read_ask: _Optional[_Union[ReadAsk, _Mapping]] = ..., read_tell: _Optional[_Union[ReadTell, _Mapping]] = ..., add_member: _Optional[_Union[AddMember, _Mapping]] = ..., membership_reply: _Optional[_Union[MembershipReply, _Mapping]] = ..., identify: _Optional[_Union[Identify, _Mapping]] = ..., identity: _Optional[_Union[Identity, _Mapping]] = ..., quarantine: _Optional[_Union[Quarantine, _Mapping]] = ..., start_participation: _Optional[_Union[StartParticipation, _Mapping]] = ..., snapshot_ack: _Optional[_Union[SnapshotAck, _Mapping]] = ..., recover_ask: _Optional[_Union[RecoverAsk, _Mapping]] = ..., recover_tell: _Optional[_Union[RecoverTell, _Mapping]] = ..., transfer_master: _Optional[_Union[TransferMaster, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., join_ask: _Optional[_Union[JoinAsk, _Mapping]] = ..., regressed: _Optional[_Union[Regressed, _Mapping]] = ..., open_client_session: _Optional[_Union[OpenClientSession, _Mapping]] = ..., close_session: _Optional[_Union[CloseSession, _Mapping]] = ..., form_ask: _Optional[_Union[FormAsk, _Mapping]] = ..., form_tell: _Optional[_Union[FormTell, _Mapping]] = ..., machine_interface: _Optional[_Union[MachineInterface, _Mapping]] = ..., compare_state: _Optional[_Union[CompareState, _Mapping]] = ..., state_report: _Optional[_Union[StateReport, _Mapping]] = ..., state_matched: _Optional[_Union[StateMatched, _Mapping]] = ..., check_calls: _Optional[_Union[CheckCalls, _Mapping]] = ..., calls_checked: _Optional[_Union[CallsChecked, _Mapping]] = ...) -> None: ...
 
 class Ballot(_message.Message):
     __slots__ = ("instance", "owner")
@@ -364,7 +387,7 @@ class Accept(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., previous: _Optional[_Union[Position, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., commit: _Optional[int] = ..., round: _Optional[int] = ..., level: _Optional[int] = ...) -> None: ...
 
 class Accepted(_message.Message):
-    __slots__ = ("ballot", "match", "round", "applied", "checksum", "level", "leases", "recovering", "lease_seconds")
+    __slots__ = ("ballot", "match", "round", "applied", "checksum", "level", "leases", "recovering", "lease_seconds", "condition", "trust", "program")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     MATCH_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -374,6 +397,9 @@ class Accepted(_message.Message):
     LEASES_FIELD_NUMBER: _ClassVar[int]
     RECOVERING_FIELD_NUMBER: _ClassVar[int]
     LEASE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    CONDITION_FIELD_NUMBER: _ClassVar[int]
+    TRUST_FIELD_NUMBER: _ClassVar[int]
+    PROGRAM_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     match: int
     round: int
@@ -383,7 +409,10 @@ class Accepted(_message.Message):
     leases: bool
     recovering: bool
     lease_seconds: float
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., match: _Optional[int] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., checksum: _Optional[int] = ..., level: _Optional[int] = ..., leases: bool = ..., recovering: bool = ..., lease_seconds: _Optional[float] = ...) -> None: ...
+    condition: Condition
+    trust: int
+    program: int
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., match: _Optional[int] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., checksum: _Optional[int] = ..., level: _Optional[int] = ..., leases: bool = ..., recovering: bool = ..., lease_seconds: _Optional[float] = ..., condition: _Optional[_Union[Condition, str]] = ..., trust: _Optional[int] = ..., program: _Optional[int] = ...) -> None: ...
 
 class Reject(_message.Message):
     __slots__ = ("ballot", "refusal", "promised", "previous_seq", "hint", "round")
@@ -402,16 +431,18 @@ class Reject(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, str]] = ..., promised: _Optional[_Union[Ballot, _Mapping]] = ..., previous_seq: _Optional[int] = ..., hint: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
 
 class Quarantine(_message.Message):
-    __slots__ = ("ballot", "seq", "expected", "found")
+    __slots__ = ("ballot", "seq", "expected", "found", "difference")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
     EXPECTED_FIELD_NUMBER: _ClassVar[int]
     FOUND_FIELD_NUMBER: _ClassVar[int]
+    DIFFERENCE_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     seq: int
     expected: int
     found: int
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., seq: _Optional[int] = ..., expected: _Optional[int] = ..., found: _Optional[int] = ...) -> None: ...
+    difference: str
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., seq: _Optional[int] = ..., expected: _Optional[int] = ..., found: _Optional[int] = ..., difference: _Optional[str] = ...) -> None: ...
 
 class Group(_message.Message):
     __slots__ = ("session", "acked_below", "first", "count", "body")
@@ -428,12 +459,14 @@ class Group(_message.Message):
     def __init__(self, session: _Optional[int] = ..., acked_below: _Optional[int] = ..., first: _Optional[int] = ..., count: _Optional[int] = ..., body: _Optional[bytes] = ...) -> None: ...
 
 class Submit(_message.Message):
-    __slots__ = ("attempt", "group")
+    __slots__ = ("attempt", "group", "signatures")
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURES_FIELD_NUMBER: _ClassVar[int]
     attempt: int
     group: Group
-    def __init__(self, attempt: _Optional[int] = ..., group: _Optional[_Union[Group, _Mapping]] = ...) -> None: ...
+    signatures: bytes
+    def __init__(self, attempt: _Optional[int] = ..., group: _Optional[_Union[Group, _Mapping]] = ..., signatures: _Optional[bytes] = ...) -> None: ...
 
 class SubmitReply(_message.Message):
     __slots__ = ("attempt", "refusal", "outcomes", "offset")
@@ -496,14 +529,18 @@ class ReadAsk(_message.Message):
     def __init__(self, nonce: _Optional[int] = ..., lease: bool = ..., promised: _Optional[_Union[Ballot, _Mapping]] = ..., commit: _Optional[int] = ...) -> None: ...
 
 class ReadTell(_message.Message):
-    __slots__ = ("nonce", "granted", "seq")
+    __slots__ = ("nonce", "granted", "seq", "applied", "checksum")
     NONCE_FIELD_NUMBER: _ClassVar[int]
     GRANTED_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_FIELD_NUMBER: _ClassVar[int]
+    CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     nonce: int
     granted: bool
     seq: int
-    def __init__(self, nonce: _Optional[int] = ..., granted: bool = ..., seq: _Optional[int] = ...) -> None: ...
+    applied: int
+    checksum: int
+    def __init__(self, nonce: _Optional[int] = ..., granted: bool = ..., seq: _Optional[int] = ..., applied: _Optional[int] = ..., checksum: _Optional[int] = ...) -> None: ...
 
 class AddMember(_message.Message):
     __slots__ = ("nonce", "id", "address")
@@ -650,3 +687,61 @@ class MachineInterface(_message.Message):
     methods: bytes
     is_response: bool
     def __init__(self, methods: _Optional[bytes] = ..., is_response: bool = ...) -> None: ...
+
+class CompareState(_message.Message):
+    __slots__ = ("ballot", "number", "seq", "with_digests")
+    BALLOT_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    SEQ_FIELD_NUMBER: _ClassVar[int]
+    WITH_DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    ballot: Ballot
+    number: int
+    seq: int
+    with_digests: bool
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., number: _Optional[int] = ..., seq: _Optional[int] = ..., with_digests: bool = ...) -> None: ...
+
+class StateReport(_message.Message):
+    __slots__ = ("ballot", "number", "checksum", "trust", "digests")
+    BALLOT_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    TRUST_FIELD_NUMBER: _ClassVar[int]
+    DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    ballot: Ballot
+    number: int
+    checksum: int
+    trust: int
+    digests: bytes
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., number: _Optional[int] = ..., checksum: _Optional[int] = ..., trust: _Optional[int] = ..., digests: _Optional[bytes] = ...) -> None: ...
+
+class StateMatched(_message.Message):
+    __slots__ = ("ballot", "seq", "trust", "program")
+    BALLOT_FIELD_NUMBER: _ClassVar[int]
+    SEQ_FIELD_NUMBER: _ClassVar[int]
+    TRUST_FIELD_NUMBER: _ClassVar[int]
+    PROGRAM_FIELD_NUMBER: _ClassVar[int]
+    ballot: Ballot
+    seq: int
+    trust: int
+    program: int
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., seq: _Optional[int] = ..., trust: _Optional[int] = ..., program: _Optional[int] = ...) -> None: ...
+
+class CheckCalls(_message.Message):
+    __slots__ = ("number", "body", "signatures")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    BODY_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURES_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    body: bytes
+    signatures: bytes
+    def __init__(self, number: _Optional[int] = ..., body: _Optional[bytes] = ..., signatures: _Optional[bytes] = ...) -> None: ...
+
+class CallsChecked(_message.Message):
+    __slots__ = ("number", "rejected", "reasons")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    REJECTED_FIELD_NUMBER: _ClassVar[int]
+    REASONS_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    rejected: _containers.RepeatedScalarFieldContainer[int]
+    reasons: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, number: _Optional[int] = ..., rejected: _Optional[_Iterable[int]] = ..., reasons: _Optional[_Iterable[str]] = ...) -> None: ...

@@ -353,7 +353,7 @@ class Cluster:
             self.say(f"{member} has recovered up to the master's sequence {effect.seq}")
         elif isinstance(effect, effects.Diverged):
             member.diverged = True
-            self.say(f"{member} has diverged at or before {effect.seq}")
+            self.say(f"{member} has diverged: {effect.reason}")
 
     # -- member lifecycle
 
@@ -492,8 +492,7 @@ class Cluster:
             if self.notes is not None:
                 self.notes.mark(member.id, "halt", effect.reason)
             self.say(f"{member} halts: {effect.reason}")
-            if not effect.diverged:
-                raise BrokenError(*rule_of(f"{member} halts: {effect.reason}"))
+            raise BrokenError(*rule_of(f"{member} halts: {effect.reason}"))
         elif isinstance(effect, effects.RoleChanged):
             self._on_role(member, effect)
         else:

@@ -37,9 +37,11 @@ from clusterconsensus.consensus.promotion import CatchUpRound, Promotion
 from clusterconsensus.consensus.reads import Reads
 from clusterconsensus.consensus.recovery import Recovery
 from clusterconsensus.consensus.removal_notices import Departure, RemovalNotices
+from clusterconsensus.consensus.repair import Repairs
 from clusterconsensus.consensus.replica import Replica
 from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.replicated_time import ReplicatedTime
+from clusterconsensus.consensus.trust import Trust
 from clusterconsensus.consensus.types import NO_MEMBER
 from clusterconsensus.settings import Settings
 
@@ -50,12 +52,14 @@ PLACES = (
     "local",
     "local.log",
     "local.time",
+    "local.trust",
     "acceptor",
     "election",
     "master",
     "master.reads",
     "master.divergence",
     "master.catch_up",
+    "master.repairs",
     "master.notices",
     "membership",
     "membership.promotion",
@@ -71,6 +75,8 @@ _PERMANENT = frozenset(
         ReplicaState,
         Log,
         ReplicatedTime,
+        Trust,
+        Repairs,
         Acceptor,
         Election,
         Master,

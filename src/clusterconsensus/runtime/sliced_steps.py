@@ -1,23 +1,24 @@
-"""Encodes a ``Machine`` in slices, so that a large one does not block the event loop."""
+"""Runs a long computation on a ``Machine`` in slices, so that it does not block the event loop."""
 
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from typing import Generic, TypeVar
 
-from clusterconsensus.machine.base import Machine, snapshot_steps
+ResultT = TypeVar("ResultT")
 
 
-class SlicedCapture:
-    """One snapshot of a machine, which must not change until ``finished``."""
+class SlicedSteps(Generic[ResultT]):
+    """One snapshot or digest of a machine, which must not change until ``finished``."""
 
-    def __init__(self, machine: Machine) -> None:
-        self._steps = snapshot_steps(machine)
-        self._result: list[bytes] | Exception = []
+    def __init__(self, steps: Generator[None, None, ResultT]) -> None:
+        self._steps = steps
+        self._result: ResultT | Exception = RuntimeError("the steps have not finished")
         self.finished = False
 
     def advance(self, clock: Callable[[], float], seconds: float) -> bool:
-        """Encode for about this long, and return ``finished``."""
+        """Work for about this long, and return ``finished``."""
         deadline = clock() + seconds
         # Each step frees its many temporary objects. A collection during a step would promote
         # them, and soon trigger a full collection, which takes as long as the state is large.
@@ -37,8 +38,8 @@ class SlicedCapture:
                 gc.enable()
         return self.finished
 
-    def result(self) -> list[bytes]:
-        """Return the chunks of the finished snapshot, or raise the error that ended it."""
+    def result(self) -> ResultT:
+        """Return the result of the finished steps, or raise the error that ended them."""
         if isinstance(self._result, Exception):
             raise self._result
         return self._result

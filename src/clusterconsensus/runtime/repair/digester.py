@@ -1,0 +1,145 @@
+"""Digests of the local state at an agreed sequence (V3).
+
+The apply loop stops at that sequence. A ``Machine`` is digested in slices, and applying waits for
+the last one. Any other state returns bytes, or an iterable over a copy, which a worker consumes
+while applying continues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable, Iterable
+from hashlib import blake2b
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.clock import duration_clock
+from clusterconsensus.machine import Machine
+from clusterconsensus.machine.digest import digest_steps
+from clusterconsensus.printable import LONGEST_ERROR, printable
+from clusterconsensus.runtime.applier import started
+from clusterconsensus.runtime.host import Host
+from clusterconsensus.runtime.sliced_steps import SlicedSteps
+from clusterconsensus.runtime.snapshots.snapshotter import Pacer
+from clusterconsensus.storage import snapshot_store
+
+Digests = dict[str, int]
+"""A digest for each part of a state, by name. Empty if the state cannot be compared."""
+
+WHOLE_STATE = "state_digest"
+NO_STOP = sys.maxsize
+
+
+class Summary(msgspec.Struct, frozen=True):
+    """One copy at one sequence: its rolling checksum, its trust (V4) and its digests."""
+
+    checksum: int
+    trust: int
+    digests: Digests
+
+
+class Digester:
+    """The summaries of one member's copy, one at a time."""
+
+    def __init__(self, host: Host) -> None:
+        parts = self._parts = host.parts
+        self._applier = parts.applier
+        self._clock = duration_clock(asyncio.get_running_loop())
+        state = parts.applier.state
+        # A class with its own snapshots may have attributes that a restart does not keep.
+        is_plain = isinstance(state, Machine) and type(state).snapshot is Machine.snapshot
+        self._machine = state if isinstance(state, Machine) and is_plain else None
+        self._method: Callable[[], Any] | None = getattr(state, WHOLE_STATE, None)
+        self.has_digests = is_plain or self._method is not None
+        self.seq = NO_STOP
+        """The sequence at which the apply loop must stop and call ``advance``."""
+        self.seconds = 0.0
+        """How long the latest digests took."""
+        self._with_digests = False
+        self._done: Callable[[Summary], None] = lambda _: None
+        self._steps: SlicedSteps[Digests] | None = None
+        self._began = 0.0
+        self._pacer: Pacer | None = None
+        """Throttles the worker while it consumes a digest."""
+        self._has_warned = False
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a request is waiting for its sequence, or for its digests."""
+        return self.seq != NO_STOP or self._pacer is not None
+
+    def request(self, seq: int, done: Callable[[Summary], None], *, with_digests: bool) -> None:
+        """Summarise the copy once ``seq`` is applied, in place of any earlier request.
+
+        ``done`` is not called if the copy has passed that sequence, or is replaced meanwhile.
+        """
+        self.cancel()
+        self.seq, self._done, self._with_digests = seq, done, with_digests and self.has_digests
+
+    def cancel(self) -> None:
+        """Drop the current request."""
+        if self._pacer is not None:
+            self._pacer.abandoned = True
+        self.seq, self._steps, self._pacer = NO_STOP, None, None
+
+    def advance(self) -> bool:
+        """Work for one slice, after ``seq`` was reached. Return whether applying may continue."""
+        applier = self._applier
+        if applier.applied > self.seq or not applier.is_between_entries:
+            self.cancel()
+            return True
+        if self._steps is None:
+            self._began = self._clock()
+        summary = Summary(applier.checksum, self._parts.replica.local.trust.rank, {})
+        try:
+            if self._with_digests and self._machine is not None:
+                self._steps = self._steps or SlicedSteps(digest_steps(self._machine))
+                if not self._steps.advance(self._clock, self._parts.settings.apply_slice_seconds):
+                    return False
+                self._finish(summary, self._steps.result())
+            elif self._with_digests and self._method is not None:
+                self._consume(summary, started(self._method))
+            else:
+                self.seq = NO_STOP
+                self._done(summary)
+        except Exception as error:
+            self._fail(summary, error)
+        return True
+
+    def _consume(self, summary: Summary, content: Any) -> None:
+        """Hash the return value of ``state_digest`` on a worker."""
+        pacer = self._pacer = Pacer(self._parts.environment.pause)
+        self.seq = NO_STOP
+
+        def consume() -> Digests:
+            chunks: Iterable[bytes] = [content] if isinstance(content, bytes) else content
+            digest = blake2b(digest_size=8)
+            for chunk in snapshot_store.given(WHOLE_STATE, chunks, snapshot_store.Pacer(pacer)):
+                digest.update(chunk)
+            return {WHOLE_STATE: int.from_bytes(digest.digest(), "big")}
+
+        def done(digests: Digests | None, error: Exception | None) -> None:
+            if pacer.abandoned:
+                return
+            if error is not None:
+                self._fail(summary, error)
+            else:
+                self._finish(summary, digests or {})
+
+        self._parts.archiver.call(consume, done)
+
+    def _fail(self, summary: Summary, error: Exception) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            self._parts.logger.error(
+                "failed to compute a digest of the state, so only results are compared: %s",
+                printable(f"{type(error).__name__}: {error}", LONGEST_ERROR),
+            )
+        self._finish(summary, {})
+
+    def _finish(self, summary: Summary, digests: Digests) -> None:
+        self.seconds = self._clock() - self._began
+        self.cancel()
+        self._done(msgspec.structs.replace(summary, digests=digests))

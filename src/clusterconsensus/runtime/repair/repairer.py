@@ -1,0 +1,263 @@
+"""The quarantine and repair of this member's copy of the state (V2, V5, V6).
+
+A quarantined member applies nothing and serves no reads, but stores the log, votes and forwards
+changes. It records the quarantine on disk, saves its copy for diagnosis, and requests a snapshot
+of the master. If the cause persists, as during the deploy of a changed method, so does the cycle.
+Each repair therefore waits longer than the one before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable
+
+from clusterconsensus.consensus import effects, events
+from clusterconsensus.consensus.election import LAST_RESORT_WAITS
+from clusterconsensus.consensus.messages import Condition
+from clusterconsensus.errors import DivergedError, ReplayError
+from clusterconsensus.printable import LONGEST_ERROR, printable
+from clusterconsensus.runtime.host import Host
+from clusterconsensus.runtime.replay import records
+from clusterconsensus.runtime.snapshots.manager import SnapshotManager
+from clusterconsensus.runtime.status import Trouble
+
+# The following times are in election timeouts.
+FIRST_PAUSE = 0.125
+"""The pause before the second repair of a series. It doubles up to ``LONGEST_PAUSE``."""
+LONGEST_PAUSE = 2
+COST_FACTOR = 10
+"""The pause is also at least this many times as long as the previous repair."""
+SERIES_GAP = 60
+"""The time without a repair that ends a series, and the upper limit of every pause."""
+LEADERLESS_START = 5
+"""How long a start that depends on a repair waits for a master that can supply one."""
+
+OLD_LEVELS = (3, 4)
+"""A master that announces one of these levels may be unable to repair. One that announces level 2
+may merely lack the report of an absent member.
+"""
+
+SHOWN_SECONDS = 600.0
+"""How long ``status`` reports a difference after its repair."""
+
+CAUSES = (
+    "This is expected while a changed method is being deployed. Otherwise the state machine is not "
+    "deterministic, its snapshots lack something, or the state was changed outside apply"
+)
+
+
+class Repairer:
+    """The repairs of one running member.
+
+    Arguments:
+        host: The running member.
+        snapshots: Saves the copy, and must take no snapshots of it.
+        leaderless_since: Returns since when no master has been known, or None.
+    """
+
+    def __init__(
+        self, host: Host, snapshots: SnapshotManager, leaderless_since: Callable[[], float | None]
+    ) -> None:
+        self._host = host
+        self._parts = host.parts
+        self._local = host.parts.replica.local
+        self._applier = host.parts.applier
+        self._timeout = host.settings.election_timeout_seconds
+        self._snapshots = snapshots
+        self._leaderless_since = leaderless_since
+        self.divergences = 0
+        """How often the copy was found to be wrong, or impossible to bring up to date."""
+        self.repairs = 0
+        self.is_failing = False
+        """Whether the snapshot of the latest repair could not be installed."""
+        self._reason = ""
+        self._is_accepted = False
+        self._series = 0
+        """The number of recent repairs under the current master."""
+        self._repair_seconds = 0.0
+        self._requested_at = self._repaired_at = self._logged_at = -math.inf
+        self._is_logged = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._settled = asyncio.Event()
+        """Set when the first repair has succeeded or failed, or the member has stopped."""
+        self._stopped = False
+
+    @property
+    def divergence(self) -> str:
+        """The latest difference, during the quarantine and for a while afterwards."""
+        is_recent = self._host.clock() < self._repaired_at + SHOWN_SECONDS
+        return self._reason if self._local.quarantined or is_recent else ""
+
+    def error(self) -> DivergedError:
+        """Return the error for a request that needs the quarantined copy."""
+        return DivergedError(
+            f"member {self._parts.member.id!r} serves no reads until it is repaired: {self._reason}"
+        )
+
+    def start(self) -> None:
+        """Report what the replay at startup found, and request a repair if one is needed."""
+        problem = self._parts.replay.problem
+        if self._local.quarantined:
+            self._report(problem, "It requests a snapshot of the master")
+            self._request()
+        elif problem:
+            self._report(problem, "It continues with the recomputed state")
+            self._repaired_at = self._host.clock()
+
+    def stop(self) -> None:
+        """Request no more repairs."""
+        self._stopped = True
+        self._settled.set()
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def on_leader(self) -> None:
+        """Repair at once under a new master, which may run another version."""
+        self._series, self._repair_seconds, self.is_failing = 0, 0.0, False
+        if self._local.condition is Condition.DIVERGED and self._host.leader is not None:
+            self._request()
+
+    # -- effects of the core
+
+    def on_diverged(self, effect: effects.Diverged) -> None:
+        """Record and report the quarantine, and schedule the repair."""
+        if self._host.clock() > max(self._repaired_at, self._requested_at) + 2 * self._gap:
+            self._series = 0
+        self.is_failing = self._snapshots.transfers.has_failed
+        if self.is_failing:
+            self._settled.set()
+            self._report(effect.reason, "It needs a version that can load the master's state")
+        else:
+            self._report(effect.reason, "It requests a snapshot of the master")
+        if not self._applier.failure:
+            # After a failure the stored data is right, and a fitting version can start from it.
+            self._store(records.Quarantine(self._applier.applied, self._reason))
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._series:
+            self._timer = asyncio.get_running_loop().call_later(self._pause(), self._request)
+        else:
+            self._snapshots.save_diverged(self._request)
+        self._series += 1
+
+    @property
+    def _gap(self) -> float:
+        return SERIES_GAP * self._timeout
+
+    def _pause(self) -> float:
+        timeouts = FIRST_PAUSE * 2.0 ** min(self._series - 1, 16)
+        if not self.is_failing:
+            timeouts = min(timeouts, LONGEST_PAUSE)
+        return min(self._gap, max(timeouts * self._timeout, COST_FACTOR * self._repair_seconds))
+
+    def _request(self) -> None:
+        if not self._stopped:
+            self._requested_at = self._host.clock()
+            self._host.post(events.RepairDue())
+
+    def on_repaired(self) -> None:
+        """Record the end of the quarantine."""
+        now = self._repaired_at = self._host.clock()
+        if self._timer is not None:
+            self._timer.cancel()
+        self.is_failing = False
+        self._store(None)
+        self._parts.replay.save_program()
+        self._settled.set()
+        if self._is_accepted:
+            self._is_accepted = False
+            return
+        self.repairs += 1
+        self._repair_seconds = now - self._requested_at
+        if self._is_logged:
+            self._parts.logger.warning(
+                "repaired the state from the master's snapshot of sequence %d (repair %d)",
+                self._applier.applied,
+                self.repairs,
+            )
+
+    def _report(self, reason: str, consequence: str) -> None:
+        """Count and publish a difference. Log it unless it repeats a recent message."""
+        now = self._host.clock()
+        self.divergences += 1
+        self._reason = printable(reason, LONGEST_ERROR)
+        detail = f"member {self._parts.member.id!r} has diverged: {self._reason}. {consequence}"
+        if not self._applier.failure:
+            detail += f". {CAUSES}"
+        self._is_logged = self._series < 2 or now >= self._logged_at + self._gap
+        if self._is_logged:
+            self._logged_at = now
+            self._parts.logger.error("%s (divergence %d)", detail, self.divergences)
+        self._host.publish(Trouble(DivergedError.code, detail))
+
+    def _store(self, quarantine: records.Quarantine | None) -> None:
+        """Write or remove the record that keeps the copy in quarantine across a restart."""
+        files, directory = self._parts.environment.files, self._parts.directory
+
+        def store() -> None:
+            if quarantine is not None:
+                records.write(files, directory, records.QUARANTINE, quarantine, sync=True)
+                return
+            with contextlib.suppress(FileNotFoundError):
+                files.remove(f"{directory}/{records.QUARANTINE}")
+                files.sync_directory(directory)
+
+        def done(_: None, error: Exception | None) -> None:
+            if error is not None:
+                self._parts.logger.warning("failed to update the quarantine record: %s", error)
+
+        self._parts.reader.call(store, done)
+
+    # -- requests of the application
+
+    def accept_copy(self) -> None:
+        """End the quarantine without a repair, because the right copy is lost (V6).
+
+        Raises:
+            DivergedError: a master may still repair the copy, or there is no usable copy.
+        """
+        since = self._leaderless_since()
+        waited = 0.0 if since is None else self._host.clock() - since
+        if self._applier.failure or not self._local.awaits_repair:
+            raise self.error()
+        if waited < LAST_RESORT_WAITS * self._timeout:
+            raise DivergedError(
+                f"{self.error()}. It can be elected after {LAST_RESORT_WAITS} election timeouts "
+                "without a master"
+            )
+        detail = (
+            f"member {self._parts.member.id!r} was told to lead with its diverged copy, which may "
+            f"replace acknowledged results: {self._reason}"
+        )
+        self._parts.logger.critical("%s", detail)
+        self._host.publish(Trouble(DivergedError.code, detail))
+        self._is_accepted = True
+        self._host.post(events.CopyReplaced())
+
+    async def wait_for_repair(self) -> None:
+        """Wait for the repair of a member whose new program failed to load its data.
+
+        Raises:
+            ReplayError: the repair failed, or there is no master that could supply one.
+        """
+        receiver, clock = self._parts.replica.receiver, self._host.clock
+        progress, progress_at = 0, clock()
+        while not self._settled.is_set():
+            if receiver.received_bytes != progress or self._applier.installing:
+                progress, progress_at = receiver.received_bytes, clock()
+            since = self._leaderless_since()
+            if since is None and self._local.cluster_level in OLD_LEVELS:
+                since = progress_at
+            if clock() > min(
+                progress_at + self._gap,
+                math.inf if since is None else since + LEADERLESS_START * self._timeout,
+            ):
+                break
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._timeout / 4):
+                    await self._settled.wait()
+        if self._local.quarantined:
+            outcome = self._reason if self.is_failing else "no master supplied a snapshot"
+            raise ReplayError(f"{self._parts.replay.refusal}. A repair failed too: {outcome}")

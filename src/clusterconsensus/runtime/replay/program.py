@@ -1,0 +1,48 @@
+"""A number that identifies the code of a state machine, for comparison with other members.
+
+It is a hint: equal numbers do not prove equal behaviour, because libraries and the environment are
+not covered. Members whose numbers differ compare their states more often, and check each other's
+calls. Unlike ``fingerprint``, it ignores the instance, which may hold settings of one host.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+from clusterconsensus.codec.models import is_model
+from clusterconsensus.consensus.trust import LIBRARY_PROGRAM
+from clusterconsensus.machine import Machine
+from clusterconsensus.machine.base import attributes_of, methods_of
+from clusterconsensus.machine.fields import record_fields, types_in
+from clusterconsensus.runtime.replay.fingerprint import fingerprint_of, is_application_code
+
+_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
+
+
+def program_of(state: object) -> int:
+    """Return the program of a state, a positive number that JSON represents exactly."""
+    kind = type(state)
+    if not isinstance(state, Machine) and not is_application_code(kind):
+        return LIBRARY_PROGRAM
+    roots: list[Any] = [kind, tuple(sys.version_info[:2])]
+    if isinstance(state, Machine):
+        roots += _declarations(type(state))
+    return LIBRARY_PROGRAM + 1 + int.from_bytes(fingerprint_of(roots, kind)[:6], "big")
+
+
+def _declarations(kind: type[Machine]) -> Iterator[Any]:
+    """Yield what decides which calls and snapshots a class accepts, apart from its code."""
+    annotations = list(attributes_of(kind).annotations.values())
+    for method in methods_of(kind).values():
+        annotations += method.annotations.values()
+    declared: list[Any] = [annotations]
+    for each in types_in(*annotations):
+        if isinstance(each, type):
+            yield each  # with its validators, or its members if it is an enum
+        declared.append(record_fields(each))
+        if is_model(each):
+            declared += (each.model_fields, each.model_config)
+    yield _ADDRESS.sub("", repr(declared))
