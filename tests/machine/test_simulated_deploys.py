@@ -1,17 +1,167 @@
-"""Seeded deploys on simulated disks. Each run raises if a member loses a call or cannot start."""
+"""Seeded deploys on simulated disks. Each run raises if the cluster breaks a guarantee."""
+
+import asyncio
 
 import pytest
+from msgspec.structs import replace
 
-from clusterconsensus.verification.mutants.deploy_checks import (
-    Deployment,
+from clusterconsensus import DivergedError, Participant, ReplayError
+from clusterconsensus.verification.deploys import process, versions
+from clusterconsensus.verification.deploys.deployment import UNCONFIRMED, Deployment
+from clusterconsensus.verification.deploys.scenarios import (
+    changed_method,
     compatible_deploys,
+    crash_the_only_old_member,
     incompatible_deploys,
+    lost_master,
+    random_deploys,
+    traffic,
 )
+from clusterconsensus.verification.deploys.versions import CHARGING, FIRST, deployed
+from tests.participant.helpers import until
 from tests.searches import how_many
+
+FIRST_SEED = how_many(0, 0, "DEPLOY_SEED")
 
 
 @pytest.mark.search
-@pytest.mark.parametrize("scenario", [compatible_deploys, incompatible_deploys])
-@pytest.mark.parametrize("seed", range(how_many(2, 60)))
+@pytest.mark.parametrize(
+    "scenario", [compatible_deploys, incompatible_deploys, changed_method, lost_master]
+)
+@pytest.mark.parametrize("seed", range(how_many(1, 20)))
 def test_deploys_with_crashes_keep_every_acknowledged_call(seed, scenario):
     Deployment(seed).run(scenario)
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + how_many(4, 100, "DEPLOY_SEEDS")))
+def test_random_deploys_end_in_the_acknowledged_state(seed):
+    Deployment(seed, "abcde" if seed % 5 == 4 else "abc").run(random_deploys)
+
+
+def test_operator_can_elect_a_diverged_member_if_the_master_is_lost():
+    async def scenario(cluster):
+        await crash_the_only_old_member(cluster)
+        await asyncio.sleep(5)
+        assert "Start the former master" in cluster.status("a").obstacle
+        assert await cluster.processes["a"].run(Participant.start_election) is None
+        assert any("may replace acknowledged results" in text for text in cluster.warnings)
+        await cluster.book("b")
+        await cluster.start("c", FIRST)
+        await asyncio.sleep(5)
+        assert cluster.status("c").repairs == 1
+        cluster.is_excused = True
+
+    Deployment(1).run(scenario)
+
+
+def test_diverged_member_cannot_be_elected_while_there_is_a_master():
+    async def scenario(cluster):
+        await cluster.lead("c")
+        await cluster.deploy("a", CHARGING)
+        async with traffic(cluster, 0.05):
+            await until(lambda: cluster.status("a").diverged)
+            error = await cluster.processes["a"].run(Participant.start_election)
+        assert isinstance(error, DivergedError)
+
+    Deployment(1).run(scenario)
+
+
+def test_repairs_are_rate_limited_and_reads_continue():
+    async def scenario(cluster):
+        await cluster.lead("c")
+        await cluster.deploy("a", CHARGING)
+        async with traffic(cluster, 0.1):
+            for _ in range(6):
+                await asyncio.sleep(10)
+                assert len(await cluster.states(timeout=4)) == 3
+        assert 10 < cluster.status("a").repairs < 45
+        assert sum("has diverged" in text for text in cluster.warnings) <= 3
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("version", [CHARGING, versions.REWRITING, *versions.HIDDEN_CHANGES])
+def test_stopping_all_members_after_a_call_keeps_the_state_of_the_master(seed, version):
+    async def scenario(cluster):
+        await cluster.lead("c")
+        await cluster.deploy("ab", version)
+        await asyncio.sleep(1)
+        await cluster.book("c", is_checked=False)
+        for name in "abc":
+            await cluster.stop(name)
+        for name in "abc":
+            await cluster.start(name, version)
+        states = await cluster.states()
+        assert [(each.balance, each.turnover) for each in states.values()] == [(1, 1)] * 3
+
+    Deployment(seed).run(scenario)
+
+
+def test_takeover_before_the_difference_is_known_is_not_silent():
+    async def scenario(cluster):
+        await cluster.lead("c")
+        await cluster.deploy("ab", CHARGING)
+        await asyncio.sleep(1)
+        await cluster.book("c", is_checked=False)
+        cluster.processes["c"].crash(power_share=0)
+        await asyncio.sleep(5)
+        assert any(UNCONFIRMED in text for text in cluster.warnings)
+        await cluster.start("c", FIRST)  # nothing else was acknowledged, so its state wins
+        await asyncio.sleep(10)
+        assert [each.balance for each in (await cluster.states()).values()] == [1] * 3
+
+    Deployment(1).run(scenario)
+
+
+def test_member_that_missed_two_deploys_starts_with_the_newest_version():
+    renamed = deployed(versions.Renamed)
+
+    async def scenario(cluster):
+        await cluster.book("a")
+        await asyncio.sleep(1)
+        cluster.processes["a"].crash()
+        for version in (deployed(versions.Switched), renamed):
+            await cluster.deploy("bc", version)
+            await cluster.book("b")
+        assert await cluster.start("a", renamed) is None
+        assert cluster.status("a").repairs == 1
+
+    Deployment(1).run(scenario)
+
+
+def test_version_that_cannot_load_the_state_of_the_master_is_refused():
+    async def scenario(cluster):
+        await cluster.book("a")
+        await cluster.stop("a")
+        error = await cluster.start("a", deployed(versions.Unloadable))
+        assert isinstance(error, ReplayError)
+        assert "A repair failed too" in str(error)
+        assert await cluster.start("a", FIRST) is None
+
+    Deployment(1).run(scenario)
+
+
+def test_long_quarantine_keeps_the_log_cache_small(monkeypatch):
+    monkeypatch.setattr(process, "SETTINGS", replace(process.SETTINGS, log_cache_bytes=4096))
+
+    async def scenario(cluster):
+        await cluster.lead("c")
+        await cluster.deploy("a", CHARGING)
+        sizes = []
+        async with traffic(cluster, 0.01):
+            for _ in range(200):
+                await asyncio.sleep(0.05)
+                sizes.append(cluster.status("a").log_cache_bytes)
+        assert sorted(sizes)[180] <= 8192
+        await asyncio.sleep(5)
+        await crash_the_only_old_member(cluster)
+        await asyncio.sleep(5)
+        assert "Start the former master" in cluster.status("a").obstacle
+        assert await cluster.processes["a"].run(Participant.start_election) is None
+        await cluster.book("a")
+        await cluster.start("c", FIRST)
+        cluster.is_excused = True  # the entries were read back from the journal
+
+    Deployment(1).run(scenario)

@@ -1,0 +1,192 @@
+"""Sequences of deploys. Each raises ``BrokenError`` if the cluster breaks a guarantee."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from clusterconsensus.errors import ApplyError, ReplayError
+from clusterconsensus.participant import Participant
+from clusterconsensus.verification.deploys.deployment import Deployment, expect
+from clusterconsensus.verification.deploys.versions import (
+    CHARGING,
+    COMPATIBLE,
+    FIRST,
+    HIDDEN_CHANGES,
+    REWRITING,
+    VERSIONS,
+    Ledger,
+)
+
+SETTLE_SECONDS = 12
+"""Long enough for an election, a periodic comparison and a repair."""
+
+
+@asynccontextmanager
+async def traffic(cluster: Deployment, pause_seconds: float) -> AsyncIterator[None]:
+    """Make bookings through every member, with random pauses of about this length."""
+    is_over = False
+
+    async def caller(name: str) -> None:
+        while not is_over:
+            await cluster.book(name)
+            await asyncio.sleep(cluster.rng.expovariate(1 / pause_seconds))
+
+    async with asyncio.TaskGroup() as tasks:
+        for name in cluster.processes:
+            tasks.create_task(caller(name))
+        yield
+        is_over = True
+
+
+async def compatible_deploys(cluster: Deployment) -> None:
+    """Deploy and roll back under traffic; members crash while they run, close or start."""
+    rng, names = cluster.rng, list(cluster.processes)
+    for _ in range(6):
+        async with traffic(cluster, 0.01):
+            await asyncio.sleep(rng.random() / 10)
+            for name in rng.sample(names, rng.choice((1, 1, 2, 3))):
+                process = cluster.processes[name]
+                process.crash_soon()
+                await process.run(rng.choice((Participant.aclose, Participant.snapshot)))
+                for crashes in (True, False):
+                    version = rng.choice((FIRST, COMPATIBLE))
+                    error = await cluster.start(name, version, crashes=crashes)
+                    expect(error is None, "V6", f"{name} refuses a compatible version: {error}")
+        await cluster.check()
+    for name, state in (await cluster.states()).items():
+        total = sum(cluster.cents[each.number] for each in state.bookings)
+        expect(state.turnover == total, "R8", f"{name} has {state.turnover}, not {total}")
+    expect(not cluster.rejected, "V7", f"a compatible call was rejected: {cluster.rejected}")
+    expect(not cluster.divergences, "R8", "compatible versions have diverged")
+
+
+async def incompatible_deploys(cluster: Deployment) -> None:
+    """Start a version that rewrites the state, then make a call that only a minority accepts."""
+    for _ in range(3):
+        await cluster.book("a")
+    await asyncio.sleep(2)
+    for process in cluster.processes.values():
+        process.crash(power_share=0)
+    error = await cluster.start("c", REWRITING)
+    expect(isinstance(error, ReplayError), "V6", "a version that rewrites the state has started")
+    for name, version in zip("abc", (FIRST, FIRST, COMPATIBLE), strict=True):
+        await cluster.start(name, version)
+    await asyncio.sleep(5)
+    for master in "ac":
+        await cluster.lead(master)
+        error = await cluster.processes["c"].run(lambda member: member.submit(["book", [None], {}]))
+        expect(isinstance(error, ApplyError), "V7", "a call that the majority rejects was logged")
+
+
+async def changed_method(cluster: Deployment) -> None:
+    """Deploy a version with another state, and then one with other results, to the master last."""
+    for version in (REWRITING, CHARGING):
+        await cluster.lead("c")
+        async with traffic(cluster, 0.1):
+            for name in "abc":
+                await cluster.deploy(name, version)
+                await asyncio.sleep(3)
+        await cluster.check()
+    await cluster.lead("c")
+    await cluster.deploy("ab", FIRST)
+    await asyncio.sleep(1)
+    await cluster.book("c", is_checked=False)  # no follower knows yet that it differs
+    await cluster.stop("c")
+    await cluster.book("a")
+    await cluster.start("c", FIRST)
+
+
+async def crash_the_only_old_member(cluster: Deployment) -> None:
+    """Crash the master, c, while both followers wait for a repair. They must not take over."""
+    await cluster.lead("c")
+    await cluster.deploy("ab", CHARGING)
+    async with traffic(cluster, 0.05):
+        await asyncio.sleep(10)
+        for _ in range(1000):
+            if cluster.status("a").diverged and cluster.status("b").diverged:
+                break
+            await asyncio.sleep(0.01)
+        cluster.processes["c"].crash(power_share=0)
+    for _ in range(2):
+        await asyncio.sleep(15)
+        expect(cluster.status("a").master is None, "V2", "a diverged member has taken over")
+        await cluster.deploy("ab", CHARGING)
+
+
+async def lost_master(cluster: Deployment) -> None:
+    """Bring back the only member with the acknowledged results, and finish the deploy."""
+    await crash_the_only_old_member(cluster)
+    await cluster.start("c", FIRST)
+    await asyncio.sleep(5)
+    await cluster.deploy("c", CHARGING)
+
+
+async def random_deploys(cluster: Deployment) -> None:
+    """Deploy any versions in any order, with rollbacks, and a member that misses two deploys.
+
+    In half of the runs members also crash, and the network loses and reorders messages. In the
+    others, no acknowledged result may change, even if members cannot tell the versions apart.
+    """
+    rng, names = cluster.rng, list(cluster.processes)
+    cluster.may_crash = rng.random() < 0.5
+    versions = VERSIONS if cluster.may_crash else VERSIONS + HIDDEN_CHANGES
+    if cluster.may_crash and rng.random() < 0.5:
+        cluster.network.loss = cluster.network.overtake = cluster.network.repeat = 0.02
+    history = [FIRST]
+    absent, leaves_at = rng.choice(names), rng.randrange(6)
+    await cluster.book(absent)
+    async with traffic(cluster, rng.choice((0.1, 0.5, 3))):
+        for number in range(5):
+            if number == leaves_at:
+                await _take_down(cluster, absent)
+            present = [name for name in names if name != absent or not 0 <= number - leaves_at < 2]
+            history.append(rng.choice(versions))
+            await _roll_out(cluster, rng.sample(present, len(present)), history[-1])
+    cluster.network.heal()
+    cluster.check_running()
+    await _converge(cluster, history)
+
+
+async def _take_down(cluster: Deployment, name: str) -> None:
+    process, draw = cluster.processes[name], cluster.rng.random()
+    if cluster.may_crash and draw < 0.3:
+        process.crash()
+        return
+    if cluster.may_crash and draw < 0.5:
+        process.crash_soon()
+    await cluster.stop(name)
+
+
+async def _roll_out(cluster: Deployment, names: list[str], version: type[Ledger]) -> None:
+    """Deploy to one member at a time. Roll back after a refusal, and sometimes without one."""
+    rng, before = cluster.rng, dict(cluster.last_started)
+    for index, name in enumerate(names):
+        await _take_down(cluster, name)
+        is_started = await cluster.start_or_roll_back(name, version)
+        await asyncio.sleep(rng.choice((0.05, 1, 3)) * rng.random())
+        if not is_started or rng.random() < 0.15:
+            for done in reversed(names[: index + 1]):
+                await _take_down(cluster, done)
+                await cluster.start_or_roll_back(done, before[done])
+                await asyncio.sleep(rng.random())
+            return
+
+
+async def _converge(cluster: Deployment, history: list[type[Ledger]]) -> None:
+    """Bring all members to one version, the newest that works, as an operator would."""
+    for name, process in cluster.processes.items():
+        if process.ended.done():
+            await cluster.start_or_roll_back(name, cluster.last_started[name])
+    for version in dict.fromkeys(reversed(history)):
+        await asyncio.sleep(SETTLE_SECONDS)
+        for name, process in cluster.processes.items():
+            if process.version is not version:
+                await cluster.stop(name)
+                await cluster.start_or_roll_back(name, version)
+        await asyncio.sleep(SETTLE_SECONDS)
+        is_uniform = all(process.version is version for process in cluster.processes.values())
+        if is_uniform and len(await cluster.states()) == len(cluster.processes):
+            return
+    expect(False, "V6", "no version that was deployed brings all members back")

@@ -1,0 +1,157 @@
+"""Versions of one application. Some are compatible with each other, and most are not."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Any
+
+from clusterconsensus.machine import Machine
+from clusterconsensus.settings import KIB, Settings
+from clusterconsensus.simulation.world.loop import SimulatedLoop
+
+SETTINGS = Settings(
+    segment_bytes=64 * KIB,
+    snapshot_entries=25,
+    keep_log_entries=5,
+)
+
+
+@dataclass(frozen=True)
+class Delay:
+    """Takes virtual time to decode, which ends a slice of the snapshot that verifies it."""
+
+    def __post_init__(self) -> None:
+        with suppress(RuntimeError):  # no loop is running
+            loop = asyncio.get_running_loop()
+            if isinstance(loop, SimulatedLoop) and loop is not loop.world.outside:
+                loop.spend(SETTINGS.apply_slice_seconds)
+
+
+@dataclass
+class Booking:
+    """One call, with the token and the balance that it returned."""
+
+    number: int
+    token: int
+    balance: int
+
+
+class Ledger(Machine):
+    """The first version."""
+
+    bookings: list[Booking] = []  # noqa: RUF012
+    first_delay: Delay = Delay()
+    second_delay: Delay = Delay()
+    balance: int = 0
+    turnover: int = 0
+    """Appears in no result."""
+
+    def book(self, number: int, cents: int = 1) -> tuple[int, int]:
+        """Record a booking, and return its token and the new balance."""
+        self.balance += self._charge(cents)
+        self.turnover += self._count(cents)
+        self.bookings.append(self._record(number, self.context.token, self.balance))
+        return self.context.token, self.balance
+
+    def _charge(self, cents: int) -> int:
+        return cents
+
+    def _count(self, cents: int) -> int:
+        return cents
+
+    def _record(self, number: int, token: int, balance: int) -> Booking:
+        return Booking(number, token, balance)
+
+
+class Compatible(Ledger):
+    """Has another default and a new attribute, and accepts one more type."""
+
+    notes: list[str] = []  # noqa: RUF012
+
+    def book(self, number: int | None, cents: int = 2) -> tuple[int, int]:
+        """See ``Ledger``."""
+        return super().book(number or 0, cents)
+
+
+class Charging(Ledger):
+    """Computes other results."""
+
+    def _charge(self, cents: int) -> int:
+        return cents + 100
+
+
+class Rewriting(Ledger):
+    """Computes another state from the same calls, but the same results."""
+
+    def _count(self, cents: int) -> int:
+        return -cents
+
+
+class Switched(Ledger):
+    """Has a new method, which its callers use at once."""
+
+    def enter(self, number: int) -> tuple[int, int]:
+        """See ``Ledger.book``."""
+        return Ledger.book(self, number)
+
+
+class Renamed(Switched):
+    """Lacks the first version's method."""
+
+    book = None  # type: ignore[assignment]  # removes the inherited method
+
+
+_stamps = count()
+
+
+@dataclass
+class StampedBooking(Booking):
+    """A booking with a field whose default differs on every member."""
+
+    stamp: int = field(default_factory=_stamps.__next__)
+
+
+class Stamped(Ledger):
+    """Writes snapshots that no other version can load."""
+
+    bookings: list[StampedBooking] = []  # type: ignore[assignment]  # noqa: RUF012
+
+    def _record(self, number: int, token: int, balance: int) -> Booking:
+        return StampedBooking(number, token, balance, stamp=number)
+
+
+class Unloadable(Ledger):
+    """Cannot load the snapshot of any other version."""
+
+    turnover: str = ""  # type: ignore[assignment]
+
+    def _count(self, cents: int) -> Any:
+        return ""
+
+
+def deployed(version: type[Ledger], program: str = "") -> type[Ledger]:
+    """Return a version as application code, which unlike the library's has a fingerprint.
+
+    Arguments:
+        program: The name of the version that it appears to be; by default its own.
+    """
+    namespace = {"__module__": "application", "PROGRAM": program or version.__name__}
+    return type(version.__name__, (version,), namespace)
+
+
+FIRST = deployed(Ledger)
+COMPATIBLE = deployed(Compatible)
+CHARGING = deployed(Charging)
+REWRITING = deployed(Rewriting)
+VERSIONS = (
+    FIRST,
+    COMPATIBLE,
+    CHARGING,
+    REWRITING,
+    *map(deployed, (Switched, Renamed, Stamped, Unloadable)),
+)
+HIDDEN_CHANGES = (deployed(Charging, "Ledger"), deployed(Rewriting, "Ledger"))
+"""Versions that members cannot tell from the first, as after the upgrade of a dependency."""
