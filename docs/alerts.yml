@@ -60,6 +60,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Member {{ $labels.member }} of cluster {{ $labels.cluster }} has lost acknowledged data and has no vote, or its state differs from the others'."
+      - alert: StateDiverged
+        expr: increase(clusterconsensus_server_divergences_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The state of member {{ $labels.member }} of cluster {{ $labels.cluster }} differed from the master's. Unless a deploy is running, the state machine is not deterministic."
       - alert: SnapshotsFail
         expr: clusterconsensus_disk_snapshot_failing == 1
         for: 5m
