@@ -128,6 +128,17 @@ def check_state(state: object) -> None:
                 "function"
             )
         _check_signature(f"{name}.{method}", found, SIGNATURES[method])
+    if (digest := getattr(state, "state_digest", None)) is not None:
+        _check_digest(f"{name}.state_digest", digest)
+
+
+def _check_digest(name: str, method: Callable[[], bytes | Iterable[bytes]]) -> None:
+    try:
+        whole(method())
+    except Exception as error:
+        raise SettingsError(
+            f"{name}() must return bytes or an iterable of bytes: {type(error).__name__}: {error}"
+        ) from error
 
 
 def _check_signature(

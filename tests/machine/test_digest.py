@@ -198,11 +198,25 @@ def test_equal_values_have_equal_digests():
         assert of(one) == of(other), one
 
 
+def test_whole_numbers_have_one_digest_whatever_their_type():
+    assert of(7) == of(7.0) == of(Decimal("7.00"))
+
+
 def test_different_values_have_different_digests():
     moment = datetime(2030, 1, 1, 12, tzinfo=UTC)
     values = [
-        *(None, False, True, 0, 1, 1.0, 2**70, 2**70 + 1, "", "1", b"1", "\ud800", "\ud801"),
-        *(float("nan"), Size.SMALL, *Colour, "red", Decimal(1), Decimal(10), UUID(int=1), 1j, 2j),
+        *(None, False, True, 0, 1, 1.5, 2**70, 2**70 + 1, "", "1", b"1", "\ud800", "\ud801"),
+        *(
+            float("nan"),
+            Size.SMALL,
+            *Colour,
+            "red",
+            Decimal("1.5"),
+            Decimal(9),
+            UUID(int=1),
+            1j,
+            2j,
+        ),
         *(moment, moment.astimezone(timezone(timedelta(hours=1))), moment.replace(tzinfo=None)),
         *(date(2030, 1, 1), time(12), timedelta(1), timedelta(2), Fraction(1, 3), Fraction(2, 3)),
         *(Path("a"), Path("b"), re.compile("a"), re.compile("b"), SecretStr("a"), SecretStr("b")),

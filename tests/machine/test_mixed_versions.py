@@ -19,7 +19,7 @@ from tests.participant.helpers import STEADY, cluster
 
 IMPORTS = (
     "from dataclasses",
-    "import collections, datetime, enum, functools, msgspec, pydantic, re, typing, uuid\n"
+    "import collections, datetime, decimal, enum, functools, msgspec, pydantic, re, typing, uuid\n"
     "from dataclasses",
 )
 RETURNS_ORDERS = (
@@ -121,7 +121,8 @@ def test_absent_member_does_not_count_as_accepting_a_call(tmp_path):
 )
 def test_returned_record_can_get_a_field_during_a_deploy(tmp_path, record):
     edits = (*IMPORTS, *RETURNS_ORDERS, "@dataclass\nclass Order", record)
-    old, new = version(*edits), version(*edits, *NEW_FIELD)
+    loose = ('"EUR"', '"EUR"\n    weight: float = 0\n    rebate: decimal.Decimal = 0')
+    old, new = version(*edits), version(*edits, *NEW_FIELD, *loose)
 
     async def main():
         async with cluster(tmp_path, settings=LOG_ONLY) as members:
@@ -131,9 +132,11 @@ def test_returned_record_can_get_a_field_during_a_deploy(tmp_path, record):
                 for name, app in [("a", old), ("c", changed)]:
                     result = await members[name].call(app.Shop.place, app.Order(cents=1))
                     assert result["all"][-1] == app.Order(cents=1)
+                await members["c"].read(vars)
+                assert members["c"].status().divergences == 0
             for name in "abc":
                 await members[name].read(vars)
-            assert len({members[name]._driver.parts.applier.checksum for name in "abc"}) == 1
+                assert members[name].status().divergences == 0
 
     run(main())
 

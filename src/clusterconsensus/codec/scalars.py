@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, time, timedelta
 from numbers import Number
 from typing import Any
 
@@ -42,6 +42,8 @@ def is_preserved(sent: Any, arrived: Any, *, in_record: bool) -> bool:
         return True  # the caller has encoded it
     if (moment := instant(sent)) is not None and isinstance(arrived, datetime):
         return moment == instant(arrived)
+    if isinstance(sent, time) and isinstance(arrived, time) and sent.tzinfo and not arrived.tzinfo:
+        return False  # a named zone has no offset without a date, so it is not encoded
     if kind is other:
         if _is_equal(sent, arrived) or (is_nan(sent) and is_nan(arrived)):
             return True

@@ -227,5 +227,6 @@ class Attributes:
                 continue
             raise TypeError(
                 f"{self.owner}.{name} seems to have been renamed to {new!r}, which would start "
-                f'without its data (to discard the data, declare the class with retired=["{name}"])'
+                f"without its data (to rename it, add the new attribute, move the data and remove "
+                f'the old one; to discard the data, declare the class with retired=["{name}"])'
             )

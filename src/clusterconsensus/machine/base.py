@@ -92,7 +92,13 @@ class Machine:
     @property
     def context(self) -> Context:
         """The context of the change that is being applied; identical on every member."""
-        return self._context
+        try:
+            return self._context
+        except AttributeError:
+            raise AttributeError(
+                f"{type(self).__name__}.context exists only while a call is applied: pass the time "
+                "to a method that only reads, and use apply(change, Context(...)) in a unit test"
+            ) from None
 
     def apply(self, change: Any, context: Context) -> Any:
         """Call a method; see ``State``."""

@@ -46,7 +46,10 @@ def _encode_int(value: int) -> bytes:
 
 
 def _encode_float(value: float) -> bytes:
-    return pack(float(value) + 0.0) if value == value else tagged("nan")  # -0.0 becomes 0.0
+    # A field such as ``weight: float = 0`` holds 0 or 0.0, depending on how its record was made.
+    if value.is_integer():
+        return _encode_int(int(value))
+    return pack(float(value)) if value == value else tagged("nan")
 
 
 def _encode_str(value: str) -> bytes:
@@ -59,7 +62,9 @@ def _encode_str(value: str) -> bytes:
 def _encode_decimal(value: decimal.Decimal) -> bytes:
     if value.is_nan():
         return tagged("nan")
-    return tagged("decimal", _DECIMALS.to_sci_string(_DECIMALS.normalize(value)) if value else "0")
+    if not value or (value.adjusted() < 18 and value.is_finite() and value == int(value)):
+        return _encode_int(int(value))
+    return tagged("decimal", _DECIMALS.to_sci_string(_DECIMALS.normalize(value)))
 
 
 def _encode_address(value: Any) -> bytes:

@@ -40,7 +40,7 @@ from clusterconsensus.machine.fields import (
     records_in,
     types_in,
 )
-from clusterconsensus.machine.results import with_fields, with_level_4_fields
+from clusterconsensus.machine.results import loose_defaults, with_fields, with_level_4_fields
 from clusterconsensus.machine.writer import Writer
 
 EXACT_RESULTS_LEVEL = 5
@@ -112,6 +112,9 @@ class Method:
         returned = types_in(self._returns)
         self._returns_models = any(map(is_model, returned))
         self._returns_records = any(record_fields(kind) is not None for kind in returned)
+        self._has_loose_defaults = any(
+            loose_defaults(kind) for kind in returned if record_fields(kind)
+        )
         self._returns_plain_data = any(map(_needs_plain_data, returned))
         self.takes_plain_data = any(map(_needs_plain_data, types_in(*self.annotations.values())))
         """Whether the arguments must be converted to plain data before a codec encodes them."""
@@ -263,7 +266,7 @@ class Method:
             returned = convert(returned, self._returns)
         except msgspec.ValidationError:
             return returned  # ``result`` reports it to the caller
-        if self._caller_records:
+        if self._caller_records or self._has_loose_defaults:
             with contextlib.suppress(*_CODEC_ERRORS):  # which the codec reports
                 return with_fields(returned, self._caller_records)
         return _decode(encode_canonical(returned)) if self._returns_plain_data else returned

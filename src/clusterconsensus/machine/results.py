@@ -8,15 +8,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
+from functools import lru_cache
 from itertools import takewhile
 from typing import Any
 
 import msgspec
 
 from clusterconsensus.codec import legacy
-from clusterconsensus.codec.models import encode_canonical
+from clusterconsensus.codec.models import convert, encode_canonical
 from clusterconsensus.codec.records import is_array_like, is_root_model, omits_defaults, tag_of
-from clusterconsensus.machine.fields import Records, record_fields
+from clusterconsensus.machine.fields import Field, Records, record_fields
 
 _decode = msgspec.msgpack.Decoder().decode
 
@@ -31,6 +33,21 @@ def with_fields(result: Any, records: Records) -> Any:
 def with_level_4_fields(result: Any, records: Records) -> Any:
     """Convert a result like ``with_fields``, to the exact data of feature level 4."""
     return _MapConverter(records, legacy.encode_canonical).convert_result(result)
+
+
+@lru_cache(maxsize=1024)
+def loose_defaults(kind: type) -> list[tuple[Field, int]]:
+    """Return the fields like ``weight: float = 0`` of a record type, each with its default.
+
+    Such a field holds 0 if it was omitted, and 0.0 if it was sent. Results always have the former.
+    """
+    found = []
+    for field in record_fields(kind) or ():
+        with suppress(msgspec.MsgspecError, TypeError):
+            default = _decode(field.default)
+            if type(default) is int and type(convert(default, field.annotation)) is not int:
+                found.append((field, default))
+    return found
 
 
 class _MapConverter:
@@ -93,7 +110,10 @@ class _Converter(_MapConverter):
         return [parts[key] for key in takewhile(parts.__contains__, [*tag, *wanted])]
 
     def _convert_record(self, data: dict[str, Any], value: Any) -> dict[str, Any]:
-        kind = type(value)
+        kind: type = type(value)
+        for field, default in loose_defaults(kind):
+            if field.key in data and getattr(value, field.name) == default:
+                data[field.key] = default
         if omits_defaults(kind):
             # The caller would fill an omitted field with its own default.
             wanted = self._records.get(kind.__name__, {})

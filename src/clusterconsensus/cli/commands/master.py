@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import sys
 
 from clusterconsensus import calls
 from clusterconsensus.cli.connection import run_with_admin
 from clusterconsensus.cli.output import print_json
 from clusterconsensus.client import Client
 from clusterconsensus.client.admin import AdminClient
-from clusterconsensus.errors import ElectionError, NotAppliedError, OutcomeUnknownError
+from clusterconsensus.errors import (
+    ConsensusError,
+    DivergedError,
+    ElectionError,
+    NotAppliedError,
+    OutcomeUnknownError,
+)
 from clusterconsensus.printable import printable
 from clusterconsensus.runtime.logger import duration
+
+DIVERGED = "had diverged, and its results replace the acknowledged ones"
 
 
 def run(options: argparse.Namespace) -> int:
@@ -49,6 +59,8 @@ async def master(client: Client, *, as_json: bool) -> int:
 async def elect(admin: AdminClient, *, as_json: bool) -> int:
     """Start an election on each member in turn until one wins, and print the master.
 
+    Diverged members come last, because their state replaces the acknowledged one (V6).
+
     Raises:
         ElectionError: no member could be elected.
         OutcomeUnknownError: no member was elected, and at least one did not respond.
@@ -56,14 +68,26 @@ async def elect(admin: AdminClient, *, as_json: bool) -> int:
     await admin.cluster()  # moves a responsive member to the front
     refusals = []
     kind: type[ElectionError | OutcomeUnknownError] = ElectionError
-    for address in tuple(admin.addresses):
+    diverged = [address for address in tuple(admin.addresses) if await _is_diverged(admin, address)]
+    for address in sorted(admin.addresses, key=diverged.__contains__):
         async with await admin.client(address) as client:
             try:
                 await client.start_election()
-            except (ElectionError, NotAppliedError, OutcomeUnknownError) as error:
+            except (ElectionError, NotAppliedError, DivergedError, OutcomeUnknownError) as error:
                 refusals.append(f"{address}: {error}")
                 if isinstance(error, OutcomeUnknownError):
                     kind = OutcomeUnknownError
             else:
                 return await master(client, as_json=as_json)
+            finally:
+                # The request ends the quarantine even if the election then fails.
+                if address in diverged and not await _is_diverged(admin, address):
+                    print(f"warning: {address} {DIVERGED}", file=sys.stderr)
     raise kind("; ".join(refusals))
+
+
+async def _is_diverged(admin: AdminClient, address: str) -> bool:
+    with contextlib.suppress(ConsensusError):  # the election reports an unreachable member
+        async with await admin.client(address) as client:
+            return bool((await client.status())["diverged"])
+    return False

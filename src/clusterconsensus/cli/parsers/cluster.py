@@ -138,7 +138,8 @@ def _add_master(commands: Commands) -> None:
         "elect",
         "start an election in a cluster that has no master",
         "Start an election on one member after another until one becomes master. Use this when all "
-        "reachable voters have priority 0. A healthy master is not replaced.",
+        "reachable voters have priority 0. A healthy master is not replaced. Diverged members are "
+        "tried last: the state of such a member replaces the acknowledged one.",
     )
     transfer = _add(
         actions,
