@@ -1,7 +1,10 @@
 """Deploying another version of a state machine either keeps the state or is refused."""
 
 import itertools
+import os
 import shutil
+import subprocess
+import sys
 from asyncio import run
 from random import Random
 
@@ -354,3 +357,26 @@ def test_feature_level_is_visible_and_allows_results_of_4_mib(tmp_path):
             assert members["a"].feature_level == members["b"].feature_level == FEATURE_LEVEL
 
     run(main())
+
+
+PROGRAM_WITH_SETS = """
+import pydantic
+from clusterconsensus import Machine
+from clusterconsensus.runtime.replay.program import program_of
+
+class User(pydantic.BaseModel):
+    roles: set[str] = {"read", "write", "admin", "%s"}
+
+class Users(Machine):
+    users: dict[str, User] = {}
+
+print(program_of(Users()))
+"""
+
+
+def test_program_does_not_depend_on_the_order_of_sets():
+    def program(role, seed):
+        command = [sys.executable, "-c", PROGRAM_WITH_SETS % role]
+        return subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": seed})
+
+    assert program("audit", "1") == program("audit", "2") != program("other", "1")

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from clusterconsensus import DivergedError, Participant, ReplayError
+from clusterconsensus.runtime.repair.digester import Digester
 from clusterconsensus.verification.deploys import process, versions
 from clusterconsensus.verification.deploys.deployment import UNCONFIRMED, Deployment
 from clusterconsensus.verification.deploys.scenarios import (
@@ -163,5 +164,138 @@ def test_long_quarantine_keeps_the_log_cache_small(monkeypatch):
         await cluster.book("a")
         await cluster.start("c", FIRST)
         cluster.is_excused = True  # the entries were read back from the journal
+
+    Deployment(1).run(scenario)
+
+
+def test_stale_member_does_not_overrule_copies_that_replayed_with_a_new_version():
+    harmless = deployed(versions.Charging, "Charging with another constant")
+
+    async def scenario(cluster):
+        await cluster.lead("a")
+        await cluster.book("a")
+        await asyncio.sleep(6)
+        await cluster.stop("c")
+        await cluster.deploy("ba", CHARGING)
+        await asyncio.sleep(5)
+        for _ in range(3):
+            await cluster.book("a")
+        await asyncio.sleep(6)
+        for name in "ab":
+            cluster.processes[name].crash(power_share=0)
+        for name in "ab":
+            assert await cluster.start(name, harmless) is None
+        await asyncio.sleep(10)
+        await cluster.start("c", FIRST)
+        await asyncio.sleep(15)
+        assert [cluster.status(name).repairs > 0 for name in "abc"] == [False, False, True]
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("seed", range(how_many(2, 40)))
+def test_closing_all_members_under_traffic_keeps_the_last_results(seed):
+    async def scenario(cluster):
+        async def load():
+            while not cluster.processes["c"].ended.done():
+                await cluster.book("c", is_checked=False)
+                await asyncio.sleep(0.001)
+
+        await cluster.lead("c")
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(load())
+            await asyncio.sleep(0.3 + cluster.rng.random() / 10)
+            for name in "abc":
+                await cluster.stop(name)
+        for name in "ab":
+            await cluster.start(name, CHARGING)
+        await asyncio.sleep(4)
+        await cluster.book("a", is_checked=False)
+        await cluster.start("c", CHARGING)
+
+    Deployment(seed).run(scenario)
+
+
+def slow_digests(monkeypatch, seconds):
+    finish = Digester._finish
+
+    def finish_late(self, *arguments):
+        self._began -= seconds
+        finish(self, *arguments)
+
+    monkeypatch.setattr(Digester, "_finish", finish_late)
+
+
+@pytest.mark.parametrize("digest_seconds", [0, 0.5])
+@pytest.mark.parametrize("pause", [0, 20])
+def test_followers_with_another_dependency_never_overrule_the_master(
+    monkeypatch, digest_seconds, pause
+):
+    slow_digests(monkeypatch, digest_seconds)
+    hidden = versions.HIDDEN_CHANGES[1]
+
+    async def scenario(cluster):
+        await cluster.lead("c")
+        await cluster.deploy("ab", hidden)
+        await asyncio.sleep(1)
+        await cluster.book("c", is_checked=False)
+        await asyncio.sleep(pause)
+        await cluster.deploy("c", hidden)
+        await asyncio.sleep(10)
+        assert [each.turnover for each in (await cluster.states()).values()] == [1] * 3
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_transfer_without_digests_does_not_confirm_a_third_member(monkeypatch, seed):
+    slow_digests(monkeypatch, 3)
+
+    async def scenario(cluster):
+        await cluster.lead("a")
+        await cluster.deploy("c", versions.REWRITING)
+        await asyncio.sleep(3)
+        await cluster.book("a", is_checked=False)
+        await asyncio.sleep(0.5)
+        await cluster.processes["a"].run(lambda member: member.transfer_master("b"))
+        cluster.processes["b"].crash(power_share=0)
+        await asyncio.sleep(20)
+        await cluster.start("b", FIRST)
+        await asyncio.sleep(20)
+        assert [each.turnover for each in (await cluster.states()).values()] == [1] * 3
+
+    Deployment(seed).run(scenario)
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_right_copy_on_a_voter_with_priority_0_repairs_the_next_master(is_known):
+    async def scenario(cluster):
+        await cluster.lead("c")
+        await cluster.processes["c"].run(lambda member: member.set_priority("a", 0))
+        await cluster.deploy("b", CHARGING)
+        await asyncio.sleep(2)
+        await cluster.book("c", is_checked=False)
+        if is_known:
+            async with traffic(cluster, 0.05):
+                await asyncio.sleep(10)
+                await until(lambda: cluster.status("b").diverged)
+                cluster.processes["c"].crash(power_share=0)
+        cluster.processes["c"].crash(power_share=0)
+        await asyncio.sleep(15)
+        assert cluster.processes["b"].member.is_master
+        await cluster.book("b")
+        await cluster.start("c", FIRST)
+
+    Deployment(1).run(scenario)
+
+
+def test_quarantine_does_not_admit_a_version_that_can_load_nothing():
+    async def scenario(cluster):
+        await crash_the_only_old_member(cluster)
+        await cluster.stop("a")
+        assert isinstance(await cluster.start("a", deployed(versions.Unloadable)), ReplayError)
+        assert await cluster.start("a", CHARGING) is None
+        await cluster.start("c", FIRST)
 
     Deployment(1).run(scenario)

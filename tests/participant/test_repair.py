@@ -1,22 +1,30 @@
 """Members whose copies differ repair themselves, on real sockets and disks (V1 to V6)."""
 
 import asyncio
+import contextlib
 import io
 
 import pytest
 from msgspec.structs import replace
 
 from clusterconsensus import (
+    ConsensusError,
     DivergedError,
+    ElectionError,
     InvalidChangeError,
     Machine,
     MsgpackCodec,
+    Participant,
     ParticipantClosedError,
     ReplayError,
+    SettingsError,
     Trouble,
 )
 from clusterconsensus.admin import Admin
+from clusterconsensus.cli.commands.master import elect
+from clusterconsensus.cli.main import main as command_line
 from clusterconsensus.client import Client
+from clusterconsensus.client.admin import AdminClient
 from clusterconsensus.monitoring.health import findings, why_not_alive, why_not_ready
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.inspect import WHOLE, inspect
@@ -175,6 +183,32 @@ def test_member_that_cannot_decode_a_change_is_repaired(tmp_path):
     run(main())
 
 
+def test_elect_command_passes_over_a_member_without_a_copy_and_warns(tmp_path, capsys):
+    async def main():
+        async with cluster(tmp_path, settings=replace(FAST, hand_over_on_close=False)) as members:
+            await members.form("a")
+            await members.start("b", codec=MsgpackCodec(change_type=str))
+            await members.start("c", state=Odd())
+            for name in "bc":
+                await members["a"].add_participant(members.member(name), priority=0)
+            members["a"].state.snapshot = lambda: 1 / 0
+            await members["a"].submit(["odd", 1])
+            await until(lambda: all(members[name].status().diverged for name in "bc"))
+            await members.stop("a")
+            async with (
+                Admin(members["b"], address="127.0.0.1:0") as first,
+                Admin(members["c"], address="127.0.0.1:0") as second,
+                AdminClient([str(first.address), str(second.address)], "shop", None, 10) as admin,
+            ):
+                while not members["c"].is_master:
+                    with contextlib.suppress(ElectionError):
+                        await elect(admin, as_json=False)
+            assert await members["b"].read(items) == {"odd": 2}
+
+    run(main())
+    assert "replace the acknowledged ones" in capsys.readouterr().err
+
+
 def test_closing_master_repairs_its_successor(tmp_path):
     async def main():
         async with cluster(tmp_path) as members:
@@ -190,7 +224,7 @@ def test_closing_master_repairs_its_successor(tmp_path):
 @pytest.mark.parametrize("kind", [Digested, Till])
 @pytest.mark.parametrize("changed", "ac")
 def test_copy_that_was_changed_behind_the_log_is_repaired(tmp_path, kind, changed):
-    """The master, a, is outvoted: no result has shown the difference."""
+    """That includes the master, a, because its state changes although it applies nothing."""
 
     def content(state):
         return state.sales if kind is Till else state.items
@@ -215,16 +249,33 @@ def test_copy_that_was_changed_behind_the_log_is_repaired(tmp_path, kind, change
 def test_failing_digest_is_logged_and_raises_no_alarm(tmp_path, caplog):
     class Failing(Book):
         def state_digest(self):
-            return "text"
+            return "text" if self.items else b""
 
     async def main():
         async with cluster(tmp_path) as members:
             await form(members, Digested(), Digested(), Failing())
+            await members["a"].submit(["x", 1])
+            await members["a"].transfer_master("b")
             await until(lambda: "failed to compute a digest" in caplog.text)
             await members["c"].read(items)
             assert members["c"].status().divergences == 0
 
     run(main())
+
+
+def test_digest_of_another_type_is_refused_at_once(tmp_path):
+    class Textual(Book):
+        def state_digest(self):
+            return "text"
+
+    with pytest.raises(SettingsError, match="state_digest"):
+        Participant(
+            cluster="c",
+            member="a",
+            members={"a": "127.0.0.1:1"},
+            state=Textual(),
+            directory=tmp_path,
+        )
 
 
 def test_store_is_repaired_and_its_watches_fail(tmp_path):
@@ -243,6 +294,7 @@ def test_store_is_repaired_and_its_watches_fail(tmp_path):
                 store.state.space.commit_put(b"key", b"wrong")
                 with pytest.raises(DivergedError):
                     await anext(watch)
+                await until(lambda: store.participant.status().repairs)
                 assert await store.get("key") == b"right"
                 watch = store.watch("key")
                 await store.put("key", "next")
@@ -287,5 +339,117 @@ def test_start_that_gets_no_repair_frees_the_directory(tmp_path, is_cancelled):
                 await start
             assert not (await members.start("a")).status().diverged
             assert members.x("a") == 1
+
+    run(main())
+
+
+def test_watch_that_is_opened_during_a_quarantine_fails(tmp_path):
+    async def main():
+        async with cluster(tmp_path) as ports:
+            addresses = {name: ports.member(name).address for name in "abc"}
+            stores = [
+                Store(name, members=addresses, directory=tmp_path / name, settings=FAST)
+                for name in "abc"
+            ]
+            async with stores[0], stores[1], stores[2]:
+                await stores[0].put("key", "right")
+                store = next(each for each in stores if not each.participant.is_master)
+                assert await store.get("key") == b"right"
+                store.state.install = lambda _: 1 / 0
+                store.state.space.commit_put(b"key", b"wrong")
+                with pytest.raises(DivergedError):
+                    await anext(store.watch("other"))
+                with pytest.raises(DivergedError):
+                    await anext(store.watch("key", revision=store.state.space.revision))
+
+    run(main())
+
+
+class Blobs(Book):
+    letter = b"x"
+
+    def apply(self, change, context):
+        return self.letter * change
+
+
+class OtherBlobs(Blobs):
+    letter = b"y"
+
+
+@pytest.mark.parametrize("kind", [Blobs, OtherBlobs])
+def test_follower_returns_the_large_results_of_the_master(tmp_path, kind):
+    """The batch's results exceed ``max_message_bytes``."""
+    mib = 1024 * 1024
+
+    async def main():
+        async with cluster(tmp_path) as members:
+            await form(members, Blobs(), kind(), Blobs())
+            follower, sizes = members["b"], [10, 20_000, 10, mib]
+            results = await asyncio.gather(*map(follower.submit, sizes))
+            assert results == [b"x" * size for size in sizes]
+            assert await follower.submit_all([mib] * 9) == [b"x" * mib] * 9
+
+    run(main())
+
+
+def test_states_are_not_digested_for_a_master_that_has_no_digest(tmp_path):
+    class Counting(Book):
+        digests = 0
+
+        def state_digest(self):
+            self.digests += 1
+            return b""
+
+    async def main():
+        async with cluster(tmp_path) as members:
+            await form(members, Book(), Counting(), Book())
+            before = members["b"].state.digests
+            await members["a"].submit(["x", 1])
+            await members["a"].transfer_master("c")
+            assert members["b"].state.digests == before
+
+    run(main())
+
+
+def test_offline_commands_warn_about_the_directory_of_a_diverged_member(tmp_path, capsys):
+    async def main():
+        async with cluster(tmp_path) as members:
+            await form(members, Book(), Book(), Odd())
+            await members["c"].snapshot()
+            members["a"].state.snapshot = lambda: 1 / 0
+            await members["a"].submit(["odd", 1])
+            await until(lambda: members["c"].status().diverged)
+            await members.stop("c")
+            return {name: members.directory(name) for name in "bc"}
+
+    for name, directory in run(main()).items():
+        new = ["--cluster", "shop", "--member", "n", "--address", "127.0.0.1:1"]
+        for arguments in (
+            ["snapshot", "save", str(directory), str(tmp_path / f"{name}.snap")],
+            ["recover", str(directory), str(tmp_path / "new"), *new],
+        ):
+            command_line(arguments)
+            assert ("has diverged" in capsys.readouterr().err) == (name == "c")
+
+
+@pytest.mark.parametrize("calls", range(20, 25))
+def test_members_that_close_together_apply_every_acknowledged_change(tmp_path, calls):
+    """Whichever majority starts next, one of its copies needs no replay by the next version."""
+    acknowledged = []
+
+    async def load(master):
+        with contextlib.suppress(ConsensusError):
+            while True:
+                acknowledged.append(await master.submit(["x", 1]))
+
+    async def main():
+        async with cluster(tmp_path) as members, asyncio.TaskGroup() as tasks:
+            books = Book(), Book(), Book()
+            await form(members, *books)
+            for _ in range(3):
+                tasks.create_task(load(members["a"]))
+            await until(lambda: len(acknowledged) >= calls)
+            await asyncio.gather(*(members[name].aclose() for name in "abc"))
+        assert sorted(book.items.get("x", 0) for book in books)[1] >= len(acknowledged)
 
     run(main())

@@ -21,7 +21,9 @@ from clusterconsensus.errors import (
     StoragePoisonedError,
 )
 from clusterconsensus.printable import LONGEST_ERROR, printable
+from clusterconsensus.runtime.replay import records
 from clusterconsensus.storage import disaster_recovery
+from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.token_floor import TokenJump
 
 DONE = 0
@@ -54,6 +56,17 @@ def token_jump(options: argparse.Namespace) -> TokenJump | None:
 
 def new_id() -> str:
     return secrets.token_hex(16)
+
+
+def warn_if_quarantined(directory: str, snapshot_seq: int) -> None:
+    """Warn if the directory's member had diverged, and may have saved its wrong copy (V2)."""
+    quarantine = records.read(RealFiles(), f"{directory}/{records.QUARANTINE}", records.Quarantine)
+    if quarantine is not None and 0 < snapshot_seq <= quarantine.seq:
+        sys.stderr.write(
+            "clusterconsensus: warning: this member has diverged, so its snapshot may differ from "
+            "the acknowledged state; prefer another member's directory. The cause: "
+            f"{printable(quarantine.reason, LONGEST_ERROR)}\n"
+        )
 
 
 def print_report(

@@ -97,7 +97,5 @@ class DivergenceDetector:
         )
 
     def _outranks(self, name: Incarnation, rank: int) -> bool:
-        """Return whether a member has a more trusted copy, and could be master instead."""
-        local = self._local
-        seat = local.log.seats.get(name)
-        return rank > local.trust.rank and seat is not None and seat.is_voter and seat.priority > 0
+        """Return whether a member has a more trusted copy, and could be master or stand in."""
+        return rank > self._local.trust.rank and name in self._local.log.voters

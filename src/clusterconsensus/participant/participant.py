@@ -267,6 +267,8 @@ class Participant(Generic[StateT]):
             return
         if self._settings.hand_over_on_close and driver.error is None:
             await driver.leadership.hand_over()
+        if driver.error is None:
+            await driver.drain.run()
         driver.stop()
         try:
             try:

@@ -29,6 +29,7 @@ from clusterconsensus.runtime.monitors.loop_monitor import LoopMonitor
 from clusterconsensus.runtime.repair.digester import Digester
 from clusterconsensus.runtime.replay.verifier import REPLAY_BYTES
 from clusterconsensus.runtime.requests.client_requests import ClientRequests
+from clusterconsensus.runtime.requests.large_outcomes import LargeOutcomes
 from clusterconsensus.runtime.requests.reads import ReadRequests
 from clusterconsensus.runtime.requests.submits import SubmitQueue
 from clusterconsensus.runtime.snapshots.manager import SnapshotManager
@@ -53,6 +54,7 @@ class ApplyLoop:
     Arguments:
         host: The running member.
         submits, clients, reads: The pending requests.
+        large: Shortens the responses to followers, and completes those of the master.
         snapshots: Is notified if the trial snapshot fails.
         publisher: Receives the changes and encoded results of each entry, if they are collected.
         monitor: Reports slow changes.
@@ -65,6 +67,7 @@ class ApplyLoop:
         submits: SubmitQueue,
         clients: ClientRequests,
         reads: ReadRequests,
+        large: LargeOutcomes,
         snapshots: SnapshotManager,
         publisher: EventPublisher,
         monitor: LoopMonitor,
@@ -82,6 +85,7 @@ class ApplyLoop:
         self._submits = submits
         self._clients = clients
         self._reads = reads
+        self._large = large
         self._snapshots = snapshots
         self._publisher = publisher
         self._monitor = monitor
@@ -163,6 +167,7 @@ class ApplyLoop:
                 events.Applied(applier.applied, applier.checksum, applier.level, applier.changed)
             )
             self._reads.on_applied(applier.applied)
+            self._large.on_applied()
             if self._recorder is not None:
                 self._recorder.on_applied()
         if not self._tried and applier.level and applier.is_between_entries:
@@ -236,16 +241,24 @@ class ApplyLoop:
                 self._submits.on_session_ended()
             elif origins is None:
                 self._submits.on_executed(first + len(found))
+                for number, outcome in enumerate(found, first):
+                    if self._large.is_undeliverable(outcome):
+                        self._submits.on_outcomes(number, [outcome])
             else:
                 self._submits.on_outcomes(first, found)
         elif self._clients:
-            if origins is None and found[0] is not None:
+            if (
+                origins is None
+                and found[0] is not None
+                and not self._large.is_undeliverable(found[0])
+            ):
                 self._clients.on_executed(session, first)
             else:
                 self._clients.on_outcome(session, first, found[0])
         if origins is not None:
             origin = origins[place]
             if origin.source != ITSELF:
+                found = self._large.shorten(origin.source, seq, session, first, found)
                 self._host.messenger.reply(origin.source, origin.attempt, found)
 
     def on_session(self, seq: int, owner: str, nonce: int, session: int) -> None:

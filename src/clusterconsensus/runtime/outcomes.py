@@ -17,6 +17,8 @@ from clusterconsensus.errors import ApplyError
 RESULT = b"\0"
 FAILURE = b"\1"
 BATCH = b"\2"
+REFERENCE = b"\3"
+"""Only in messages: the recipient has the outcome already. See ``large_outcomes``."""
 STALE = b""
 """The outcome of a request that its session has already acknowledged, so no caller is waiting."""
 

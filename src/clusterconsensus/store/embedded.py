@@ -99,6 +99,8 @@ class StoreOnParticipant(BaseStore):
         )
         self._running: list[asyncio.Task[None]] = []
         self._affinity: LoopAffinity | None = None
+        self._quarantine: DivergedError | None = None
+        """The error of the member's latest quarantine, if it has had one."""
         self._has_formed = True
         self._quota_bytes = quota_bytes
         self._setting_quota = asyncio.Lock()
@@ -150,6 +152,7 @@ class StoreOnParticipant(BaseStore):
                         with contextlib.suppress(ReadFailedError):
                             await self.participant.read(lambda _: None, consistency="local")
                     except DivergedError as error:
+                        self._quarantine = error
                         self.state.watches.fail_all(error)  # new ones work after the repair
                     await anext(events, None)
         except ConsensusError as error:
@@ -295,7 +298,10 @@ class StoreOnParticipant(BaseStore):
         self._check_loop()
         check_question(question)
         since = question.revision or self.known_revision + 1
-        return self.state.watches.open(*end_of(question), since)
+        watch = self.state.watches.open(*end_of(question), since)
+        if self._quarantine is not None and self.participant.status().diverged:
+            watch.fail(self._quarantine)
+        return watch
 
     def watch(
         self,

@@ -16,6 +16,7 @@ from clusterconsensus.cli.backup_common import (
     print_report,
     run_reporting_errors,
     token_jump,
+    warn_if_quarantined,
 )
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.storage import disaster_recovery
@@ -32,6 +33,7 @@ def run(options: argparse.Namespace) -> int:
 def _recover(options: argparse.Namespace) -> int:
     files = RealFiles()
     found = disaster_recovery.survey(files, options.directory)
+    warn_if_quarantined(found.directory, found.snapshot_seq)
     if not options.json:
         print_report(options, None, f"{found.directory}: recoverable data", _survey_rows(found))
     if not options.accept_loss:

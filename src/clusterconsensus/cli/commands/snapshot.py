@@ -13,6 +13,7 @@ from clusterconsensus.cli.backup_common import (
     print_report,
     run_reporting_errors,
     token_jump,
+    warn_if_quarantined,
 )
 from clusterconsensus.consensus.types import Incarnation, Member, member_id_of
 from clusterconsensus.storage import backup, disaster_recovery
@@ -33,6 +34,7 @@ def _save(options: argparse.Namespace) -> int:
         report = fetch(options)
     else:
         report = backup.save(RealFiles(), options.directory, options.file)
+        warn_if_quarantined(options.directory, report.snapshot_seq)
     print_report(options, report, f"{report.file}: saved and verified", _backup_rows(report))
     return DONE
 

@@ -18,12 +18,10 @@ from functools import partial
 import msgspec
 
 from clusterconsensus.consensus import effects, events, messages
-from clusterconsensus.consensus.divergence import describe
-from clusterconsensus.consensus.handover import LEVEL_ENTRIES
+from clusterconsensus.consensus.handover import COMPARE_TIMEOUTS, LEVEL_ENTRIES
 from clusterconsensus.consensus.messages import Condition
 from clusterconsensus.consensus.progress import Progress
-from clusterconsensus.consensus.quorum import is_majority
-from clusterconsensus.consensus.trust import LIBRARY_PROGRAM, likely
+from clusterconsensus.consensus.trust import LIBRARY_PROGRAM, REPAIR_LEVEL, likely
 from clusterconsensus.consensus.types import Incarnation
 from clusterconsensus.printable import printable
 from clusterconsensus.runtime.host import Host
@@ -95,6 +93,8 @@ class StateComparison:
         """The followers that took part in a finished round of this mastership."""
         self._asked: list[Incarnation] = []
         """The followers of the latest round."""
+        self._baseline: Summary | None = None
+        """The master's first summary with digests since its latest change."""
         self._last_seq = 0
         self._led_since = self._ended_at = self._urgent_at = -math.inf
         self._timer: asyncio.TimerHandle | None = None
@@ -104,6 +104,7 @@ class StateComparison:
         self.stop()
         self._included.clear()
         self._asked.clear()
+        self._baseline = None
         self._led_since = self._host.clock()
 
     def stop(self) -> None:
@@ -243,12 +244,13 @@ class StateComparison:
         """Warn if this member became master with changes that it may have computed differently."""
         local, trust = self._local, self._local.trust
         is_checked = local.program > LIBRARY_PROGRAM and len(local.log.voters) > 1
+        is_checked = is_checked and self._applier.level >= REPAIR_LEVEL
         if is_checked and trust.rank < likely(trust.changed):
             self._host.parts.logger.warning(
-                "took over although no copy confirms the changes after sequence %d, because their "
-                "master is absent or has crashed. If it ran another version of the program, it may "
-                "have acknowledged other results",
-                trust.rank // 2,
+                "took over although no copy confirms the changes up to sequence %d, because their "
+                "master is absent or has crashed. If it ran another version of the program, or the "
+                "program is not deterministic, it may have acknowledged other results",
+                trust.changed,
             )
 
     def on_successor(self, effect: effects.CompareSuccessor) -> None:
@@ -261,19 +263,24 @@ class StateComparison:
             return
         if current is not None:
             self._end(current)
-        # Changes wait meanwhile, so a large state is digested only if the program differs.
-        is_quick = self._digester.seconds < self._settings.election_timeout_seconds / 4
+        # Changes wait meanwhile. Digests that could make the transfer time out are only worth
+        # that risk if the program differs.
+        limit = COMPARE_TIMEOUTS * self._settings.election_timeout_seconds / 2
         program = self._local.program
-        is_worthwhile = followers[effect.member].program != program or is_quick
-        self._begin(
-            effect.seq, list(followers), with_digests=program > LIBRARY_PROGRAM and is_worthwhile
+        is_worthwhile = (
+            followers[effect.member].program != program or self._digester.seconds < limit
         )
+        if program > LIBRARY_PROGRAM and is_worthwhile:
+            self._begin(effect.seq, list(followers), with_digests=True)
+        else:  # equal results alone must not raise the trust in the other followers
+            self._begin(effect.seq, [effect.member], with_digests=False)
         self.plan()
 
     # -- one round
 
     def _begin(self, seq: int, members: list[Incarnation], *, with_digests: bool) -> None:
         self._number += 1
+        with_digests = with_digests and self._digester.has_digests
         request = messages.CompareState(self._master.ballot, self._number, seq, with_digests)
         current = self._round = Round(request, members)
         self._last_seq, self._asked = seq, members.copy()
@@ -290,6 +297,8 @@ class StateComparison:
     def _on_own(self, current: Round, own: Summary) -> None:
         now, cost = self._host.clock(), self._digester.seconds
         current.own = own
+        if own.digests and (self._baseline is None or self._baseline.changed != own.changed):
+            self._baseline = own
         current.deadline = now + self._settings.election_timeout_seconds + 4 * cost
         if any(self._is_new(name) for name in current.pending):
             self._urgent_at = max(self._urgent_at, now) + cost / URGENT_SHARE
@@ -318,12 +327,11 @@ class StateComparison:
             self._evaluate(current)
 
     def _evaluate(self, current: Round) -> None:
-        """Pass on each outcome that does not depend on the missing reports."""
+        """Pass on the outcome for each follower that has reported."""
         if current.own is None:
             return
         for name in [name for name in current.pending if name in current.reports]:
-            if not self._contradicts(current, name):
-                self._conclude(current, name)
+            self._conclude(current, name)
         self.plan()
 
     def _difference(self, current: Round, name: Incarnation) -> str:
@@ -333,43 +341,35 @@ class StateComparison:
         is_same_program = progress.program == self._local.program
         return difference(current.own.digests, report.digests, is_same_program=is_same_program)
 
-    def _contradicts(self, current: Round, name: Incarnation) -> bool:
-        """Return whether a follower's report suggests that the master's memory is corrupt.
+    def _has_drifted(self, own: Summary, name: Incarnation, report: Summary) -> bool:
+        """Return whether the master's copy changed by itself, and a voter's did not (V4).
 
-        It does if only the state differs, the program is the same, and the follower has been
-        running since their copies last matched.
+        Nothing less proves the master wrong: followers that agree may share another dependency.
         """
+        baseline = self._baseline
         return (
-            not self._is_new(name)
-            and self._master.progress[name].program == self._local.program
-            and bool(self._difference(current, name))
+            baseline is not None
+            and baseline.changed == own.changed
+            and baseline.digests == report.digests
+            and name in self._local.log.voters
         )
 
     def _conclude(self, current: Round, name: Incarnation) -> None:
-        assert current.own is not None
-        report, parts = current.reports[name], self._difference(current, name)
+        own, report = current.own, current.reports[name]
+        assert own is not None
+        parts = self._difference(current, name)
         current.pending.remove(name)
         self._included.add(name)
-        self._host.post(
-            events.Compared(
-                name, current.seq, report.trust, current.own.checksum, report.checksum, parts
+        if parts and self._has_drifted(own, name, report):
+            self._host.post(events.CopyFailed(f"its state ({parts}) has changed outside the log"))
+        else:
+            self._host.post(
+                events.Compared(
+                    name, current.seq, report.trust, own.checksum, report.checksum, parts
+                )
             )
-        )
 
     def _end(self, current: Round) -> None:
-        """Decide on the followers that contradict the master: a majority outvotes it (V4)."""
         self._round, self._ended_at = None, self._host.clock()
-        if current.own is None:
-            return
-        self._included.update(current.pending)
-        reports = {
-            name: current.reports[name] for name in current.pending if name in current.reports
-        }
-        for name, report in reports.items():
-            equal = [other for other in reports if reports[other].digests == report.digests]
-            if is_majority(self._local.log.voters, equal) and self._contradicts(current, name):
-                parts = self._difference(current, name)
-                self._host.post(events.CopyFailed(describe("the majority's", current.seq, parts)))
-                return
-        for name in reports:
-            self._conclude(current, name)
+        if current.own is not None:
+            self._included.update(current.pending)

@@ -38,6 +38,8 @@ class Summary(msgspec.Struct, frozen=True):
     checksum: int
     trust: int
     digests: Digests
+    changed: int = 0
+    """The newest entry with changes. Followers do not report it."""
 
 
 class Digester:
@@ -92,7 +94,8 @@ class Digester:
             return True
         if self._steps is None:
             self._began = self._clock()
-        summary = Summary(applier.checksum, self._parts.replica.local.trust.rank, {})
+        rank = self._parts.replica.local.trust.rank
+        summary = Summary(applier.checksum, rank, {}, applier.changed)
         try:
             if self._with_digests and self._machine is not None:
                 self._steps = self._steps or SlicedSteps(digest_steps(self._machine))

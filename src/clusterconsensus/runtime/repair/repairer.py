@@ -103,7 +103,7 @@ class Repairer:
             self._report(problem, "It requests a snapshot of the master")
             self._request()
         elif problem:
-            self._report(problem, "It continues with the recomputed state")
+            self._report(problem, "Unless another member has them, the original values are lost")
             self._repaired_at = self._host.clock()
 
     def stop(self) -> None:
@@ -130,7 +130,8 @@ class Repairer:
             self._settled.set()
             self._report(effect.reason, "It needs a version that can load the master's state")
         else:
-            self._report(effect.reason, "It requests a snapshot of the master")
+            causes = "" if self._applier.failure else f". {CAUSES}"
+            self._report(effect.reason, f"It requests a snapshot of the master{causes}")
         if not self._applier.failure:
             # After a failure the stored data is right, and a fitting version can start from it.
             self._store(records.Quarantine(self._applier.applied, self._reason))
@@ -184,8 +185,6 @@ class Repairer:
         self.divergences += 1
         self._reason = printable(reason, LONGEST_ERROR)
         detail = f"member {self._parts.member.id!r} has diverged: {self._reason}. {consequence}"
-        if not self._applier.failure:
-            detail += f". {CAUSES}"
         self._is_logged = self._series < 2 or now >= self._logged_at + self._gap
         if self._is_logged:
             self._logged_at = now

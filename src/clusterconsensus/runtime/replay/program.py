@@ -20,6 +20,7 @@ from clusterconsensus.machine.fields import record_fields, types_in
 from clusterconsensus.runtime.replay.fingerprint import fingerprint_of, is_application_code
 
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
+_TOKEN = re.compile(r"\w+|\S")
 
 
 def program_of(state: object) -> int:
@@ -38,11 +39,16 @@ def _declarations(kind: type[Machine]) -> Iterator[Any]:
     annotations = list(attributes_of(kind).annotations.values())
     for method in methods_of(kind).values():
         annotations += method.annotations.values()
-    declared: list[Any] = [annotations]
+    declared: list[Any] = list(annotations)
     for each in types_in(*annotations):
         if isinstance(each, type):
             yield each  # with its validators, or its members if it is an enum
-        declared.append(record_fields(each))
+        declared += record_fields(each) or ()
         if is_model(each):
-            declared += (each.model_fields, each.model_config)
-    yield _ADDRESS.sub("", repr(declared))
+            declared += (*each.model_fields.items(), each.model_config)
+    yield "\n".join(map(_describe, declared))
+
+
+def _describe(declaration: object) -> str:
+    """Return the same text in every process: without addresses, and without the order of sets."""
+    return " ".join(sorted(_TOKEN.findall(_ADDRESS.sub("", repr(declaration)))))

@@ -22,6 +22,7 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.consensus.sessions import CLIENT, AppliedGroup, decode_groups, decode_requests
+from clusterconsensus.consensus.trust import certain
 from clusterconsensus.consensus.types import Entry, EntryKind
 from clusterconsensus.errors import DamagedError, ReplayError
 from clusterconsensus.machine import Machine
@@ -137,12 +138,15 @@ class Replay:
             self._on_failed(error, previous)
         if quarantine is not None:
             self.problem = self.problem or quarantine.reason
-            self.is_quarantined, self.refusal = True, ""
+            self.is_quarantined, self.trust = True, 0
         if not self.depends_on_repair:
-            # A changed program was checked only against the results, so its state is unconfirmed.
-            if self.problem or (self._is_new and self._applier.changed):
-                self.trust = 0
             self.changed = max(self.changed, self._applier.changed)
+            if self.problem:
+                self.trust = 0
+            elif self._is_new and self._applier.changed:
+                # The check of a changed program can miss a different state. This copy loses to one
+                # that is confirmed up to the newest changes, but not to one that has missed them.
+                self.trust = min(self.trust, certain(self.changed - 1))
         return commit
 
     def _identify(self, previous: Program | None, snapshot_seq: int, *, verify: bool) -> None:

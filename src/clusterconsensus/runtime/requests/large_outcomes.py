@@ -1,0 +1,105 @@
+"""References in place of large outcomes, in the master's responses to a follower (V1).
+
+The follower computes each outcome too, so the master need only confirm it. That saves the transfer,
+and works for outcomes that no message could carry. If the follower's outcome differs, it drops the
+response, and repeats the request as if that were lost. It is then quarantined and gets the outcome
+itself, or has found it in the session table of the master's snapshot.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import deque
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from clusterconsensus.checksum import crc32
+from clusterconsensus.consensus.messages import Condition, SubmitReply
+from clusterconsensus.consensus.trust import REPAIR_LEVEL
+from clusterconsensus.consensus.types import Incarnation
+from clusterconsensus.runtime.host import Host
+from clusterconsensus.runtime.outcomes import REFERENCE
+
+LARGE_BYTES = 8 * 1024
+"""Smaller outcomes are sent, so that their callers need not wait for the follower to apply."""
+ENVELOPE_BYTES = 64 * 1024
+"""The part of a message that is reserved for everything but its payload."""
+
+_REFERENCE = struct.Struct("<cQQQI")
+"""The kind of outcome, the entry's sequence, the session, the request's number and a CRC-32."""
+
+
+class LargeOutcomes:
+    """Both sides of the exchange, for one running member.
+
+    Arguments:
+        host: The running member.
+        deliver: Receives each response once its references are replaced by the outcomes.
+    """
+
+    def __init__(self, host: Host, deliver: Callable[[SubmitReply], None]) -> None:
+        self._applier = host.parts.applier
+        self._local = host.parts.replica.local
+        self._master = host.parts.replica.master
+        self._deliver = deliver
+        self._largest = host.settings.max_message_bytes - ENVELOPE_BYTES
+        self._waiting: deque[tuple[int, SubmitReply]] = deque(
+            maxlen=host.settings.max_pending_changes
+        )
+        """Responses that refer to an entry which is not applied here yet, and its sequence."""
+
+    # -- the master's side
+
+    def shorten(
+        self, to: Incarnation, seq: int, session: int, first: int, found: Sequence[bytes | None]
+    ) -> Sequence[bytes | None]:
+        """Return the outcomes of a group as they are sent to a follower."""
+        if max(map(len, filter(None, found)), default=0) <= LARGE_BYTES:
+            return found
+        progress = self._master.progress.get(to)
+        if progress is None or progress.level < REPAIR_LEVEL:
+            return found
+        limit = self._largest if progress.condition >= Condition.DIVERGED else LARGE_BYTES
+        return [
+            _REFERENCE.pack(REFERENCE, seq, session, number, crc32(outcome))
+            if outcome is not None and len(outcome) > limit
+            else outcome
+            for number, outcome in enumerate(found, first)
+        ]
+
+    # -- the follower's side
+
+    def is_undeliverable(self, outcome: bytes | None) -> bool:
+        """Return whether the master may be an older version, whose response would be too large."""
+        return self._local.rules_level < REPAIR_LEVEL and len(outcome or b"") > self._largest
+
+    def on_reply(self, message: SubmitReply) -> None:
+        """Deliver a response, as soon as the entry that it refers to is applied."""
+        reference = next(filter(_is_reference, message.outcomes), None)
+        if reference is None:
+            self._deliver(message)
+        else:
+            self._waiting.append((_REFERENCE.unpack(reference)[1], message))
+            self.on_applied()
+
+    def on_applied(self) -> None:
+        """Deliver the waiting responses whose outcomes are known now."""
+        while self._waiting and self._waiting[0][0] <= self._applier.applied:
+            _, message = self._waiting.popleft()
+            found = tuple(map(self._resolve, message.outcomes))
+            if None not in found:
+                self._deliver(msgspec.structs.replace(message, outcomes=found))
+
+    def _resolve(self, outcome: bytes | None) -> bytes | None:
+        """Return the local outcome that a reference confirms, or None if there is none."""
+        if outcome is None or not _is_reference(outcome):
+            return outcome
+        _, _, session, number, crc = _REFERENCE.unpack(outcome)
+        held = self._applier.sessions.get(session)
+        own = None if held is None else held.outcomes.get(number)
+        return own if own is not None and crc32(own) == crc else None
+
+
+def _is_reference(outcome: bytes | None) -> bool:
+    return outcome is not None and outcome[:1] == REFERENCE and len(outcome) == _REFERENCE.size
