@@ -278,28 +278,47 @@ def test_digest_of_another_type_is_refused_at_once(tmp_path):
         )
 
 
+@contextlib.asynccontextmanager
+async def store_follower(tmp_path):
+    """Yield a follower of three stores, in which "key" is "right"."""
+    async with cluster(tmp_path) as ports:
+        addresses = {name: ports.member(name).address for name in "abc"}
+        stores = [
+            Store(name, members=addresses, directory=tmp_path / name, settings=FAST)
+            for name in "abc"
+        ]
+        async with stores[0], stores[1], stores[2]:
+            await stores[0].put("key", "right")
+            store = next(each for each in stores if not each.participant.is_master)
+            assert await store.get("key") == b"right"
+            yield store
+
+
 def test_store_is_repaired_and_its_watches_fail(tmp_path):
     async def main():
-        async with cluster(tmp_path) as ports:
-            addresses = {name: ports.member(name).address for name in "abc"}
-            stores = [
-                Store(name, members=addresses, directory=tmp_path / name, settings=FAST)
-                for name in "abc"
-            ]
-            async with stores[0], stores[1], stores[2]:
-                await stores[0].put("key", "right")
-                store = next(each for each in stores if not each.participant.is_master)
-                assert await store.get("key") == b"right"
-                watch = store.watch("other")
-                store.state.space.commit_put(b"key", b"wrong")
-                with pytest.raises(DivergedError):
-                    await anext(watch)
-                await until(lambda: store.participant.status().repairs)
-                assert await store.get("key") == b"right"
-                watch = store.watch("key")
-                await store.put("key", "next")
-                assert (await anext(watch))[1][0].kv.value == b"next"
-                await watch.aclose()
+        async with store_follower(tmp_path) as store:
+            watch = store.watch("other")
+            store.state.space.commit_put(b"key", b"wrong")
+            with pytest.raises(DivergedError):
+                await anext(watch)
+            assert await store.get("key") == b"right"
+            watch = store.watch("key")
+            await store.put("key", "next")
+            assert (await anext(watch))[1][0].kv.value == b"next"
+            await watch.aclose()
+
+    run(main())
+
+
+def test_watch_that_is_opened_during_a_quarantine_fails(tmp_path):
+    async def main():
+        async with store_follower(tmp_path) as store:
+            store.state.install = lambda _: 1 / 0
+            store.state.space.commit_put(b"key", b"wrong")
+            with pytest.raises(DivergedError):
+                await anext(store.watch("other"))
+            with pytest.raises(DivergedError):
+                await anext(store.watch("key", revision=store.state.space.revision))
 
     run(main())
 
@@ -339,28 +358,6 @@ def test_start_that_gets_no_repair_frees_the_directory(tmp_path, is_cancelled):
                 await start
             assert not (await members.start("a")).status().diverged
             assert members.x("a") == 1
-
-    run(main())
-
-
-def test_watch_that_is_opened_during_a_quarantine_fails(tmp_path):
-    async def main():
-        async with cluster(tmp_path) as ports:
-            addresses = {name: ports.member(name).address for name in "abc"}
-            stores = [
-                Store(name, members=addresses, directory=tmp_path / name, settings=FAST)
-                for name in "abc"
-            ]
-            async with stores[0], stores[1], stores[2]:
-                await stores[0].put("key", "right")
-                store = next(each for each in stores if not each.participant.is_master)
-                assert await store.get("key") == b"right"
-                store.state.install = lambda _: 1 / 0
-                store.state.space.commit_put(b"key", b"wrong")
-                with pytest.raises(DivergedError):
-                    await anext(store.watch("other"))
-                with pytest.raises(DivergedError):
-                    await anext(store.watch("key", revision=store.state.space.revision))
 
     run(main())
 

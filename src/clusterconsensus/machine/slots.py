@@ -40,7 +40,7 @@ class Record:
         self.extra: str | None = getattr(kind, "model_config", {"extra": None}).get(
             "extra", "ignore"
         )
-        """What a model does with unknown keys: "ignore", "allow" or "forbid". Otherwise None."""
+        """A model's handling of unknown keys: "ignore", "allow" or "forbid". Otherwise None."""
         self._scope = scope
 
     def annotation(self, key: str) -> Scoped:

@@ -1,4 +1,4 @@
-"""What a class knows about the fields of the version that wrote a call or a snapshot."""
+"""The known fields of the version that wrote a call or a snapshot."""
 
 from __future__ import annotations
 

@@ -59,7 +59,7 @@ class MemberComponents:
     founding: Callable[[], bool]
     """Returns whether this member bootstrapped its cluster."""
     replay: Replay
-    """What the replay at startup found, and the recorder of checkpoints for the next one."""
+    """The findings of the replay at startup, and the recorder of checkpoints for the next one."""
 
 
 class Host(Protocol):
