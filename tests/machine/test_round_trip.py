@@ -150,6 +150,12 @@ def model(annotation, value, default=...):
     return kind, kind(value=value)
 
 
+def unvalidated_model(annotation, value):
+    """Like ``model``, for a value that some versions of pydantic convert in the constructor."""
+    kind, _ = model(annotation, value)
+    return kind, kind.model_construct(value=value)
+
+
 def struct(annotation, value):
     """Return a Struct class with one field, and an instance of it."""
     kind = msgspec.defstruct("Record", [("value", annotation)])
@@ -200,7 +206,7 @@ OTHER_CLASS = [
     (Sale, msgspec.defstruct("Other", ["count"])(1), " would change from Other to Sale"),
     (*model(set[Deposit | Withdraw], {WITHDRAW, Deposit(amount=30)}), r"\.value\[\*\] would"),
     (*model(deque[Deposit], [Bonus(amount=1)]), r"\.value\[0\] would change from Bonus"),
-    (*model(Left | Right, Right(1)), r"\.value would change from Right to Left"),
+    (*unvalidated_model(Left | Right, Right(1)), r"\.value would change from Right to Left"),
     (Box[Deposit], Box(item=WITHDRAW), r"\.item would change from Withdraw"),
     (RootModel[list[Deposit]], [WITHDRAW], r"\.root\[0\] would change from Withdraw"),
 ]
