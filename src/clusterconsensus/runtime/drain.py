@@ -15,8 +15,8 @@ from clusterconsensus.consensus.trust import LIBRARY_PROGRAM
 from clusterconsensus.consensus.types import ITSELF, Position
 from clusterconsensus.runtime.host import Host
 
-WAIT_HEARTBEATS = 2
-"""How long a follower waits for the commit of its last entries."""
+WAIT_SECONDS = 0.5
+"""How long a follower waits for the commit of its last entries, which takes a round trip."""
 POLL_SECONDS = 0.002
 
 
@@ -35,7 +35,7 @@ class Drain:
         if local.program <= LIBRARY_PROGRAM or host.leader is None:
             return
         self.is_active = True
-        deadline = host.clock() + WAIT_HEARTBEATS * host.settings.heartbeat_seconds
+        deadline = host.clock() + WAIT_SECONDS
         while (  # noqa: ASYNC110 - no event covers all of these
             host.leader != ITSELF
             and not local.quarantined
