@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
 import threading
 from pathlib import Path
 
@@ -21,6 +20,7 @@ from clusterconsensus.storage.journal import Journal
 from clusterconsensus.verification.journals.model import ballot, entries, read_all
 from clusterconsensus.verification.mutants.fake_host import FakeHost
 from tests.participant.helpers import until
+from tests.resources import descriptors
 from tests.runtime.helpers import run
 
 WAYS = ("compiled", "python")
@@ -177,10 +177,6 @@ def test_close_waits_for_running_call_and_drops_queued_writes(way: str, tmp_path
     found.close(0)
 
 
-def descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))
-
-
 def test_idle_writer_releases_its_file_descriptors(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -193,7 +189,7 @@ def test_idle_writer_releases_its_file_descriptors(
             bench.write(number)
             await until(lambda number=number: bench.durable[-1:] == [number])
             bench.writer.note(0)
-            await until(lambda: descriptors() == before)
+            await until(lambda: descriptors() <= before)
         await bench.aclose()
 
     run(main())

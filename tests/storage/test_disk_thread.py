@@ -20,6 +20,7 @@ from clusterconsensus.storage import disk_thread
 from clusterconsensus.storage.disk_thread import DiskThread
 from clusterconsensus.storage.files import RealFile
 from tests.participant.helpers import until
+from tests.resources import descriptors, thread_ids
 from tests.runtime.helpers import run
 
 library = disk_thread._load(str(Path(disk_thread.__file__).with_name("libdisk_thread.so")))
@@ -28,10 +29,6 @@ compiled = pytest.mark.skipif(library is None, reason="nothing was compiled at t
 
 def opened(path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> RealFile:
     return RealFile(os.open(path, flags, 0o600))
-
-
-def threads() -> int:
-    return len(os.listdir("/proc/self/task"))
 
 
 def blocked_signals(thread: str) -> int:
@@ -69,10 +66,10 @@ def test_disk_thread_writes_at_offset_and_reports_duration(tmp_path: Path) -> No
 def test_disk_thread_keeps_the_priority_of_its_creator(tmp_path):
     async def main():
         os.nice(1)  # affects only this thread
-        before = set(os.listdir("/proc/self/task"))
+        before = thread_ids()
         file = opened(tmp_path / "f")
         disk, outcomes = started()
-        [thread] = set(os.listdir("/proc/self/task")) - before
+        [thread] = thread_ids() - before
         await written(disk, outcomes, file, b"x", 0)
         priority = os.getpriority(os.PRIO_PROCESS, int(thread))
         disk.close()
@@ -123,7 +120,7 @@ def test_second_write_is_refused_while_one_is_in_flight(tmp_path: Path) -> None:
 @compiled
 def test_closed_disk_threads_leak_no_threads_or_descriptors(tmp_path: Path) -> None:
     async def main() -> None:
-        before, descriptors = threads(), len(os.listdir("/proc/self/fd"))
+        threads_before, descriptors_before = thread_ids(), descriptors()
         file = opened(tmp_path / "f")
         for number in range(200):
             disk, outcomes = started()
@@ -131,8 +128,8 @@ def test_closed_disk_threads_leak_no_threads_or_descriptors(tmp_path: Path) -> N
                 await written(disk, outcomes, file, b"abc", 0)
             disk.close()
         file.close()
-        await until(lambda: threads() == before)
-        await until(lambda: len(os.listdir("/proc/self/fd")) == descriptors)
+        await until(lambda: thread_ids() <= threads_before)
+        await until(lambda: descriptors() <= descriptors_before)
 
     run(main())
 
@@ -140,11 +137,11 @@ def test_closed_disk_threads_leak_no_threads_or_descriptors(tmp_path: Path) -> N
 @compiled
 def test_disk_thread_blocks_sigint_and_sigterm(tmp_path: Path) -> None:
     async def main() -> None:
-        before = set(os.listdir("/proc/self/task"))
+        before = thread_ids()
         file = opened(tmp_path / "f")
         disk, outcomes = started()
         await written(disk, outcomes, file, b"abc", 0)
-        [thread] = set(os.listdir("/proc/self/task")) - before
+        [thread] = thread_ids() - before
         wanted = 1 << (signal.SIGINT - 1) | 1 << (signal.SIGTERM - 1)
         assert blocked_signals(thread) & wanted == wanted
         assert threading.current_thread() is threading.main_thread()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -80,17 +79,6 @@ def free_port() -> int:
 def member(name: str) -> Member:
     """A member at a free port of this host."""
     return Member(name, f"127.0.0.1:{free_port()}")
-
-
-def open_sockets() -> int:
-    """How many sockets this process holds."""
-    count = 0
-    for descriptor in Path("/proc/self/fd").iterdir():
-        try:
-            count += os.readlink(descriptor).startswith("socket:")
-        except OSError:
-            continue
-    return count
 
 
 def source_path() -> str:

@@ -20,8 +20,9 @@ from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.frames import Hello, encode_control, preamble
 from tests.http.helpers import listening, raw
 from tests.patience import PATIENCE
+from tests.resources import open_sockets
 from tests.transport.certificates import names_of, write
-from tests.transport.helpers import attached, member, open_sockets, run, until
+from tests.transport.helpers import attached, member, run, until
 
 pytestmark = pytest.mark.usefixtures("each_loop")
 
@@ -192,7 +193,7 @@ def test_cancelled_stop_closes_every_connection(tls):
                     stopping.cancel()
                     await asyncio.wait([stopping])
                     await iterate(10)
-                    assert open_sockets() <= before + 1
+                    assert len(open_sockets() - before) <= 1
                     assert server._sweep.cancelled()
 
     run(main())

@@ -17,7 +17,8 @@ from clusterconsensus.transport import connections, peer
 from clusterconsensus.transport.base import Transport
 from clusterconsensus.transport.send_queue import MESSAGE_BYTES
 from clusterconsensus.transport.tcp import TcpTransport
-from tests.transport.helpers import SMALL, Recorder, attached, member, open_sockets, run, until
+from tests.resources import open_sockets
+from tests.transport.helpers import SMALL, Recorder, attached, member, run, until
 
 
 def test_messages_are_delivered_in_both_directions() -> None:
@@ -417,11 +418,11 @@ def test_detach_releases_sockets_and_tasks_and_allows_reattach() -> None:
             right.send("shop", a, [b"y"])
             left.send("shop", gone, [b"z"])
             await until(lambda at_a=at_a, at_b=at_b: at_a.messages and at_b.messages)  # type: ignore[misc]  # as above
-            assert open_sockets() >= before + 6
+            assert len(open_sockets() - before) >= 6
             await left.detach("shop")
             await right.detach("shop")
             await left.detach("shop")
-            assert open_sockets() == before, "detach closes every socket before it returns"
+            assert open_sockets() <= before, "detach closes every socket before it returns"
             assert asyncio.all_tasks() == {asyncio.current_task()}
             assert left.statistics()["now_listening"] == 0
             assert left.statistics()["connected"] == turn
@@ -450,7 +451,7 @@ def test_detach_while_connecting_leaks_no_sockets(turns: int) -> None:
             await left.attach("shop", a, Recorder())
             await left.detach("shop")
             assert len(at_b.messages) <= 1
-        assert open_sockets() == before
+        assert open_sockets() <= before
 
     run(main())
 
