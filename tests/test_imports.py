@@ -6,13 +6,14 @@ from importlib import import_module
 
 import pytest
 
+from clusterconsensus.store.released_paths import MOVED
 from tests.processes.served import Served
 
 MEMBER_ONLY = {
     f"clusterconsensus.{name}"
     for name in (
         *("participant", "machine", "storage", "consensus.replica", "runtime.driver"),
-        *("transport.tcp", "store.state", "simulation", "admin", "etcd"),
+        *("transport.tcp", "store.member", "store.replicated", "simulation", "admin", "etcd"),
     )
 }
 SLOW_PACKAGES = {"aiohttp", "rich", "uvicorn", "starlette", "grpc", "pydantic", "cryptography"}
@@ -37,7 +38,7 @@ def test_kv_commands_load_no_member_code_and_no_slow_package(tmp_path):
     )
     with Served(tmp_path, "a") as served:
         loaded = modules_after(program, served.environment)
-    assert "clusterconsensus.store.remote.key_client" in loaded
+    assert "clusterconsensus.store.caller.remote.key_client" in loaded
     unused = ("store.recipes", "cli.parsers.serve", "consensus.messages")
     assert not loaded & {f"clusterconsensus.{name}" for name in unused}
     assert not loaded & (MEMBER_ONLY | SLOW_PACKAGES)
@@ -56,3 +57,20 @@ def test_every_export_resolves_and_unknown_names_do_not(name):
     assert [each for each in package.__all__ if not hasattr(package, each)] == []
     for unknown in ("missing", "a.b", "", "__wrapped__"):
         assert not hasattr(package, unknown)
+
+
+@pytest.mark.parametrize(("old", "new"), MOVED.items())
+def test_released_path_imports_the_moved_module(old, new):
+    module = import_module(f"clusterconsensus.store.{old}")
+    assert module is import_module(f"clusterconsensus.store.{new}")
+    assert module.__spec__.name == f"clusterconsensus.store.{new}"
+
+
+def test_released_paths_work_as_the_first_import_and_in_pickles():
+    program = (
+        "from clusterconsensus.store.atomic import layout\n"
+        "import pickle, clusterconsensus.store as store\n"
+        "assert store.remote.wire.encode and layout.owner_key\n"
+        "assert pickle.loads(b'cclusterconsensus.store.operations\\nPut\\n.') is store.Put"
+    )
+    assert "clusterconsensus.store.model.layout" in modules_after(program)

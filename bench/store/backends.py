@@ -10,7 +10,7 @@ import grpc
 
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import BaseStore, Put
-from clusterconsensus.store.keys import prefix_range
+from clusterconsensus.store.model.keys import prefix_range
 
 LEASE_SECONDS = 3600
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus.cli import main, supervisor
-from clusterconsensus.store.operations import RevokeLease
+from clusterconsensus.store.model.operations import RevokeLease
 from tests.patience import PATIENCE
 from tests.processes.served import PROGRAM
 from tests.sync.helpers import served, until

@@ -5,7 +5,7 @@ import subprocess
 import pytest
 
 from clusterconsensus.cli import main
-from clusterconsensus.store.recipes.schedule_record import parse_record
+from clusterconsensus.store.model.schedule_record import parse_record
 from tests.patience import PATIENCE
 from tests.processes.served import PROGRAM
 from tests.sync.helpers import served

@@ -9,7 +9,7 @@ import grpc
 from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
-from clusterconsensus.store.operations import Put
+from clusterconsensus.store.model.operations import Put
 from tests.participant.helpers import Ports, run
 
 CLIENTS = 16

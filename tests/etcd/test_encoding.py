@@ -14,7 +14,7 @@ from clusterconsensus.etcd import json_codec, responses, translate
 from clusterconsensus.etcd.budget import Pacer
 from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.schema import messages
-from clusterconsensus.store.operations import (
+from clusterconsensus.store.model.operations import (
     DeleteResult,
     KeyValue,
     PutResult,

@@ -16,7 +16,7 @@ from clusterconsensus.errors import TransportError
 from clusterconsensus.etcd import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
-from clusterconsensus.store.operations import Range
+from clusterconsensus.store.model.operations import Range
 from tests.etcd.differences import text
 from tests.etcd.helpers import caller, channel_to, etcdctl, eventually, needs_etcd, ours, theirs
 from tests.participant.helpers import Ports, flip, run, until

@@ -8,7 +8,7 @@ import pytest
 from clusterconsensus.etcd import watch
 from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.schema import messages
-from clusterconsensus.store.operations import Compact, Delete
+from clusterconsensus.store.model.operations import Compact, Delete
 from tests.etcd.helpers import caller, channel_to, ours
 from tests.participant.helpers import run
 

@@ -10,9 +10,15 @@ from clusterconsensus.client.connector import ConnectError, ResponseLostError
 from clusterconsensus.client.failover import Failover
 from clusterconsensus.client.http import _Connection, _Pool
 from clusterconsensus.state import Context, whole
-from clusterconsensus.store import StoreState
-from clusterconsensus.store.operations import Delete, Event, GrantLease, KeyValue, Put, RangeResult
-from clusterconsensus.store.remote import wire
+from clusterconsensus.store import StoreState, wire
+from clusterconsensus.store.model.operations import (
+    Delete,
+    Event,
+    GrantLease,
+    KeyValue,
+    Put,
+    RangeResult,
+)
 
 RESPONSES = [
     b'HTTP/1.1 200 OK\r\nClusterconsensus-Cluster: c;4;1.0;0\r\nContent-Length: 5\r\n\r\n["a"]',

@@ -12,7 +12,7 @@ import pytest
 from clusterconsensus import calls, errors
 from clusterconsensus.calls import Permission
 from clusterconsensus.errors import ConsensusError, NoMasterError, OverloadedError
-from clusterconsensus.store.errors import CompactedError
+from clusterconsensus.store.model.errors import CompactedError
 from clusterconsensus.transport.asgi import listener
 from clusterconsensus.transport.http.paths import ENDPOINTS
 from tests.http.helpers import Scripted, served

@@ -15,9 +15,9 @@ from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.simulation.world.network import Network
 from clusterconsensus.simulation.world.worker import SimulatedWorker
 from clusterconsensus.store import StoreClient
-from clusterconsensus.store.codec import StoreCodec
 from clusterconsensus.store.embedded import StoreOnParticipant
-from clusterconsensus.store.state import StoreState
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.model.codec import StoreCodec
 from clusterconsensus.transport.client_protocol import admit, error_reply, respond
 from clusterconsensus.transport.responder import ALL_PERMISSIONS, Caller
 

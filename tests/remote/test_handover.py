@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from clusterconsensus import OutcomeUnknownError
-from clusterconsensus.store.atomic.indexes import WORTH_INDEXING
-from clusterconsensus.store.remote.watch_feed import MAX_FIRST_WAITERS
+from clusterconsensus.store.caller.remote.watch_feed import MAX_FIRST_WAITERS
+from clusterconsensus.store.replicated.indexes import WORTH_INDEXING
 from tests.remote.rig import simulate
 
 SETTLE_SECONDS = 0.2  # of virtual time

@@ -8,9 +8,9 @@ import pytest
 
 from clusterconsensus import calls
 from clusterconsensus.errors import OverloadedError, ReadFailedError
-from clusterconsensus.store import pacing
-from clusterconsensus.store.operations import Put, Range, Transaction
-from clusterconsensus.store.remote import service, watch_server, wire
+from clusterconsensus.store import wire
+from clusterconsensus.store.member import pacing, service, watch_server
+from clusterconsensus.store.model.operations import Put, Range, Transaction
 from clusterconsensus.transport.responder import Caller
 from tests.remote.rig import simulate
 

@@ -21,12 +21,12 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.participant.client_handler import ParticipantClientHandler
 from clusterconsensus.store import Transaction
-from clusterconsensus.store.errors import (
+from clusterconsensus.store.model.errors import (
     FutureRevisionError,
     LeaseNotFoundError,
     TooManyOperationsError,
 )
-from clusterconsensus.store.operations import (
+from clusterconsensus.store.model.operations import (
     Announce,
     GrantLease,
     Put,

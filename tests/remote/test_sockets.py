@@ -22,7 +22,7 @@ from clusterconsensus.errors import (
     TransportError,
 )
 from clusterconsensus.store import Store, StoreClient
-from clusterconsensus.store.operations import (
+from clusterconsensus.store.model.operations import (
     Range,
 )
 from clusterconsensus.transport.address import parse_address

@@ -2,9 +2,8 @@
 
 import msgspec
 
-from clusterconsensus.store import Range
-from clusterconsensus.store.remote import wire
-from clusterconsensus.store.remote.watches import Cursor, Subscriptions
+from clusterconsensus.store import Range, wire
+from clusterconsensus.store.caller.remote.watches import Cursor, Subscriptions
 from tests.remote.rig import simulate, take
 from tests.store.virtual import started, stop
 

@@ -10,15 +10,17 @@ from clusterconsensus.errors import (
     OverloadedError,
     ParticipantClosedError,
 )
-from clusterconsensus.store.errors import (
+from clusterconsensus.store import wire
+from clusterconsensus.store.caller.remote import watches
+from clusterconsensus.store.member import watch_server
+from clusterconsensus.store.model.errors import (
     CompactedError,
     InvalidOperationError,
 )
-from clusterconsensus.store.operations import (
+from clusterconsensus.store.model.operations import (
     Follow,
     Put,
 )
-from clusterconsensus.store.remote import watch_server, watches, wire
 from tests.remote.rig import simulate, take
 
 both_protocols = pytest.mark.parametrize("legacy", [False, True])

@@ -11,7 +11,9 @@ from clusterconsensus.errors import (
     ConsensusError,
 )
 from clusterconsensus.participant.client_handler import plain
-from clusterconsensus.store.operations import (
+from clusterconsensus.store import wire
+from clusterconsensus.store.member.json_results import encode_json
+from clusterconsensus.store.model.operations import (
     DeleteResult,
     Event,
     FollowResult,
@@ -20,8 +22,6 @@ from clusterconsensus.store.operations import (
     RangeResult,
     TransactionResult,
 )
-from clusterconsensus.store.remote import wire
-from clusterconsensus.store.remote.json_results import encode_json
 from tests.remote.rig import simulate
 from tests.transport.helpers import run
 

@@ -4,9 +4,9 @@ import asyncio
 
 from clusterconsensus.state import Context
 from clusterconsensus.store.api import BaseStore
-from clusterconsensus.store.housekeeping import HistoryRetention, Housekeeping
-from clusterconsensus.store.state import StoreState
-from clusterconsensus.store.validation import check, check_question, end_of
+from clusterconsensus.store.member.housekeeping import HistoryRetention, Housekeeping
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.model.validation import check, check_question, end_of
 
 
 class MemoryStore(BaseStore):

@@ -15,8 +15,7 @@ from clusterconsensus.store import (
     StoreState,
     Transaction,
 )
-from clusterconsensus.store.atomic import indexes
-from clusterconsensus.store.atomic.operations import (
+from clusterconsensus.store.model.atomic_operations import (
     Claim,
     Enqueue,
     QueuePut,
@@ -24,7 +23,8 @@ from clusterconsensus.store.atomic.operations import (
     Settle,
     Verdict,
 )
-from clusterconsensus.store.validation import check
+from clusterconsensus.store.model.validation import check
+from clusterconsensus.store.replicated import indexes
 from tests.searches import how_many
 
 

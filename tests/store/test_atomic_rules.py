@@ -5,8 +5,7 @@ import asyncio
 import pytest
 
 from clusterconsensus.store import LeaseNotFoundError, Transaction
-from clusterconsensus.store.atomic.layout import QueueKeys
-from clusterconsensus.store.atomic.operations import (
+from clusterconsensus.store.model.atomic_operations import (
     RESULT_TYPES,
     Add,
     Claim,
@@ -18,7 +17,8 @@ from clusterconsensus.store.atomic.operations import (
     Settle,
     Verdict,
 )
-from clusterconsensus.store.operations import GrantLease
+from clusterconsensus.store.model.layout import QueueKeys
+from clusterconsensus.store.model.operations import GrantLease
 from tests.store.virtual import at_levels
 
 QUEUE = QueueKeys(b"q")

@@ -9,8 +9,8 @@ import pytest
 from clusterconsensus import ConsensusError, ParticipantClosedError
 from clusterconsensus.store import InvalidOperationError, LeaseLostError, WaitTimeoutError
 from clusterconsensus.store.embedded import StoreOnParticipant
-from clusterconsensus.store.limits import MAX_VALUE_BYTES
-from clusterconsensus.store.operations import RevokeLease
+from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
+from clusterconsensus.store.model.operations import RevokeLease
 from tests.participant.helpers import until
 from tests.patience import PATIENCE
 from tests.store import contract
@@ -30,7 +30,7 @@ EXCLUSIVE = {
 def patient(monkeypatch):
     """Keep a slow machine from looking like a cluster that does not respond."""
     monkeypatch.setattr("clusterconsensus.store.recipes.waiting.REQUEST_SECONDS", PATIENCE)
-    monkeypatch.setattr("clusterconsensus.store.base.CLOSE_SECONDS", PATIENCE)
+    monkeypatch.setattr("clusterconsensus.store.caller.base.CLOSE_SECONDS", PATIENCE)
 
 
 def on(*kinds):

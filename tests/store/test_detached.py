@@ -3,7 +3,7 @@
 import asyncio
 from contextvars import copy_context
 
-from clusterconsensus.store.detached import Detached
+from clusterconsensus.store.caller.detached import Detached
 from tests.remote.rig import simulate
 
 

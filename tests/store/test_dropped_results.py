@@ -7,8 +7,9 @@ from clusterconsensus.consensus.types import Entry, EntryKind
 from clusterconsensus.errors import ApplyError
 from clusterconsensus.runtime import outcomes
 from clusterconsensus.runtime.dropped_results import MARKER
-from clusterconsensus.store import Put, Range, StoreState, Transaction, legacy
-from clusterconsensus.store.codec import StoreCodec
+from clusterconsensus.store import Put, Range, StoreState, Transaction
+from clusterconsensus.store.model.codec import StoreCodec
+from clusterconsensus.store.replicated import legacy
 from tests.runtime.helpers import BALLOT, Member, group, session
 
 CODEC = StoreCodec()

@@ -9,8 +9,9 @@ from prometheus_client import CollectorRegistry, generate_latest
 from clusterconsensus import ParticipantClosedError, RemovedError, SettingsError
 from clusterconsensus.monitoring.metrics import METRICS
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
-from clusterconsensus.store import Put, Store, errors, limits
-from clusterconsensus.store.operations import SetQuota
+from clusterconsensus.store import Put, Store
+from clusterconsensus.store.model import errors, limits
+from clusterconsensus.store.model.operations import SetQuota
 from tests.monitoring.alerts import Alerts
 from tests.participant.helpers import Ports, run, until
 from tests.transport.certificates import names_of, write

@@ -7,9 +7,16 @@ import pytest
 
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.state import whole
-from clusterconsensus.store.errors import QuotaExceededError
-from clusterconsensus.store.housekeeping import HistoryRetention, Housekeeping
-from clusterconsensus.store.operations import Compact, Delete, GrantLease, Put, RenewLease, SetQuota
+from clusterconsensus.store.member.housekeeping import HistoryRetention, Housekeeping
+from clusterconsensus.store.model.errors import QuotaExceededError
+from clusterconsensus.store.model.operations import (
+    Compact,
+    Delete,
+    GrantLease,
+    Put,
+    RenewLease,
+    SetQuota,
+)
 from tests.store.test_state import Store
 
 

@@ -8,12 +8,12 @@ import pytest
 from clusterconsensus import SettingsError
 from clusterconsensus.monitoring.queue_metrics import MAX_NAMED, MAX_SCANNED, OTHER, Queues
 from clusterconsensus.store import LeaseLostError
-from clusterconsensus.store.inspection import inspector as paging
-from clusterconsensus.store.inspection.breaking import break_lock
-from clusterconsensus.store.inspection.rows import QueueRow, display
-from clusterconsensus.store.inspection.scans import Scanner
-from clusterconsensus.store.operations import GrantLease, KeyValue
-from clusterconsensus.store.sorted_map import SortedMap
+from clusterconsensus.store.member import inspector as paging
+from clusterconsensus.store.member.scans import Scanner
+from clusterconsensus.store.model.operations import GrantLease, KeyValue
+from clusterconsensus.store.model.rows import QueueRow, display
+from clusterconsensus.store.recipes.breaking import break_lock
+from clusterconsensus.store.replicated.sorted_map import SortedMap
 from tests.store.virtual import EPOCH, at_levels, hold, started, stop
 
 

@@ -14,8 +14,8 @@ from clusterconsensus import Settings
 from clusterconsensus.simulation import Cluster, World
 from clusterconsensus.simulation.recipes.processes import MemberProcess
 from clusterconsensus.store import LeaseLostError
-from clusterconsensus.store.codec import StoreCodec
-from clusterconsensus.store.state import StoreState
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.model.codec import StoreCodec
 
 
 def simulate(scenario, hangs_after=0.0):

@@ -6,8 +6,13 @@ import pytest
 
 from clusterconsensus.state import Context
 from clusterconsensus.store import StoreState
-from clusterconsensus.store.lease_expiry import LeaseExpiry
-from clusterconsensus.store.operations import CheckpointLeases, GrantLease, RenewLease, RevokeLease
+from clusterconsensus.store.member.lease_expiry import LeaseExpiry
+from clusterconsensus.store.model.operations import (
+    CheckpointLeases,
+    GrantLease,
+    RenewLease,
+    RevokeLease,
+)
 from tests.store.test_legacy import reloaded
 
 

@@ -9,8 +9,8 @@ import pytest
 from clusterconsensus.runtime.applier import ResultTooLargeError
 from clusterconsensus.state import Context, whole
 from clusterconsensus.store import Delete, Put, Range, StoreState, Transaction
-from clusterconsensus.store.errors import InvalidOperationError, UnsupportedOperationError
-from clusterconsensus.store.operations import CheckpointLeases, GrantLease, SetQuota
+from clusterconsensus.store.model.errors import InvalidOperationError, UnsupportedOperationError
+from clusterconsensus.store.model.operations import CheckpointLeases, GrantLease, SetQuota
 from tests.store.random_changes import legacy_digest
 
 OLD, NEW = Context(1, 0, 0.0, 1, level=3), Context(2, 0, 0.0, 1)
@@ -72,7 +72,7 @@ def test_change_that_harms_older_members_is_not_admitted(change, error):
 
 
 def test_store_above_the_default_quota_can_double_after_the_upgrade(monkeypatch):
-    monkeypatch.setattr("clusterconsensus.store.state.DEFAULT_QUOTA_BYTES", 1_000)
+    monkeypatch.setattr("clusterconsensus.store.replicated.state.DEFAULT_QUOTA_BYTES", 1_000)
     state = StoreState()
     state.apply(Put(b"a", bytes(9_699)), OLD)
     for each in (reloaded(state), state):

@@ -4,9 +4,9 @@ import pytest
 
 from clusterconsensus.errors import DeniedError
 from clusterconsensus.state import Context
-from clusterconsensus.store import errors, limits
-from clusterconsensus.store.atomic.operations import Claim, QueuePut
-from clusterconsensus.store.operations import (
+from clusterconsensus.store.model import errors, limits
+from clusterconsensus.store.model.atomic_operations import Claim, QueuePut
+from clusterconsensus.store.model.operations import (
     Announce,
     CheckpointLeases,
     Compact,
@@ -24,7 +24,7 @@ from clusterconsensus.store.operations import (
     SortOrder,
     Transaction,
 )
-from clusterconsensus.store.permissions import required_permissions
+from clusterconsensus.store.model.permissions import required_permissions
 from tests.store.test_properties import contents
 from tests.store.test_state import ALL, Store
 
@@ -117,7 +117,7 @@ def test_changes_of_one_batch_share_a_work_budget():
 
 
 def test_lease_holds_a_limited_number_of_keys(monkeypatch):
-    monkeypatch.setattr("clusterconsensus.store.draft.MAX_LEASE_KEYS", 1)
+    monkeypatch.setattr("clusterconsensus.store.replicated.draft.MAX_LEASE_KEYS", 1)
     store = Store()
     for change in (GrantLease(-1, 5), Put(b"a", lease=-1), Put(b"a", lease=-1)):
         store(change)
@@ -183,7 +183,7 @@ def test_a_batch_takes_no_more_work_than_one_change():
 
 
 def test_a_plain_delete_has_no_work_limit(monkeypatch):
-    monkeypatch.setattr("clusterconsensus.store.draft.DELETE_STEPS", limits.MAX_STEPS)
+    monkeypatch.setattr("clusterconsensus.store.replicated.draft.DELETE_STEPS", limits.MAX_STEPS)
     store = filled(3)
     assert_refused(store, txn(Delete(b"k", b"l")), errors.CostLimitError, "steps")
     assert store(Delete(b"k", b"l")).deleted == 3

@@ -6,7 +6,7 @@ import pytest
 
 from clusterconsensus import NoMasterError, OutcomeUnknownError, Settings, WrongLoopError
 from clusterconsensus.store import Store, StoreClient
-from clusterconsensus.store.operations import GrantLease, PutResult
+from clusterconsensus.store.model.operations import GrantLease, PutResult
 from clusterconsensus.transport.http import HttpTransport
 from tests.participant.helpers import Ports, run
 

@@ -6,9 +6,10 @@ import random
 import pytest
 
 from clusterconsensus import ParticipantClosedError, ReadFailedError
-from clusterconsensus.store import CostLimitError, StaleWatchError, StoreState, queries
-from clusterconsensus.store.operations import Range, SortOrder, SortTarget
+from clusterconsensus.store import CostLimitError, StaleWatchError, StoreState
+from clusterconsensus.store.model.operations import Range, SortOrder, SortTarget
 from clusterconsensus.store.recipes import map_replica
+from clusterconsensus.store.replicated import queries
 from tests.store.virtual import at_levels
 
 

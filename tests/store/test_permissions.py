@@ -3,9 +3,9 @@
 import pytest
 
 from clusterconsensus.errors import DeniedError
-from clusterconsensus.store import operations as op
-from clusterconsensus.store.atomic import operations as atomic
-from clusterconsensus.store.permissions import required_permissions
+from clusterconsensus.store.model import atomic_operations as atomic
+from clusterconsensus.store.model import operations as op
+from clusterconsensus.store.model.permissions import required_permissions
 
 PUT, RANGE = op.Put(b"k", b""), op.Range(b"k")
 

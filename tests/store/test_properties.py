@@ -11,7 +11,7 @@ import pytest
 
 from clusterconsensus.state import Context, whole
 from clusterconsensus.store import StoreCodec, StoreError, StoreState
-from clusterconsensus.store import operations as ops
+from clusterconsensus.store.model import operations as ops
 from tests.searches import how_many
 from tests.store.random_changes import KEYS, RELEASED_KINDS, Generator
 from tests.store.test_legacy import reloaded
@@ -24,10 +24,10 @@ SEEDS = range(how_many(12, 300))
 @pytest.fixture(autouse=True)
 def small_structures(monkeypatch):
     """Make a few keys span several blocks and segments."""
-    monkeypatch.setattr("clusterconsensus.store.sorted_map.BLOCK", 2)
-    monkeypatch.setattr("clusterconsensus.store.history.SEGMENT_EVENTS", 6)
-    monkeypatch.setattr("clusterconsensus.store.history.SCANNED_EVENTS", 2)
-    monkeypatch.setattr("clusterconsensus.store.keyspace.BULK_DELETE_KEYS", 3)
+    monkeypatch.setattr("clusterconsensus.store.replicated.sorted_map.BLOCK", 2)
+    monkeypatch.setattr("clusterconsensus.store.replicated.history.SEGMENT_EVENTS", 6)
+    monkeypatch.setattr("clusterconsensus.store.replicated.history.SCANNED_EVENTS", 2)
+    monkeypatch.setattr("clusterconsensus.store.replicated.keyspace.BULK_DELETE_KEYS", 3)
 
 
 def contents(state):
@@ -96,7 +96,7 @@ def failing_at_call(number):
 
     def trace(frame, event, argument):
         code = frame.f_code
-        if code.co_name == "_notify":
+        if code.co_name == "on_committed":
             sys.settrace(None)
         elif (
             frame.f_globals["__name__"].startswith("clusterconsensus.store")

@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from clusterconsensus.store import LeaseLostError, WaitTimeoutError
-from clusterconsensus.store.operations import SetQuota
+from clusterconsensus.store.model.operations import SetQuota
 from tests.store.virtual import at_levels, hold, started, stop
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from clusterconsensus.errors import DeniedError
 from clusterconsensus.store import CompactedError, LeaseLostError, StoreState, WaitTimeoutError
-from clusterconsensus.store.inspection.breaking import break_lock
+from clusterconsensus.store.recipes.breaking import break_lock
 from clusterconsensus.store.recipes.lease_guard import LeaseGuard
 from clusterconsensus.store.recipes.map_replica import MapReplica
 from clusterconsensus.store.recipes.waiting import Deadline

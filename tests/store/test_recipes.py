@@ -16,7 +16,7 @@ from clusterconsensus.store import (
     Put,
     Transaction,
 )
-from clusterconsensus.store.operations import RevokeLease
+from clusterconsensus.store.model.operations import RevokeLease
 from tests.store.memory import Far, MemoryStore
 
 

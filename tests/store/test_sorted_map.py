@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from clusterconsensus.store.sorted_map import BLOCK, SortedMap
+from clusterconsensus.store.replicated.sorted_map import BLOCK, SortedMap
 
 
 def in_range(held, first, end):

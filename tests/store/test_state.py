@@ -26,8 +26,14 @@ from clusterconsensus.store import (
     StoreState,
     Transaction,
 )
-from clusterconsensus.store.operations import Compact, GrantLease, RenewLease, RevokeLease, SetQuota
-from clusterconsensus.store.validation import MAX_KEY_BYTES, MAX_OPERATIONS, MAX_VALUE_BYTES
+from clusterconsensus.store.model.operations import (
+    Compact,
+    GrantLease,
+    RenewLease,
+    RevokeLease,
+    SetQuota,
+)
+from clusterconsensus.store.model.validation import MAX_KEY_BYTES, MAX_OPERATIONS, MAX_VALUE_BYTES
 
 ALL = Range(b"\0", b"\0")
 
@@ -286,7 +292,7 @@ def test_snapshot_of_an_empty_store_keeps_its_quota(store):
 
 
 def test_lease_has_no_key_limit_below_level_4(store, monkeypatch):
-    monkeypatch.setattr("clusterconsensus.store.draft.MAX_LEASE_KEYS", 1)
+    monkeypatch.setattr("clusterconsensus.store.replicated.draft.MAX_LEASE_KEYS", 1)
     for change in (GrantLease(1, 10), Put(b"a", b"", 1), Put(b"b", b"", 1)):
         store.state.apply(change, Context(1, 0, 0.0, 1, level=3))
     assert len(store.values()) == 2

@@ -12,10 +12,10 @@ import pytest
 from clusterconsensus.errors import BrokenInvariantError
 from clusterconsensus.state import whole
 from clusterconsensus.store import CompactedError, Put, Transaction
-from clusterconsensus.store.history import events_in
-from clusterconsensus.store.operations import Compact, Delete, Follow, Range
-from clusterconsensus.store.state import StoreState
-from clusterconsensus.store.watch import MAX_WAITING_REVISIONS
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.member.watch import MAX_WAITING_REVISIONS
+from clusterconsensus.store.model.operations import Compact, Delete, Follow, Range
+from clusterconsensus.store.replicated.history import events_in
 from tests.patience import PATIENCE
 from tests.searches import how_many
 from tests.store.random_changes import KEYS
@@ -105,9 +105,9 @@ def test_ended_single_key_watches_leave_no_index_entries():
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(10, 300)))
 def test_watches_report_exactly_their_revisions_across_installs_and_compactions(seed, monkeypatch):
-    monkeypatch.setattr("clusterconsensus.store.history.SEGMENT_EVENTS", 8)
-    monkeypatch.setattr("clusterconsensus.store.history.SCANNED_EVENTS", 2)
-    monkeypatch.setattr("clusterconsensus.store.watch.MAX_DISPATCHED_EVENTS", 10)
+    monkeypatch.setattr("clusterconsensus.store.replicated.history.SEGMENT_EVENTS", 8)
+    monkeypatch.setattr("clusterconsensus.store.replicated.history.SCANNED_EVENTS", 2)
+    monkeypatch.setattr("clusterconsensus.store.member.watch.MAX_DISPATCHED_EVENTS", 10)
     rng, master, member, log, watches = Random(seed), Store(), Store(), [], {}
     hub, lagging, ready = member.state.watches, False, set()
     hub.max_waiting = 3

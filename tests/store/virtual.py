@@ -9,9 +9,9 @@ from clusterconsensus import NoMasterError, ReadFailedError
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.state import Context
 from clusterconsensus.store import BaseStore, HistoryRetention, StoreState
-from clusterconsensus.store.housekeeping import Housekeeping
-from clusterconsensus.store.keys import end_of
-from clusterconsensus.store.validation import check
+from clusterconsensus.store.member.housekeeping import Housekeeping
+from clusterconsensus.store.model.keys import end_of
+from clusterconsensus.store.model.validation import check
 
 EPOCH = 1_800_000_000.0
 

@@ -6,8 +6,9 @@ import inspect
 import pytest
 
 from clusterconsensus import client
-from clusterconsensus.store import api, base, embedded, shared
-from clusterconsensus.store.remote import key_client
+from clusterconsensus.store import api, embedded, shared
+from clusterconsensus.store.caller import base
+from clusterconsensus.store.caller.remote import key_client
 from clusterconsensus.sync import client as sync_client
 from clusterconsensus.sync import lock, mirror, participant, recipes, schedule
 from clusterconsensus.sync import store as sync_store

@@ -10,7 +10,7 @@ import pytest
 
 from clusterconsensus import Machine, ParticipantClosedError, sync
 from clusterconsensus.store import LeaseLostError, StoreClient
-from clusterconsensus.store.operations import RevokeLease
+from clusterconsensus.store.model.operations import RevokeLease
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.sync.helpers import served, until

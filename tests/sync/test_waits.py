@@ -8,7 +8,8 @@ from contextlib import ExitStack
 import pytest
 
 from clusterconsensus import ParticipantClosedError, sync
-from clusterconsensus.store import LeaseLostError, StaleWatchError, WaitTimeoutError, base
+from clusterconsensus.store import LeaseLostError, StaleWatchError, WaitTimeoutError
+from clusterconsensus.store.caller import base
 from tests.patience import PATIENCE
 from tests.sync.helpers import Background, served, until
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from clusterconsensus import calls
 from clusterconsensus.admin import listener as admin
-from clusterconsensus.store.remote.service import MAX_UNSENT_ENTRIES
+from clusterconsensus.store.member.service import MAX_UNSENT_ENTRIES
 from clusterconsensus.transport import frames
 from clusterconsensus.transport.asgi import admission, client_api, connection, listener
 from clusterconsensus.transport.grpc import batches, server, unary, unread

@@ -11,7 +11,7 @@ from starlette.responses import Response
 
 from clusterconsensus.errors import SettingsError
 from clusterconsensus.participant import Participant
-from clusterconsensus.store.remote.service import inspector_of
+from clusterconsensus.store.member.service import inspector_of
 
 HEADERS = {
     "Cache-Control": "no-store",

@@ -11,7 +11,7 @@ from clusterconsensus.cli.exit_status import explain
 from clusterconsensus.cli.parsers.connection import addresses
 from clusterconsensus.client.admin import AdminClient
 from clusterconsensus.errors import ConsensusError, SettingsError
-from clusterconsensus.store.remote.key_client import KeyClient
+from clusterconsensus.store.caller.remote.key_client import KeyClient
 from clusterconsensus.transport.tls import Tls
 
 ClientT = TypeVar("ClientT", bound=KeyClient)

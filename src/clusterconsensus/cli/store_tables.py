@@ -9,7 +9,7 @@ from rich.table import Table
 
 from clusterconsensus.cli.tables import plain_table, plain_text
 from clusterconsensus.runtime.logger import duration
-from clusterconsensus.store.inspection.rows import (
+from clusterconsensus.store.model.rows import (
     DeadLetterRow,
     LeaseRow,
     Listing,

@@ -10,8 +10,8 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from clusterconsensus.cli import supervisor
-from clusterconsensus.store.errors import LeaseLostError
-from clusterconsensus.store.lease import Lease
+from clusterconsensus.store.caller.lease import Lease
+from clusterconsensus.store.model.errors import LeaseLostError
 
 MAX_DEFAULT_GRACE_SECONDS = 5.0
 UPDATE_SECONDS = 0.1

@@ -16,9 +16,9 @@ from clusterconsensus.etcd.leader import LeaderMonitor
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.runtime.status import Status
 from clusterconsensus.store.embedded import StoreOnParticipant
-from clusterconsensus.store.errors import QuotaExceededError
-from clusterconsensus.store.operations import Change, Range, RangeResult, Result
-from clusterconsensus.store.state import StoreState
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.model.errors import QuotaExceededError
+from clusterconsensus.store.model.operations import Change, Range, RangeResult, Result
 
 ResultT = TypeVar("ResultT")
 

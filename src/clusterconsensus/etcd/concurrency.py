@@ -15,10 +15,10 @@ from clusterconsensus.etcd import translate
 from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.errors import EMPTY_KEY, Code, EtcdError
 from clusterconsensus.etcd.schema import messages
-from clusterconsensus.store.atomic.operations import Enqueue, Position
-from clusterconsensus.store.errors import CompactedError, KeyNotFoundError
-from clusterconsensus.store.limits import MAX_INTEGER
-from clusterconsensus.store.operations import (
+from clusterconsensus.store.model.atomic_operations import Enqueue, Position
+from clusterconsensus.store.model.errors import CompactedError, KeyNotFoundError
+from clusterconsensus.store.model.limits import MAX_INTEGER
+from clusterconsensus.store.model.operations import (
     Compare,
     CompareResult,
     CompareTarget,

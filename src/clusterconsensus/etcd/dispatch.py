@@ -18,9 +18,9 @@ from clusterconsensus.etcd.budget import Budget
 from clusterconsensus.etcd.errors import NO_LEADER, SERVER_STOPPED, Code, EtcdError, translated
 from clusterconsensus.etcd.methods import READ_AND_SUBMIT, Method
 from clusterconsensus.etcd.responses import Response, Sliced
-from clusterconsensus.store.operations import Change
-from clusterconsensus.store.pacing import wait_for_reader
-from clusterconsensus.store.permissions import returns_entries
+from clusterconsensus.store.member.pacing import wait_for_reader
+from clusterconsensus.store.model.operations import Change
+from clusterconsensus.store.model.permissions import returns_entries
 
 MIB = 1024 * 1024
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 
 from clusterconsensus import errors
-from clusterconsensus.store import errors as store
+from clusterconsensus.store.model import errors as store
 
 
 class Code(IntEnum):

@@ -19,8 +19,8 @@ from clusterconsensus.etcd.listener import EtcdListener
 from clusterconsensus.etcd.methods import methods
 from clusterconsensus.etcd.monitoring import Monitoring
 from clusterconsensus.store.embedded import StoreOnParticipant
-from clusterconsensus.store.operations import Announce
-from clusterconsensus.store.validation import check
+from clusterconsensus.store.model.operations import Announce
+from clusterconsensus.store.model.validation import check
 from clusterconsensus.transport.address import format_address, parse_address
 from clusterconsensus.transport.asgi.origin_check import is_loopback
 from clusterconsensus.transport.tls import Tls, check_protection

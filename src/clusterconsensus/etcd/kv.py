@@ -9,8 +9,8 @@ from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.budget import PACED_BYTES
 from clusterconsensus.etcd.responses import Response
 from clusterconsensus.etcd.schema import messages
-from clusterconsensus.store.operations import Compact, OperationResult, Result
-from clusterconsensus.store.validation import changes_something, check
+from clusterconsensus.store.model.operations import Compact, OperationResult, Result
+from clusterconsensus.store.model.validation import changes_something, check
 
 
 class KV:

@@ -15,8 +15,8 @@ from clusterconsensus.etcd.budget import Budget
 from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.responses import ITEM_BYTES, Response, with_list
 from clusterconsensus.etcd.schema import messages
-from clusterconsensus.store.limits import MAX_TTL_SECONDS
-from clusterconsensus.store.operations import GrantLease, LeaseResult, RenewLease, RevokeLease
+from clusterconsensus.store.model.limits import MAX_TTL_SECONDS
+from clusterconsensus.store.model.operations import GrantLease, LeaseResult, RenewLease, RevokeLease
 
 MIN_TTL_SECONDS = 2
 """As in etcd, every lease is long enough to outlive an election."""

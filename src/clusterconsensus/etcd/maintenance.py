@@ -17,8 +17,8 @@ from clusterconsensus.etcd.responses import SLICE_BYTES, Response, split
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.etcd.translate import key_value_size
 from clusterconsensus.storage.snapshot_format import etcdctl_padding
-from clusterconsensus.store.limits import Cost
-from clusterconsensus.store.operations import Range
+from clusterconsensus.store.model.limits import Cost
+from clusterconsensus.store.model.operations import Range
 
 VERSION = "3.5.13"
 """Clients choose their calls by this version, and parse each part as a number. It is the first

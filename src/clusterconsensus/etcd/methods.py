@@ -18,8 +18,8 @@ from clusterconsensus.etcd.maintenance import Maintenance
 from clusterconsensus.etcd.monitoring import check_health, watch_health
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.etcd.watch import Watches
-from clusterconsensus.store.operations import Compact, Operation
-from clusterconsensus.store.permissions import required_permissions
+from clusterconsensus.store.model.operations import Compact, Operation
+from clusterconsensus.store.model.permissions import required_permissions
 
 Permissions = frozenset[Permission] | Callable[[Any], frozenset[Permission]]
 

@@ -24,8 +24,12 @@ from clusterconsensus.etcd.responses import (
     with_list,
 )
 from clusterconsensus.etcd.schema import messages
-from clusterconsensus.store.limits import MAX_OPERATIONS, MAX_TOTAL_OPERATIONS, MAX_VALUE_BYTES
-from clusterconsensus.store.operations import (
+from clusterconsensus.store.model.limits import (
+    MAX_OPERATIONS,
+    MAX_TOTAL_OPERATIONS,
+    MAX_VALUE_BYTES,
+)
+from clusterconsensus.store.model.operations import (
     Compare,
     CompareResult,
     CompareTarget,

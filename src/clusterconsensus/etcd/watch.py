@@ -20,9 +20,9 @@ from clusterconsensus.etcd.budget import Budget
 from clusterconsensus.etcd.errors import COMPACTED, Code, EtcdError
 from clusterconsensus.etcd.responses import Response, split, with_list
 from clusterconsensus.etcd.schema import messages
-from clusterconsensus.store.errors import CompactedError, InvalidOperationError
-from clusterconsensus.store.operations import Event, Range
-from clusterconsensus.store.watch import Watch
+from clusterconsensus.store.member.watch import Watch
+from clusterconsensus.store.model.errors import CompactedError, InvalidOperationError
+from clusterconsensus.store.model.operations import Event, Range
 
 FRAGMENT_BYTES = 1536 * 1024
 """With ``fragment``, the events of a revision are split into responses of this size."""

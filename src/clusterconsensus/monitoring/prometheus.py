@@ -33,7 +33,7 @@ from clusterconsensus.monitoring.queue_metrics import QUEUE_METRICS, Queues
 from clusterconsensus.participant import Participant
 from clusterconsensus.runtime.monitors.histograms import Distribution
 from clusterconsensus.runtime.status import Status
-from clusterconsensus.store.remote.service import inspector_of
+from clusterconsensus.store.member.service import inspector_of
 
 if TYPE_CHECKING:
     from clusterconsensus.sync import participant as blocking

@@ -6,8 +6,8 @@ from collections import Counter
 from dataclasses import dataclass
 
 from clusterconsensus.monitoring.metrics import Metric
-from clusterconsensus.store.inspection.inspector import Inspector
-from clusterconsensus.store.inspection.rows import QueueRow
+from clusterconsensus.store.member.inspector import Inspector
+from clusterconsensus.store.model.rows import QueueRow
 
 MAX_NAMED = 50
 """Queues that get their own label value. The remaining ones are summed under ``OTHER``."""

@@ -3,19 +3,21 @@
 ``Store`` is a member of the cluster. ``StoreClient`` (with the extra ``http`` or ``cli``) is an
 external client. Both have the methods of ``BaseStore``.
 
-Reading order: ``operations`` (requests and results); ``keyspace``, ``state`` and ``atomic`` (the
-state machine); ``housekeeping`` (the master's background work); ``connection``, ``keeper``,
-``lease``, ``base``, ``recipes`` and ``api`` (the caller's side).
+Each subpackage says where its code runs: ``model`` anywhere, ``replicated`` identically on every
+member, ``member`` beside one member, and ``caller`` and ``recipes`` in the calling process.
+``embedded``, ``client`` and ``shared`` assemble them.
 """
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING
 
 from clusterconsensus.lazy import lazy_attributes
-from clusterconsensus.store.atomic.operations import AddResult
-from clusterconsensus.store.connection import WatchStream
-from clusterconsensus.store.errors import (
+from clusterconsensus.store.caller.connection import WatchStream
+from clusterconsensus.store.caller.lease import Lease
+from clusterconsensus.store.model.atomic_operations import AddResult
+from clusterconsensus.store.model.errors import (
     BatchLimitError,
     CompactedError,
     CostLimitError,
@@ -34,8 +36,7 @@ from clusterconsensus.store.errors import (
     UnsupportedOperationError,
     WaitTimeoutError,
 )
-from clusterconsensus.store.lease import Lease
-from clusterconsensus.store.operations import (
+from clusterconsensus.store.model.operations import (
     Compare,
     CompareResult,
     CompareTarget,
@@ -52,13 +53,17 @@ from clusterconsensus.store.operations import (
     Transaction,
     TransactionResult,
 )
+from clusterconsensus.store.released_paths import ReleasedPaths
+
+sys.meta_path.append(ReleasedPaths())
 
 if TYPE_CHECKING:
     from clusterconsensus.store.api import BaseStore, Verbs
     from clusterconsensus.store.client import StoreClient
-    from clusterconsensus.store.codec import StoreCodec
     from clusterconsensus.store.embedded import Store, StoreOnParticipant
-    from clusterconsensus.store.housekeeping import HistoryRetention, Window
+    from clusterconsensus.store.member.housekeeping import HistoryRetention, Window
+    from clusterconsensus.store.member.state import StoreState
+    from clusterconsensus.store.model.codec import StoreCodec
     from clusterconsensus.store.recipes import (
         Barrier,
         BaseLock,
@@ -83,16 +88,15 @@ if TYPE_CHECKING:
         WriteLock,
     )
     from clusterconsensus.store.shared import SharedStore
-    from clusterconsensus.store.state import StoreState
 else:
     __getattr__, __dir__ = lazy_attributes(
         __name__,
         {
             "api": ["BaseStore", "Verbs"],
             "client": ["StoreClient"],
-            "codec": ["StoreCodec"],
+            "model.codec": ["StoreCodec"],
             "embedded": ["Store", "StoreOnParticipant"],
-            "housekeeping": ["HistoryRetention", "Window"],
+            "member.housekeeping": ["HistoryRetention", "Window"],
             "recipes": [
                 "Barrier",
                 "BaseLock",
@@ -117,7 +121,7 @@ else:
                 "WriteLock",
             ],
             "shared": ["SharedStore"],
-            "state": ["StoreState"],
+            "member.state": ["StoreState"],
         },
     )
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TypeVar
 from zoneinfo import ZoneInfo
 
-from clusterconsensus.store.arguments import Duration
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.connection import Consistency, WatchStream
-from clusterconsensus.store.keys import Text
+from clusterconsensus.store.caller.arguments import Duration
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.connection import Consistency, WatchStream
+from clusterconsensus.store.model.keys import Text
 from clusterconsensus.store.recipes.barrier import Barrier, DoubleBarrier
 from clusterconsensus.store.recipes.counter import Counter
 from clusterconsensus.store.recipes.election import Election

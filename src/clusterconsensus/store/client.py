@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from clusterconsensus.store.api import BaseStore
-from clusterconsensus.store.remote.key_client import KeyClient
+from clusterconsensus.store.caller.remote.key_client import KeyClient
 
 
 class StoreClient(KeyClient, BaseStore):

@@ -28,24 +28,31 @@ from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.status import EventHandler
 from clusterconsensus.settings import Settings
 from clusterconsensus.store.api import BaseStore, Consistency, WatchStream
-from clusterconsensus.store.codec import StoreCodec
-from clusterconsensus.store.errors import (
+from clusterconsensus.store.member.housekeeping import HistoryRetention, Housekeeping
+from clusterconsensus.store.member.inspector import Inspector
+from clusterconsensus.store.member.pacing import ReadPacer, wait_for_reader
+from clusterconsensus.store.member.service import StoreService
+from clusterconsensus.store.member.staleness import BoundedStalenessWatch
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.member.watch import Watch
+from clusterconsensus.store.model.codec import StoreCodec
+from clusterconsensus.store.model.errors import (
     BatchLimitError,
     InvalidOperationError,
     UnsupportedOperationError,
     refusal,
 )
-from clusterconsensus.store.housekeeping import HistoryRetention, Housekeeping
-from clusterconsensus.store.inspection.inspector import Inspector
-from clusterconsensus.store.keys import Text, end_of
-from clusterconsensus.store.limits import LIMITS_LEVEL, MAX_INTEGER
-from clusterconsensus.store.operations import Announce, Change, Range, RangeResult, Result, SetQuota
-from clusterconsensus.store.pacing import ReadPacer, wait_for_reader
-from clusterconsensus.store.remote.service import StoreService
-from clusterconsensus.store.staleness import BoundedStalenessWatch
-from clusterconsensus.store.state import StoreState
-from clusterconsensus.store.validation import check, check_question
-from clusterconsensus.store.watch import Watch
+from clusterconsensus.store.model.keys import Text, end_of
+from clusterconsensus.store.model.limits import LIMITS_LEVEL, MAX_INTEGER
+from clusterconsensus.store.model.operations import (
+    Announce,
+    Change,
+    Range,
+    RangeResult,
+    Result,
+    SetQuota,
+)
+from clusterconsensus.store.model.validation import check, check_question
 from clusterconsensus.transport.base import Transport
 from clusterconsensus.transport.tcp import TcpTransport
 from clusterconsensus.transport.tls import Tls

@@ -13,9 +13,9 @@ from collections.abc import AsyncIterator, Callable, Hashable
 from typing import Any, Self
 
 from clusterconsensus.errors import ParticipantClosedError
-from clusterconsensus.store.errors import LeaseLostError
-from clusterconsensus.store.keys import Text, encoded
-from clusterconsensus.store.lease import Lease
+from clusterconsensus.store.caller.lease import Lease
+from clusterconsensus.store.model.errors import LeaseLostError
+from clusterconsensus.store.model.keys import Text, encoded
 from clusterconsensus.store.recipes.contenders import Contender
 from clusterconsensus.store.recipes.lock import BaseLock
 from clusterconsensus.sync.block import BaseBlock, Hold

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Generic, TypeVar
 
-from clusterconsensus.store.arguments import Duration
-from clusterconsensus.store.background import is_background
-from clusterconsensus.store.keys import Text
+from clusterconsensus.store.caller.arguments import Duration
+from clusterconsensus.store.caller.background import is_background
+from clusterconsensus.store.model.keys import Text
 from clusterconsensus.store.recipes import barrier, counter, election, group, map, queue
 from clusterconsensus.store.recipes.jobs import call_job, check_parameters
 from clusterconsensus.store.recipes.queue import Entry

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager
 
 from clusterconsensus.errors import ParticipantClosedError
-from clusterconsensus.store.errors import LeaseLostError
+from clusterconsensus.store.model.errors import LeaseLostError
 from clusterconsensus.store.recipes import schedule
 from clusterconsensus.store.recipes.jobs import call_job, check_parameters
 from clusterconsensus.store.recipes.tick_claimer import Tick

@@ -15,11 +15,12 @@ from clusterconsensus.participant import Participant
 from clusterconsensus.paths import settled
 from clusterconsensus.store import api, embedded
 from clusterconsensus.store.api import Consistency
-from clusterconsensus.store.arguments import Duration
-from clusterconsensus.store.housekeeping import HistoryRetention
-from clusterconsensus.store.keys import Text
-from clusterconsensus.store.lease import Lease
-from clusterconsensus.store.operations import (
+from clusterconsensus.store.caller.arguments import Duration
+from clusterconsensus.store.caller.lease import Lease
+from clusterconsensus.store.member.housekeeping import HistoryRetention
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.model.keys import Text
+from clusterconsensus.store.model.operations import (
     Compare,
     Event,
     KeyValue,
@@ -28,7 +29,6 @@ from clusterconsensus.store.operations import (
     Result,
     TransactionResult,
 )
-from clusterconsensus.store.state import StoreState
 from clusterconsensus.sync.bridge import Bridge, described_by
 from clusterconsensus.sync.lock import Lock
 from clusterconsensus.sync.loop_thread import LoopThread

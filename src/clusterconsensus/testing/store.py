@@ -15,10 +15,10 @@ from clusterconsensus import sync
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.settings import Settings
 from clusterconsensus.store.embedded import Store
-from clusterconsensus.store.errors import LeaseNotFoundError
-from clusterconsensus.store.housekeeping import HistoryRetention
-from clusterconsensus.store.keys import Text, encoded
-from clusterconsensus.store.operations import RevokeLease
+from clusterconsensus.store.member.housekeeping import HistoryRetention
+from clusterconsensus.store.model.errors import LeaseNotFoundError
+from clusterconsensus.store.model.keys import Text, encoded
+from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.sync.bridge import Bridge, described_by
 from clusterconsensus.transport.base import Receiver
 

@@ -14,7 +14,7 @@ from clusterconsensus.cli.supervised import run_supervised
 from clusterconsensus.cli.supervisor import LOST
 from clusterconsensus.printable import printable
 from clusterconsensus.store.client import StoreClient
-from clusterconsensus.store.errors import LeaseLostError
+from clusterconsensus.store.model.errors import LeaseLostError
 
 INVALID_OPTIONS = 2
 TIMED_OUT = 75

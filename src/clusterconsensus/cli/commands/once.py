@@ -15,7 +15,7 @@ from clusterconsensus.cli.exit_status import INVALID_OPTIONS
 from clusterconsensus.cli.supervised import run_supervised
 from clusterconsensus.cli.supervisor import LOST, NOT_EXECUTABLE, NOT_FOUND
 from clusterconsensus.store.client import StoreClient
-from clusterconsensus.store.errors import InvalidOperationError, LeaseLostError
+from clusterconsensus.store.model.errors import InvalidOperationError, LeaseLostError
 from clusterconsensus.store.recipes.lease_guard import LeaseGuard
 from clusterconsensus.store.recipes.timetable import timetable
 from clusterconsensus.store.recipes.waiting import Deadline

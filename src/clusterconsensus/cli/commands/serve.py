@@ -28,7 +28,7 @@ from clusterconsensus.settings import Settings
 from clusterconsensus.storage import disk_thread
 from clusterconsensus.storage.identity import IDENTITY
 from clusterconsensus.store import Store
-from clusterconsensus.store.housekeeping import HistoryRetention
+from clusterconsensus.store.member.housekeeping import HistoryRetention
 from clusterconsensus.transport.tcp import TcpTransport
 from clusterconsensus.transport.tls import Tls
 

@@ -14,8 +14,8 @@ from clusterconsensus.client.admin import AdminClient
 from clusterconsensus.errors import NotAppliedError, SettingsError
 from clusterconsensus.printable import printable
 from clusterconsensus.store.client import StoreClient
-from clusterconsensus.store.inspection.breaking import break_lock
-from clusterconsensus.store.inspection.rows import Listing, display
+from clusterconsensus.store.model.rows import Listing, display
+from clusterconsensus.store.recipes.breaking import break_lock
 
 NOTHING_TO_DO = 1
 

@@ -6,7 +6,7 @@ from random import Random
 
 from clusterconsensus.simulation.faults.base import FaultContext, ignore
 from clusterconsensus.simulation.recipes.processes import TIMEOUT_SECONDS, ClientProcess
-from clusterconsensus.store.operations import Change, Compact, Delete, RevokeLease
+from clusterconsensus.store.model.operations import Change, Compact, Delete, RevokeLease
 
 
 def _any_client(context: FaultContext, rng: Random) -> ClientProcess | None:

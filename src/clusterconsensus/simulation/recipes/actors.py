@@ -19,7 +19,7 @@ from clusterconsensus.simulation.recipes.processes import (
     Process,
 )
 from clusterconsensus.simulation.recipes.reference import Reference
-from clusterconsensus.store.keeper import LeaseState
+from clusterconsensus.store.caller.keeper import LeaseState
 
 CLIENT_HOSTS = ("r1", "r2", "r3")
 PROGRAMS = 2

@@ -9,7 +9,7 @@ from clusterconsensus.errors import ConsensusError, Outcome, OutcomeUnknownError
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.recipes.processes import Process
-from clusterconsensus.store.atomic.operations import AddResult
+from clusterconsensus.store.model.atomic_operations import AddResult
 
 DIGIT_BITS = 2
 """Each addition has its own base-4 digit, so a sum shows how often each one was applied."""

@@ -9,7 +9,7 @@ from random import Random
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.recipes.processes import Process
-from clusterconsensus.store.operations import KeyValue
+from clusterconsensus.store.model.operations import KeyValue
 
 KEYS, COUNTER = b"expiring/", b"counter/rate"
 TTL_SECONDS = 2

@@ -12,7 +12,7 @@ from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.recipes.processes import Process
 from clusterconsensus.store.api import BaseStore
-from clusterconsensus.store.lease import Lease
+from clusterconsensus.store.caller.lease import Lease
 from clusterconsensus.store.recipes.lock import BaseLock, ReadLock
 
 TTLS = (1, 2, 5, 10)

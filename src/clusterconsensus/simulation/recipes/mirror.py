@@ -9,7 +9,7 @@ from random import Random
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.recipes.processes import Process
-from clusterconsensus.store.operations import Put
+from clusterconsensus.store.model.operations import Put
 from clusterconsensus.store.recipes.mirror import Mirror
 
 PREFIX = b"map/M/"

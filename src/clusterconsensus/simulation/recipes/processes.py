@@ -20,8 +20,8 @@ from clusterconsensus.simulation.world.loop import SimulatedLoop
 from clusterconsensus.store.api import BaseStore
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.embedded import StoreOnParticipant
-from clusterconsensus.store.operations import Change, Delete, Result
-from clusterconsensus.store.state import StoreState
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.model.operations import Change, Delete, Result
 from clusterconsensus.transport.tls import Tls
 
 TIMEOUT_SECONDS = 3.0

@@ -7,9 +7,9 @@ import contextlib
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.simulation.checkers.state_invariants import HEAD_BYTES
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.store.history import Revision
-from clusterconsensus.store.operations import KeyValue
-from clusterconsensus.store.state import StoreState
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.model.operations import KeyValue
+from clusterconsensus.store.replicated.history import Revision
 
 
 class Reference:

@@ -11,7 +11,7 @@ from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.machine import WALL_START
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.recipes.processes import ClientProcess, Process
-from clusterconsensus.store.recipes.schedule_record import SCHEDULES, parse_record, runners_prefix
+from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record, runners_prefix
 from clusterconsensus.store.recipes.tick_claimer import Tick
 
 PERIOD_SECONDS = 0.5

@@ -12,9 +12,9 @@ from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.recipes.processes import MemberProcess, Process
 from clusterconsensus.store.api import WatchStream
-from clusterconsensus.store.errors import CompactedError
-from clusterconsensus.store.history import Revision
-from clusterconsensus.store.operations import Put
+from clusterconsensus.store.model.errors import CompactedError
+from clusterconsensus.store.model.operations import Put
+from clusterconsensus.store.replicated.history import Revision
 
 MAX_STALENESS_SECONDS = 1.0
 """The bound of the embedded watches that have one."""

@@ -19,9 +19,9 @@ from clusterconsensus.simulation.recipes import (
 )
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.state import Codec
-from clusterconsensus.store.codec import StoreCodec
-from clusterconsensus.store.operations import Delete, Put, Range
-from clusterconsensus.store.state import StoreState
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.model.codec import StoreCodec
+from clusterconsensus.store.model.operations import Delete, Put, Range
 
 RECIPES: dict[str, Callable[[Cluster, bool], RecipeActors]] = {
     "lock": locks.lock,

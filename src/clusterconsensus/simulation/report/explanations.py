@@ -256,42 +256,42 @@ RULES = {
     "T1": Explanation(
         "A lock never has more holders than it allows, and each holder has a new token.",
         "Two programs can modify the protected resource at the same time.",
-        "Check how a waiter finds its blockers, in store/atomic and store/recipes/wait_queue.",
+        "Check how a waiter finds its blockers, in atomic_execution and recipes/wait_queue.",
     ),
     "T2": Explanation(
         "A lease does not expire while its holder still relies on it.",
         "A successor can acquire a lock before the previous holder has stopped.",
-        "Compare the holder's deadline (store/keeper) with the master's (store/lease_expiry).",
+        "Compare the holder's deadline (caller/keeper) with the master's (member/lease_expiry).",
     ),
     "T3": Explanation(
         "Each addition to a counter is applied exactly once, or reported as failed or unknown.",
         "A counter has the wrong value, or two callers receive the same number.",
-        "Check the addition in store/atomic, and the retries in store/remote/requests.",
+        "Check the addition in atomic_execution, and the retries in caller/remote/requests.",
     ),
     "T4": Explanation(
         "A queue entry has one consumer at a time, and stays queued until it is done.",
         "A job is lost, or processed by two consumers at once.",
-        "Check how entries are claimed and settled, in store/atomic/execution.",
+        "Check how entries are claimed and settled, in store/replicated/atomic_execution.",
     ),
     "T5": Explanation(
         "A watch delivers every revision completely, once and in order.",
         "A cache that follows the watch silently differs from the store.",
-        "Check where a watch resumes, in store/watch and store/remote/watches.",
+        "Check where a watch resumes, in store/member/watch and store/caller/remote/watches.",
     ),
     "T6": Explanation(
         "A lease survives a short outage, and a holder that loses its lock is interrupted.",
         "Work is aborted without cause, or continues without the lock.",
-        "Check the renewals in store/keeper, and the monitor in store/recipes/lease_guard.",
+        "Check the renewals in store/caller/keeper, and the monitor in recipes/lease_guard.",
     ),
     "T7": Explanation(
         "A waiter gets a free lock or queue entry, and an abandoned wait leaves nothing behind.",
         "Programs hang although the cluster is working. No data is lost.",
-        "Check what the waiter watches (store/recipes), and how its lease ends (store/lease).",
+        "Check what the waiter watches (recipes), and how its lease ends (caller/acquisition).",
     ),
     "T8": Explanation(
         "A watch stays current while its process can reach a working member.",
         "A program acts on outdated data without noticing.",
-        "Check the heartbeats in store/remote/watch_server and store/remote/watch_feed.",
+        "Check the heartbeats in store/member/watch_server and caller/remote/watch_feed.",
     ),
     "T9": Explanation(
         "A tick of a schedule is claimed once, when it is due and the previous job has ended.",
@@ -306,7 +306,7 @@ RULES = {
     "T11": Explanation(
         "TTLs, delays and backoffs last as long as requested.",
         "A key disappears early, a rate limit never resets, or an entry is delivered too soon.",
-        "Check the leases and timers in store/atomic.",
+        "Check the leases and timers in store/replicated/atomic_execution.",
     ),
     "agreement": INVARIANTS[1],
     "linearizability": INVARIANTS[16],

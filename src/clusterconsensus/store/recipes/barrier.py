@@ -8,19 +8,19 @@ from types import TracebackType
 from typing import Any, Self
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.store.arguments import (
+from clusterconsensus.store.caller.arguments import (
     Duration,
     lease_ttl,
     positive_count,
     text_key,
     wait_timeout,
 )
-from clusterconsensus.store.atomic.layout import end_of_directory, is_child
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import WaitTimeoutError
-from clusterconsensus.store.keys import Text, encoded
-from clusterconsensus.store.lease import BRIEF_SECONDS
-from clusterconsensus.store.operations import (
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.lease import BRIEF_SECONDS
+from clusterconsensus.store.model.errors import WaitTimeoutError
+from clusterconsensus.store.model.keys import Text, encoded
+from clusterconsensus.store.model.layout import end_of_directory, is_child
+from clusterconsensus.store.model.operations import (
     Compare,
     CompareResult,
     CompareTarget,

@@ -17,8 +17,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from clusterconsensus.store.atomic.layout import QueueKeys, end_of_directory, waiter_name
-from clusterconsensus.store.atomic.operations import (
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.lease import Lease
+from clusterconsensus.store.model.atomic_operations import (
     Claim,
     ClaimResult,
     Enqueue,
@@ -26,9 +27,8 @@ from clusterconsensus.store.atomic.operations import (
     Settle,
     Verdict,
 )
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.lease import Lease
-from clusterconsensus.store.operations import Event, Range, RangeResult, SortOrder
+from clusterconsensus.store.model.layout import QueueKeys, end_of_directory, waiter_name
+from clusterconsensus.store.model.operations import Event, Range, RangeResult, SortOrder
 from clusterconsensus.store.recipes.wait_queue import wait_until_admitted
 from clusterconsensus.store.recipes.waiting import (
     Deadline,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
-from clusterconsensus.store.arguments import positive_count
-from clusterconsensus.store.atomic.layout import READER, owner_key, parse_owner
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.operations import Range, RangeResult
+from clusterconsensus.store.caller.arguments import positive_count
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.model.layout import READER, owner_key, parse_owner
+from clusterconsensus.store.model.operations import Range, RangeResult
 from clusterconsensus.store.recipes.wait_queue import read_queue
 
 RECORDS_PER_READ = 128

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from clusterconsensus.store.arguments import Duration, key_ttl
-from clusterconsensus.store.atomic.layout import MAX_DIGITS, expiry_lease
-from clusterconsensus.store.atomic.operations import Add, AddResult
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import InvalidOperationError
-from clusterconsensus.store.keys import Text, encoded
+from clusterconsensus.store.caller.arguments import Duration, key_ttl
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.model.atomic_operations import Add, AddResult
+from clusterconsensus.store.model.errors import InvalidOperationError
+from clusterconsensus.store.model.keys import Text, encoded
+from clusterconsensus.store.model.layout import MAX_DIGITS, expiry_lease
 
 _TOO_LARGE = 10**MAX_DIGITS
 

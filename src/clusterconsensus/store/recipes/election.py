@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 
-from clusterconsensus.store.arguments import Duration, lease_ttl
-from clusterconsensus.store.atomic.layout import end_of_directory
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.keys import Text, encoded
+from clusterconsensus.store.caller.arguments import Duration, lease_ttl
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.model.keys import Text, encoded
+from clusterconsensus.store.model.layout import end_of_directory
 from clusterconsensus.store.recipes.lock import BaseLock
 from clusterconsensus.store.recipes.resumable import Resumable
 from clusterconsensus.store.recipes.wait_queue import read_queue

@@ -10,14 +10,14 @@ from types import TracebackType
 from typing import Self
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
-from clusterconsensus.store.arguments import Duration, lease_ttl, text_key
-from clusterconsensus.store.atomic.operations import Applied, PutExpiring
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import CompactedError
-from clusterconsensus.store.keeper import CLOSED
-from clusterconsensus.store.keys import Text, encoded, prefix_range
-from clusterconsensus.store.lease import Lease, patience_after
-from clusterconsensus.store.operations import Range
+from clusterconsensus.store.caller.arguments import Duration, lease_ttl, text_key
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.keeper import CLOSED
+from clusterconsensus.store.caller.lease import Lease, patience_after
+from clusterconsensus.store.model.atomic_operations import Applied, PutExpiring
+from clusterconsensus.store.model.errors import CompactedError
+from clusterconsensus.store.model.keys import Text, encoded, prefix_range
+from clusterconsensus.store.model.operations import Range
 from clusterconsensus.store.recipes.lease_guard import monitor_key, obtain
 from clusterconsensus.store.recipes.resumable import Resumable
 

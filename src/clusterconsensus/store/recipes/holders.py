@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from typing import Any
 from weakref import WeakSet
 
-from clusterconsensus.store.lease import Lease
+from clusterconsensus.store.caller.lease import Lease
 from clusterconsensus.store.recipes.awaiting import awaiting
 
 MAX_INHERITED = 64

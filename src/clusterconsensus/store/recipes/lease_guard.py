@@ -9,11 +9,11 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import KeyNotFoundError, LeaseLostError, LeaseNotFoundError
-from clusterconsensus.store.keeper import CLOSED
-from clusterconsensus.store.lease import BRIEF_SECONDS, Lease
-from clusterconsensus.store.operations import Range
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.keeper import CLOSED
+from clusterconsensus.store.caller.lease import BRIEF_SECONDS, Lease
+from clusterconsensus.store.model.errors import KeyNotFoundError, LeaseLostError, LeaseNotFoundError
+from clusterconsensus.store.model.operations import Range
 from clusterconsensus.store.recipes.waiting import (
     any_deletion,
     next_change_or_lag,

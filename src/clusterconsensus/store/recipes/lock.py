@@ -15,18 +15,18 @@ import msgspec
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.printable import printable
-from clusterconsensus.store.arguments import (
+from clusterconsensus.store.caller.arguments import (
     Duration,
     lease_ttl,
     positive_count,
     wait_timeout,
 )
-from clusterconsensus.store.atomic.layout import READER, OwnerRecord, owner_key, waiter_name
-from clusterconsensus.store.atomic.operations import Enqueue, Position, Release
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import LeaseLostError, WaitTimeoutError
-from clusterconsensus.store.keys import Text, encoded
-from clusterconsensus.store.lease import Lease, patience_after
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.lease import Lease, patience_after
+from clusterconsensus.store.model.atomic_operations import Enqueue, Position, Release
+from clusterconsensus.store.model.errors import LeaseLostError, WaitTimeoutError
+from clusterconsensus.store.model.keys import Text, encoded
+from clusterconsensus.store.model.layout import READER, OwnerRecord, owner_key, waiter_name
 from clusterconsensus.store.recipes.contenders import Contender, describe_queue
 from clusterconsensus.store.recipes.holders import Hold, Holders, current_task
 from clusterconsensus.store.recipes.lease_guard import DELETED, LeaseGuard, monitor_key, obtain
@@ -387,3 +387,6 @@ class WriteLock(BaseLock):
         self, verbs: KeyStore, name: Text, ttl: Duration = 10.0, *, timeout: float | None = None
     ) -> None:
         super().__init__(verbs, name, ttl, b"write", timeout=timeout)
+
+
+Turn = BaseLock  # a released name

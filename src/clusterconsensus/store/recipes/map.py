@@ -9,11 +9,11 @@ import msgspec
 
 from clusterconsensus.codec.models import json_dec_hook, json_enc_hook
 from clusterconsensus.codec.round_trip import differences
-from clusterconsensus.store.arguments import text_key
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import CompactedError
-from clusterconsensus.store.keys import Text, encoded
-from clusterconsensus.store.operations import (
+from clusterconsensus.store.caller.arguments import text_key
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.model.errors import CompactedError
+from clusterconsensus.store.model.keys import Text, encoded
+from clusterconsensus.store.model.operations import (
     Compare,
     CompareResult,
     CompareTarget,

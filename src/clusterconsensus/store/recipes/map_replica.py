@@ -15,10 +15,10 @@ from typing import Generic, TypeVar
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.printable import printable
-from clusterconsensus.store.atomic.layout import end_of_directory
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import CompactedError, CostLimitError
-from clusterconsensus.store.operations import Event, KeyValue, Range
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.model.errors import CompactedError, CostLimitError
+from clusterconsensus.store.model.layout import end_of_directory
+from clusterconsensus.store.model.operations import Event, KeyValue, Range
 from clusterconsensus.store.recipes.waiting import (
     OUTAGE_RETRY_SECONDS,
     RETRY_SECONDS,

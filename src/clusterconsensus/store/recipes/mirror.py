@@ -10,9 +10,9 @@ from collections.abc import Callable, Generator, ItemsView, Iterator, KeysView, 
 from typing import Any, Self, TypeVar
 
 from clusterconsensus.errors import ParticipantClosedError
-from clusterconsensus.store.arguments import seconds
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import StaleWatchError
+from clusterconsensus.store.caller.arguments import seconds
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.model.errors import StaleWatchError
 from clusterconsensus.store.recipes.lease_guard import close_notice
 from clusterconsensus.store.recipes.map_replica import Absent, MapReplica
 from clusterconsensus.store.recipes.waiting import Deadline

@@ -12,21 +12,21 @@ from collections.abc import Callable
 from types import TracebackType
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.store.arguments import (
+from clusterconsensus.store.caller.arguments import (
     Duration,
     duration,
     lease_ttl,
     positive_count,
     wait_timeout,
 )
-from clusterconsensus.store.atomic.layout import QueueKeys, end_of_directory
-from clusterconsensus.store.atomic.operations import Applied, QueuePut, Settle, Verdict
-from clusterconsensus.store.background import background
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import LeaseLostError, WaitTimeoutError
-from clusterconsensus.store.keys import Text, encoded
-from clusterconsensus.store.lease import Lease, patience_after
-from clusterconsensus.store.operations import (
+from clusterconsensus.store.caller.background import background
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.lease import Lease, patience_after
+from clusterconsensus.store.model.atomic_operations import Applied, QueuePut, Settle, Verdict
+from clusterconsensus.store.model.errors import LeaseLostError, WaitTimeoutError
+from clusterconsensus.store.model.keys import Text, encoded
+from clusterconsensus.store.model.layout import QueueKeys, end_of_directory
+from clusterconsensus.store.model.operations import (
     Compare,
     CompareResult,
     CompareTarget,

@@ -12,11 +12,11 @@ from types import TracebackType
 from zoneinfo import ZoneInfo
 
 from clusterconsensus.errors import ParticipantClosedError
-from clusterconsensus.store.arguments import Duration, duration, lease_ttl, wait_timeout
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import WaitTimeoutError
-from clusterconsensus.store.keeper import CLOSED
-from clusterconsensus.store.keys import Text, encoded
+from clusterconsensus.store.caller.arguments import Duration, duration, lease_ttl, wait_timeout
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.keeper import CLOSED
+from clusterconsensus.store.model.errors import WaitTimeoutError
+from clusterconsensus.store.model.keys import Text, encoded
 from clusterconsensus.store.recipes.jobs import await_job, check_parameters
 from clusterconsensus.store.recipes.lease_guard import LeaseGuard, close_notice
 from clusterconsensus.store.recipes.tick_claimer import Tick, TickClaimer

@@ -19,20 +19,26 @@ import msgspec
 from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.store.atomic.layout import waiter_name
-from clusterconsensus.store.atomic.operations import Enqueue, Position, Release
-from clusterconsensus.store.background import background
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import KeyNotFoundError
-from clusterconsensus.store.lease import Lease
-from clusterconsensus.store.operations import Compare, CompareResult, CompareTarget, Put, Range
-from clusterconsensus.store.recipes.lease_guard import monitor_key, obtain
-from clusterconsensus.store.recipes.schedule_record import (
+from clusterconsensus.store.caller.background import background
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.lease import Lease
+from clusterconsensus.store.model.atomic_operations import Enqueue, Position, Release
+from clusterconsensus.store.model.errors import KeyNotFoundError
+from clusterconsensus.store.model.layout import waiter_name
+from clusterconsensus.store.model.operations import (
+    Compare,
+    CompareResult,
+    CompareTarget,
+    Put,
+    Range,
+)
+from clusterconsensus.store.model.schedule_record import (
     SCHEDULES,
     ScheduleRecord,
     parse_record,
     runners_prefix,
 )
+from clusterconsensus.store.recipes.lease_guard import monitor_key, obtain
 from clusterconsensus.store.recipes.timetable import Timetable
 from clusterconsensus.store.recipes.wait_queue import wait_until_admitted
 from clusterconsensus.store.recipes.waiting import (

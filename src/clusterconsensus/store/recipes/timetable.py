@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from datetime import UTC, datetime, tzinfo
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from clusterconsensus.store.arguments import Duration, duration
+from clusterconsensus.store.caller.arguments import Duration, duration
 
 MIN_PERIOD_SECONDS = 0.01
 MAX_CRON_LENGTH = 1000

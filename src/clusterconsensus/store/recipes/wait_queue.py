@@ -13,12 +13,12 @@ from __future__ import annotations
 
 import asyncio
 
-from clusterconsensus.store.atomic import layout
-from clusterconsensus.store.atomic.layout import end_of_directory
-from clusterconsensus.store.atomic.operations import Enqueue, Position
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import KeyNotFoundError
-from clusterconsensus.store.operations import Event, KeyValue, Range, SortOrder, SortTarget
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.model import layout
+from clusterconsensus.store.model.atomic_operations import Enqueue, Position
+from clusterconsensus.store.model.errors import KeyNotFoundError
+from clusterconsensus.store.model.layout import end_of_directory
+from clusterconsensus.store.model.operations import Event, KeyValue, Range, SortOrder, SortTarget
 from clusterconsensus.store.recipes.waiting import (
     any_deletion,
     first_of,

@@ -14,10 +14,10 @@ from clusterconsensus.errors import (
     ReadFailedError,
     WrongClusterError,
 )
-from clusterconsensus.store.arguments import wait_timeout
-from clusterconsensus.store.base import KeyStore
-from clusterconsensus.store.errors import CompactedError, LeaseLostError, QuotaExceededError
-from clusterconsensus.store.operations import Event, Range, RangeResult
+from clusterconsensus.store.caller.arguments import wait_timeout
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.model.errors import CompactedError, LeaseLostError, QuotaExceededError
+from clusterconsensus.store.model.operations import Event, Range, RangeResult
 
 ValueT = TypeVar("ValueT")
 

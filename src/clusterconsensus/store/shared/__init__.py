@@ -20,10 +20,10 @@ from clusterconsensus.settings import Settings
 from clusterconsensus.store.api import WatchStream
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.embedded import Store
-from clusterconsensus.store.keys import Text
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.model.keys import Text
 from clusterconsensus.store.shared.candidate import Candidate
 from clusterconsensus.store.shared.endpoint import Endpoint
-from clusterconsensus.store.state import StoreState
 from clusterconsensus.transport.base import Transport
 
 

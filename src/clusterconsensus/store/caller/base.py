@@ -1,0 +1,231 @@
+"""The key operations of a store: get, range, put, delete, transaction, lease and watch.
+
+The recipes depend on this class alone, so they work on members and on external clients alike.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from types import TracebackType
+from typing import Self
+
+from clusterconsensus.store.caller.arguments import Duration, key_ttl
+from clusterconsensus.store.caller.connection import Connection, Consistency, WatchStream
+from clusterconsensus.store.caller.keeper import CLOSED, NotGranted
+from clusterconsensus.store.caller.lease import Lease
+from clusterconsensus.store.model.atomic_operations import Applied, PutExpiring
+from clusterconsensus.store.model.errors import LeaseNotFoundError
+from clusterconsensus.store.model.keys import Text, encoded, in_bytes, prefix_range
+from clusterconsensus.store.model.layout import expiry_lease
+from clusterconsensus.store.model.operations import (
+    Compact,
+    Compare,
+    Delete,
+    DeleteResult,
+    KeyValue,
+    Operation,
+    Put,
+    PutResult,
+    Range,
+    RangeResult,
+    Transaction,
+    TransactionResult,
+)
+from clusterconsensus.store.model.validation import walk
+
+CLOSE_SECONDS = 2.0
+"""How long closing waits for cancelled blocks to end, and then for any progress of the releases."""
+
+
+class KeyStore(Connection):
+    """A store without its recipes."""
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        await self.aclose()
+
+    async def settle(self) -> None:
+        """Notify every holder and waiter, release their leases, and finish background work.
+
+        The lease of a block that is slow to end is left to expire: releasing it would let the next
+        holder start while that block still runs.
+        """
+        leases = [each for each in self._keeper.registered if isinstance(each, Lease)]
+        closer = asyncio.current_task()
+
+        def running(lease: Lease) -> list[asyncio.Future[None]]:
+            bodies = lease._bodies.items()
+            return [end for end, task in bodies if task is not closer and not task.done()]
+
+        self._keeper.is_closing = True
+        try:
+            for lease in leases:
+                lease._lose(CLOSED)
+            if ends := [end for lease in leases for end in running(lease)]:
+                await asyncio.wait(ends, timeout=CLOSE_SECONDS)
+            for lease in leases:
+                if lease._proposed and not running(lease):
+                    lease._finish()
+            while self._spawned:
+                done, stuck = await asyncio.wait(self._spawned, timeout=CLOSE_SECONDS)
+                if not done:
+                    self._cancel_spawned()
+                    await asyncio.wait(stuck)
+        finally:
+            self._keeper.is_closing = False
+            self._cancel_spawned()
+
+    def _cancel_spawned(self) -> None:
+        for task in self._spawned:
+            task.cancel()
+
+    # -- reading
+
+    async def ask(
+        self,
+        question: Range,
+        *,
+        consistency: Consistency = "linearizable",
+        timeout: float | None = None,
+    ) -> RangeResult:
+        """Read one range."""
+        [found] = await self.ask_all([question], consistency=consistency, timeout=timeout)
+        return found
+
+    async def get(
+        self, key: Text, *, consistency: Consistency = "linearizable", timeout: float | None = None
+    ) -> bytes | None:
+        """Return the value of a key, or None."""
+        entry = await self.entry(key, consistency=consistency, timeout=timeout)
+        return None if entry is None else entry.value
+
+    async def entry(
+        self, key: Text, *, consistency: Consistency = "linearizable", timeout: float | None = None
+    ) -> KeyValue | None:
+        """Return a key with its value, revisions and lease, or None."""
+        found = await self.ask(Range(encoded(key)), consistency=consistency, timeout=timeout)
+        return found.kvs[0] if found.kvs else None
+
+    async def range(
+        self,
+        prefix: Text = b"",
+        *,
+        consistency: Consistency = "linearizable",
+        timeout: float | None = None,
+    ) -> RangeResult:
+        """Read all keys that begin with ``prefix``.
+
+        The result has the keys in ``kvs``, in order, and the ``revision`` at which they were read.
+        A ``watch`` from the next revision misses nothing.
+        """
+        return await self.ask(prefix_range(prefix), consistency=consistency, timeout=timeout)
+
+    # -- writing
+
+    async def put(
+        self,
+        key: Text,
+        value: Text,
+        *,
+        lease: Lease | int | None = None,
+        ttl: Duration | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Set a key, and return the revision of the change.
+
+        With a ``lease``, the key is deleted when the lease ends. With a ``ttl``, it is deleted
+        after that many seconds (rounded up), unless it is put again before.
+
+        Raises:
+            LeaseNotFoundError: the lease was not started, or has ended.
+        """
+        name, data = encoded(key), encoded(value)
+        if ttl is not None:
+            if lease is not None:
+                raise ValueError("'lease' and 'ttl' cannot be given together")
+            id = expiry_lease(name, self.chance.getrandbits(64))
+            expiring = PutExpiring(name, data, id, key_ttl(ttl))
+            return (await self._atomic(expiring, Applied, timeout)).revision
+        result = await self.change(Put(name, data, _lease_id(lease)), timeout=timeout)
+        assert isinstance(result, PutResult)
+        return result.revision
+
+    async def delete(self, key: Text, *, timeout: float | None = None) -> bool:
+        """Delete a key, and return whether it existed."""
+        result = await self.change(Delete(encoded(key)), timeout=timeout)
+        assert isinstance(result, DeleteResult)
+        return result.deleted > 0
+
+    async def delete_range(self, prefix: Text, *, timeout: float | None = None) -> int:
+        """Delete all keys that begin with ``prefix``, and return their number."""
+        keys = prefix_range(prefix)
+        result = await self.change(Delete(keys.key, keys.range_end), timeout=timeout)
+        assert isinstance(result, DeleteResult)
+        return result.deleted
+
+    async def transaction(
+        self,
+        compare: Sequence[Compare] = (),
+        success: Sequence[Operation] = (),
+        failure: Sequence[Operation] = (),
+        *,
+        timeout: float | None = None,
+    ) -> TransactionResult:
+        """Atomically perform ``success`` if all comparisons hold, otherwise ``failure``."""
+        request = in_bytes(Transaction(tuple(compare), tuple(success), tuple(failure)))
+        for part in walk(request):
+            if isinstance(part, Put):
+                _check_granted(part.lease)
+        result = await self.change(request, timeout=timeout)
+        assert isinstance(result, TransactionResult)
+        return result
+
+    async def compact(self, revision: int, *, timeout: float | None = None) -> None:
+        """Discard the history before a revision. The store also does this automatically."""
+        await self.change(Compact(revision), timeout=timeout)
+
+    # -- leases and watches
+
+    def lease(self, ttl: Duration) -> Lease:
+        """Return a lease that is kept alive for the duration of its ``async with`` block."""
+        return Lease(self, ttl)
+
+    def watch(self, key: Text = b"", *, prefix: bool = False, revision: int = 0) -> WatchStream:
+        """Iterate over the revisions that change a key, each with its events.
+
+        With ``prefix``, watch every key that begins with ``key``. The watch starts at ``revision``,
+        by default at the next one.
+
+        Raises:
+            CompactedError: during iteration, if the history no longer holds the next revision.
+        """
+        if revision and not hasattr(revision, "__int__"):
+            raise TypeError(f"revision must be an integer, got {revision!r:.80}")
+        keys = prefix_range(key) if prefix or not key else Range(encoded(key))
+        return self.watch_range(Range(keys.key, keys.range_end, revision=revision))
+
+
+def _lease_id(lease: Lease | int | None) -> int:
+    if lease is None:
+        return 0
+    id = lease.id if isinstance(lease, Lease) else lease
+    if not isinstance(id, int):
+        raise TypeError(f"lease must be a started lease or its id, got {lease!r:.80}")
+    _check_granted(id)
+    return id or 0
+
+
+def _check_granted(id: int) -> None:
+    if isinstance(id, NotGranted):
+        raise LeaseNotFoundError(
+            "the lease was not started: enter it with 'async with', or pass ttl= instead"
+        )

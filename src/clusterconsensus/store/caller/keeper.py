@@ -1,0 +1,248 @@
+"""The lease keeper: renews all leases of one store object, and reports their loss.
+
+A holder counts from the moment at which it *sent* its last successful renewal. The cluster counts
+from the later moment at which that renewal was applied. So the holder stops first, and no two
+clocks are compared; they only have to run at about the same rate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import os
+from collections.abc import Awaitable, Callable
+
+from clusterconsensus.errors import ConsensusError, ParticipantClosedError
+from clusterconsensus.store.caller.background import background
+from clusterconsensus.store.model.atomic_operations import RenewLeases, RenewResult
+from clusterconsensus.store.model.atomic_validation import MAX_RENEWALS
+from clusterconsensus.store.model.errors import LeaseLostError
+
+logger = logging.getLogger("clusterconsensus.store")
+
+CLOCK_DRIFT = 0.01
+"""How much faster one clock may run than another, as a fraction."""
+
+RENEW_AFTER = 0.25
+"""A lease is renewed after this fraction of its TTL."""
+
+RETRY_AFTER = 0.05
+"""Until a renewal succeeds, another one is sent after this fraction of the TTL."""
+
+CHECK_SECONDS = 1.0
+"""The longest time between two checks. Timers stop while a host is suspended; leases do not."""
+
+CLOSED = "the store was closed"
+EXPIRED = "it was not renewed in time"
+REVOKED = "it was revoked or has expired"
+
+
+class NotGranted(int):
+    """The id of a lease before its grant. It equals 0, but does not mean "no lease"."""
+
+
+class LeaseState:
+    """The holder's local view of its lease."""
+
+    def __init__(self, keeper: LeaseKeeper, ttl: int) -> None:
+        self.id: int = NotGranted()
+        """The lease's id; 0 until it is granted."""
+        self.ttl = ttl
+        """Seconds that the lease outlives its last renewal."""
+        self._keeper = keeper
+        self._pid = 0
+        """The process that requested the lease. A forked child does not hold it."""
+        self._renewed_at = -math.inf
+        self._loss = ""
+        """Why the lease was lost, if it was."""
+        self._is_stopped = False
+        self._on_lost: list[Callable[[], None]] = []
+        self._on_stop: list[Callable[[], object]] = []
+
+    @property
+    def _deadline(self) -> float:
+        return self._renewed_at + self.ttl * (1 - CLOCK_DRIFT)
+
+    @property
+    def alive(self) -> bool:
+        """Whether the lease is granted, cannot have expired, and is not known to be revoked."""
+        return self.seconds_left > 0
+
+    @property
+    def was_lost(self) -> bool:
+        """Whether the lease may have ended before its holder ended it."""
+        return bool(self._loss) or (self.id != 0 and not self._is_stopped and not self.alive)
+
+    @property
+    def seconds_left(self) -> float:
+        """Seconds for which the lease stays alive without another renewal."""
+        if self._is_stopped or self._pid != os.getpid():
+            return 0.0
+        return max(0.0, self._deadline - self._keeper.now())
+
+    def check(self) -> None:
+        """Raise ``LeaseLostError`` unless the lease is alive."""
+        if not self.alive:
+            raise self._error(f"lease {self.id:x}")
+
+    def on_lost(self, call: Callable[[], None]) -> None:
+        """Call a function when the lease is lost; at once if it is lost or ended already."""
+        if self._is_stopped:
+            call()
+        else:
+            self._on_lost.append(call)
+
+    async def wait_lost(self) -> None:
+        """Wait until the lease is lost."""
+        lost = asyncio.Event()
+        self.on_lost(lost.set)
+        try:
+            await lost.wait()
+        finally:
+            with contextlib.suppress(ValueError):
+                self._on_lost.remove(lost.set)
+
+    def _error(self, subject: str) -> LeaseLostError:
+        if self.was_lost:
+            return LeaseLostError(f"{subject} was lost: {self._loss or EXPIRED}")
+        return LeaseLostError(f"{subject} is not held")
+
+    def _stop(self) -> None:
+        """Stop renewing the lease and relying on it."""
+        if self.was_lost:
+            self._loss = self._loss or EXPIRED
+        self._is_stopped = True
+        self._keeper.remove(self)
+        self._on_lost = []
+        while self._on_stop:
+            self._on_stop.pop()()
+
+    def _lose(self, reason: str) -> None:
+        """Stop relying on the lease, and notify its holder."""
+        if self._is_stopped:
+            return
+        self._loss, calls = reason, self._on_lost
+        self._stop()
+        for call in calls:
+            try:
+                with background(False):
+                    call()
+            except Exception:  # the other holders must still be notified
+                logger.exception("an on_lost callback of lease %x failed", self.id)
+
+
+class _Cohort:
+    """The leases that have the same TTL. They are renewed together."""
+
+    def __init__(self, ttl: int) -> None:
+        self.ttl = ttl
+        self.leases: dict[int, LeaseState] = {}
+        self.timer: asyncio.TimerHandle | None = None
+        self.check_at = math.inf
+        self.retry_at = -math.inf
+        self.renewals: dict[asyncio.Task[None], None] = {}
+
+
+class LeaseKeeper:
+    """Keeps the leases of one store object alive.
+
+    Arguments:
+        renew: Submits a renewal, with a timeout.
+        now: Returns seconds by a clock that keeps running while the host is suspended.
+    """
+
+    def __init__(
+        self,
+        renew: Callable[[RenewLeases, float], Awaitable[RenewResult]],
+        now: Callable[[], float],
+    ) -> None:
+        self.now = now
+        self.is_closing = False
+        """Whether the store is closing or closed, and therefore refuses new leases."""
+        self.registered: dict[LeaseState, None] = {}
+        """Every lease in use, including those that are not granted yet."""
+        self.granted: dict[int, LeaseState] = {}
+        self._renew = renew
+        self._renew_after = RENEW_AFTER
+        self._cohorts: dict[int, _Cohort] = {}
+
+    def register(self, lease: LeaseState) -> None:
+        """Note a lease that is about to be requested, so that closing the store reaches it."""
+        if self.is_closing:
+            raise ParticipantClosedError(CLOSED)
+        self.registered[lease] = None
+        lease._pid = os.getpid()
+
+    def keep(self, lease: LeaseState) -> None:
+        """Renew a granted lease from now on."""
+        cohort = self._cohorts.get(lease.ttl)
+        if cohort is None:
+            cohort = self._cohorts[lease.ttl] = _Cohort(lease.ttl)
+        self.granted[lease.id] = cohort.leases[lease.id] = lease
+        self._check_by(cohort, lease._renewed_at + lease.ttl * self._renew_after)
+
+    def renew_earlier(self, fraction: float) -> None:
+        """Renew earlier, for a holder that must stop this fraction of the TTL before expiry."""
+        self._renew_after = max(RETRY_AFTER, RENEW_AFTER - fraction)
+        for cohort in self._cohorts.values():
+            self._check_by(cohort, self.now())
+
+    def remove(self, lease: LeaseState) -> None:
+        """Stop renewing a lease."""
+        self.registered.pop(lease, None)
+        if self.granted.pop(lease.id, None) is None:
+            return
+        cohort = self._cohorts[lease.ttl]
+        del cohort.leases[lease.id]
+        if not cohort.leases:
+            del self._cohorts[lease.ttl]
+            if cohort.timer is not None:
+                cohort.timer.cancel()
+            for task in cohort.renewals:
+                task.cancel()
+
+    def _check_by(self, cohort: _Cohort, when: float) -> None:
+        now = self.now()
+        when = min(max(when, now + 0.001), now + CHECK_SECONDS)
+        if when < cohort.check_at:
+            if cohort.timer is not None:
+                cohort.timer.cancel()
+            cohort.check_at = when
+            cohort.timer = asyncio.get_running_loop().call_later(when - now, self._check, cohort)
+
+    def _check(self, cohort: _Cohort) -> None:
+        """Report expired leases, and send a renewal if one is due."""
+        now, cohort.check_at = self.now(), math.inf
+        for lease in [each for each in cohort.leases.values() if each._deadline <= now]:
+            lease._lose(EXPIRED)
+        if not cohort.leases:
+            return
+        oldest = min(cohort.leases.values(), key=lambda lease: lease._renewed_at)
+        due = max(oldest._renewed_at + cohort.ttl * self._renew_after, cohort.retry_at)
+        if due <= now:
+            # Earlier attempts stay in flight: on a slow cluster they are the first to succeed.
+            due = cohort.retry_at = now + cohort.ttl * RETRY_AFTER
+            leases = list(cohort.leases.values())
+            for start in range(0, len(leases), MAX_RENEWALS):
+                batch = leases[start : start + MAX_RENEWALS]
+                task = asyncio.create_task(self._renew_batch(batch), name="lease renewal")
+                cohort.renewals[task] = None
+                task.add_done_callback(cohort.renewals.pop)
+        self._check_by(cohort, min(due, oldest._deadline))
+
+    async def _renew_batch(self, leases: list[LeaseState]) -> None:
+        sent = self.now()
+        try:
+            renewal = RenewLeases(tuple(lease.id for lease in leases))
+            with background():
+                missing = set((await self._renew(renewal, leases[0].ttl / 2)).missing)
+        except ConsensusError as error:
+            logger.debug("failed to renew %d leases: %s", len(leases), error)
+            return
+        for lease in leases:
+            if lease.id in missing:
+                lease._lose(REVOKED)
+            elif lease.alive:  # once a holder may have seen it expire, a lease stays lost
+                lease._renewed_at = max(lease._renewed_at, sent)

@@ -1,0 +1,183 @@
+"""The watches of a ``StoreClient``: the position and the unread events of each.
+
+The position is the only state that a watch needs to resume at any member, without a gap or a
+repetition (T5). A watch is subscribed at its first read. If its reader falls behind it is
+unsubscribed until the reader catches up, so it delays no other watch and its memory is bounded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from copy import copy
+from typing import Self
+
+from clusterconsensus.errors import ConsensusError, OverloadedError, ParticipantClosedError
+from clusterconsensus.store import wire
+from clusterconsensus.store.closing import AsyncClosing
+from clusterconsensus.store.model.operations import Event, Range
+
+Revision = tuple[int, tuple[Event, ...]]
+
+MAX_UNREAD_BYTES = 4 * 1024 * 1024
+"""Events that one watch buffers for its reader."""
+
+
+class Cursor:
+    """The state of one watch. It does not keep the reader's ``RemoteWatch`` alive."""
+
+    __slots__ = ("changed", "error", "id", "keys", "next", "outage", "unread", "unread_bytes")
+
+    def __init__(self, keys: Range) -> None:
+        self.keys = keys
+        self.next = keys.revision
+        """The first revision that has not been received; 0 until the start is known."""
+        self.id = 0
+        """The id of its subscription, or 0. Ids are never reused, so late frames are ignored."""
+        self.unread: deque[tuple[Revision, int]] = deque()
+        self.unread_bytes = 0
+        self.error: ConsensusError | None = None
+        """Why the watch has ended."""
+        self.outage: ConsensusError | None = None
+        """An error to raise once, after which the watch continues."""
+        self.changed = asyncio.Event()
+
+
+class Subscriptions:
+    """The watches that want events, and the changes to them that the member has not been sent.
+
+    Arguments:
+        on_added: Called after each new subscription.
+    """
+
+    def __init__(self, on_added: Callable[[], None]) -> None:
+        self.active: dict[int, Cursor] = {}
+        self.added: dict[int, Cursor] = {}
+        self.removed: list[int] = []
+        self.abandoned: deque[Cursor] = deque()
+        """Those of garbage-collected watches. Any thread may append."""
+        self._on_added = on_added
+        self._last_id = 0
+
+    def add(self, cursor: Cursor) -> None:
+        """Subscribe a watch at its position."""
+        self.remove_abandoned()
+        if len(self.active) >= wire.MAX_WATCHES:
+            raise OverloadedError(
+                f"this client has reached its limit of {wire.MAX_WATCHES} watches"
+            )
+        cursor.id = self._last_id = self._last_id + 1
+        self.active[cursor.id] = self.added[cursor.id] = cursor
+        self._on_added()
+
+    def remove(self, cursor: Cursor) -> None:
+        """Unsubscribe a watch, if it is subscribed."""
+        id, cursor.id = cursor.id, 0
+        if self.active.pop(id, None) is not None and self.added.pop(id, None) is None:
+            self.removed.append(id)
+
+    def remove_abandoned(self) -> None:
+        """Unsubscribe the watches that were dropped without being closed."""
+        while self.abandoned:
+            self.remove(self.abandoned.popleft())
+
+    def deliver(self, id: int, revision: int, events: tuple[Event, ...]) -> None:
+        """Pass a whole revision to a watch."""
+        cursor = self.active.get(id)
+        if cursor is None or revision < cursor.next:
+            return
+        size = sum(map(wire.event_bytes, events))
+        cursor.unread.append(((revision, events), size))
+        cursor.unread_bytes += size
+        cursor.next = revision + 1
+        cursor.changed.set()
+        if cursor.unread_bytes >= MAX_UNREAD_BYTES:
+            self.remove(cursor)
+
+    def advance(self, revision: int, last_id: int) -> None:
+        """Record that the watches up to an id have received everything up to a revision. A quiet
+        watch can then resume although the history since its last event was compacted."""
+        for id, cursor in self.active.items():
+            if id <= last_id and cursor.next <= revision:
+                cursor.next = revision + 1
+
+    def end(self, cursor: Cursor, error: ConsensusError) -> None:
+        """End a watch. Its reader gets the unread events first."""
+        self.remove(cursor)
+        cursor.error = error
+        cursor.changed.set()
+
+    def end_all(self, error: ConsensusError) -> None:
+        """End all subscribed watches."""
+        for cursor in tuple(self.active.values()):
+            self.end(cursor, error)
+
+    def report_outage(self, error: ConsensusError | None) -> None:
+        """Raise an error once in each reader, or withdraw it from those that have not seen it."""
+        for cursor in self.active.values():
+            cursor.outage = error
+            cursor.changed.set()
+
+
+class RemoteWatch(AsyncClosing):
+    """An asynchronous iterator of ``(revision, events)``. A cancelled read loses nothing.
+
+    Arguments:
+        keys: The range, and the first revision; 0 for the next one.
+        find_start: Returns a task that finds the store's next revision.
+        check: Raises if the client cannot be used here and now.
+    """
+
+    def __init__(
+        self,
+        subscriptions: Subscriptions,
+        keys: Range,
+        find_start: Callable[[], asyncio.Task[int]],
+        check: Callable[[], None],
+    ) -> None:
+        self._subscriptions = subscriptions
+        self._cursor = Cursor(keys)
+        self._find_start = find_start
+        self._check = check
+        self._start: asyncio.Task[int] | None = None
+        if not keys.revision:
+            self._begin()
+
+    def _begin(self) -> None:
+        changed = self._cursor.changed
+        self._start = self._find_start()
+        self._start.add_done_callback(lambda _: changed.set())
+
+    def __del__(self) -> None:
+        if self._cursor.id:
+            self._subscriptions.abandoned.append(self._cursor)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Revision:
+        cursor = self._cursor
+        while not cursor.unread:
+            error, cursor.outage = cursor.error or cursor.outage, None
+            if error is not None:
+                raise copy(error)
+            self._check()
+            if self._start is not None and self._start.done():
+                start, self._start = self._start, None
+                if (failure := start.exception()) is not None:
+                    self._begin()  # for the next read
+                    raise copy(failure)
+                cursor.next = start.result()
+            if self._start is None and not cursor.id:
+                self._subscriptions.add(cursor)
+            cursor.changed.clear()
+            await cursor.changed.wait()
+        revision, size = cursor.unread.popleft()
+        cursor.unread_bytes -= size
+        return revision
+
+    async def aclose(self) -> None:
+        """End the watch, without waiting for the network."""
+        self._cursor.unread.clear()
+        self._subscriptions.end(self._cursor, ParticipantClosedError("the watch is closed"))

@@ -1,0 +1,163 @@
+"""The master's background work: expiring leases, compacting history and setting the quota.
+
+Each is proposed as an ordinary change, so that all members apply it at the same point of the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable
+
+import msgspec
+
+from clusterconsensus.errors import ConsensusError, SettingsError
+from clusterconsensus.store.member.lease_expiry import LeaseExpiry
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.model.operations import Change, Compact, Result, SetQuota
+
+INTERVAL_SECONDS = 1.0
+"""How often the history and the quota are checked."""
+
+QUOTA_LOG_SECONDS = 60.0
+"""The minimum time between two warnings about the quota."""
+
+logger = logging.getLogger("clusterconsensus.store")
+
+
+class HistoryRetention(msgspec.Struct, frozen=True, kw_only=True):
+    """How much history a store keeps for reading and watching earlier revisions.
+
+    The master compacts the history when it exceeds any of the limits. None disables a limit. With
+    all three disabled, only clients compact.
+
+    Arguments:
+        revisions: The number of revisions.
+        seconds: The age of the oldest revision.
+        bytes: The memory that the history takes.
+    """
+
+    revisions: int | None = 10_000
+    seconds: float | None = 3600.0
+    bytes: int | None = 64 * 1024 * 1024
+
+    def __post_init__(self) -> None:
+        for name, limit in msgspec.structs.asdict(self).items():
+            if limit is not None and not (isinstance(limit, int | float) and limit >= 0):
+                raise SettingsError(
+                    f"the history limit {name!r} must be None or at least 0, got {limit!r:.80}"
+                )
+
+
+class Housekeeping:
+    """A task that runs on every member and proposes changes on the master.
+
+    Arguments:
+        state: This member's state.
+        propose: Submits a change.
+        leads: Returns whether this member is the master.
+        clock: Returns monotonic seconds.
+        window: How much history to keep.
+        quota_bytes: The quota to set; None keeps the cluster's current one.
+    """
+
+    def __init__(
+        self,
+        state: StoreState,
+        propose: Callable[[Change], Awaitable[Result]],
+        leads: Callable[[], bool],
+        clock: Callable[[], float],
+        window: HistoryRetention,
+        quota_bytes: int | None = None,
+    ) -> None:
+        self.leases = LeaseExpiry(state, clock)
+        self._state = state
+        state.on_lease = self._on_lease
+        self._propose = propose
+        self._leads = leads
+        self._clock = clock
+        self._retention = window
+        self._quota_bytes = quota_bytes
+        self._marks: deque[tuple[float, int]] = deque()
+        """Samples of ``(time, current revision)``."""
+        self._aged_revision = -1
+        """The newest sampled revision that is older than the retention time."""
+        self._compacted_at = clock()
+        self._check_at = self._wake_at = self._warn_at = -math.inf
+        self._woken = asyncio.Event()
+
+    def _on_lease(self, id: int) -> None:
+        self.leases.on_lease(id)
+        if self.leases.next_due < self._wake_at:
+            self._woken.set()
+
+    def on_master_changed(self) -> None:
+        """React at once when this member gains or loses the mastership."""
+        self.leases.set_master(self._leads())
+        self._woken.set()
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        self._state.quota_refusal = ""  # from the replay of the log
+        while True:
+            self._woken.clear()
+            is_master = self._leads()
+            self.leases.set_master(is_master)
+            changes: list[Change] = []
+            if is_master:
+                changes += [*self.leases.expired(), *self.leases.checkpoints()]
+                if self._quota_bytes and self._quota_bytes != self._state.quota_bytes:
+                    changes.append(SetQuota(self._quota_bytes))
+            if self._clock() >= self._check_at:
+                self._check_at = self._clock() + INTERVAL_SECONDS
+                self._state.watches.trim()
+                self._sample_revision()
+                self._log_quota_refusal()
+                if is_master:
+                    changes += self._compaction()
+            await asyncio.gather(*map(self._try, changes))
+            self._wake_at = min(self._check_at, self.leases.next_due)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(max(0.001, self._wake_at - self._clock())):
+                    await self._woken.wait()
+
+    def _log_quota_refusal(self) -> None:
+        reason, self._state.quota_refusal = self._state.quota_refusal, ""
+        if reason and self._clock() >= self._warn_at:
+            self._warn_at = self._clock() + QUOTA_LOG_SECONDS
+            logger.warning("a change was refused: %s", reason)
+
+    def _sample_revision(self) -> None:
+        now, seconds, marks = self._clock(), self._retention.seconds, self._marks
+        if seconds is None:
+            return
+        if not marks or now - marks[-1][0] >= seconds / 1000:
+            marks.append((now, self._state.space.revision))
+        while marks and now - marks[0][0] > seconds:
+            self._aged_revision = marks.popleft()[1]
+
+    def _compaction(self) -> list[Compact]:
+        """Compact rarely and in large steps, because each compaction is a log entry."""
+        space, now, limits = self._state.space, self._clock(), self._retention
+        oldest = self._aged_revision
+        is_due = limits.seconds is not None and now - self._compacted_at > limits.seconds / 10
+        if limits.revisions is not None:
+            oldest = int(max(oldest, space.revision - limits.revisions))
+            is_due |= oldest - space.compacted > limits.revisions // 10
+        if limits.bytes is not None and space.history_bytes > limits.bytes:
+            oldest = max(oldest, space.history.revision_within(limits.bytes // 2))
+            is_due = True
+        if not is_due or oldest <= space.compacted:
+            return []
+        self._compacted_at = now
+        return [Compact(oldest)]
+
+    async def _try(self, change: Change) -> None:
+        with contextlib.suppress(ConsensusError):  # proposed again later
+            await self._propose(change)
+
+
+Window = HistoryRetention  # a released name

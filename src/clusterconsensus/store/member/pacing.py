@@ -1,0 +1,59 @@
+"""Keeps many expensive reads from running in one iteration of the event loop.
+
+All reads that wait for the same confirmation from the master resume together. Each is within the
+work limit, but without pauses between them they would delay heartbeats and cause an election.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from typing import Any, TypeVar
+
+from clusterconsensus.errors import ReadFailedError
+from clusterconsensus.participant import Participant
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.model.operations import Change
+
+T = TypeVar("T")
+
+SLICE_STEPS = 100_000
+"""The work of reads after which the member gets a pause."""
+PAUSE_SECONDS = 0.002
+
+wait_for_reader: ContextVar[Callable[[Change], Awaitable[None]] | None] = ContextVar(
+    "wait_for_reader", default=None
+)
+"""Set by a port: delays a change until the client has read the results of its earlier ones."""
+
+
+class ReadPacer:
+    """Runs reads of one member's store."""
+
+    def __init__(self, participant: Participant[Any], state: StoreState) -> None:
+        self._participant = participant
+        self._state = state
+        self._queue = asyncio.Lock()
+
+    async def read(self, query: Callable[[], T], timeout: float | None, **options: Any) -> T:
+        """Like ``Participant.read``, but first pause if earlier reads have used up the slice."""
+        participant, state = self._participant, self._state
+        started = asyncio.get_running_loop().time()
+        results = await participant.read(
+            lambda _: [query()] if state.read_steps < SLICE_STEPS else [],
+            timeout=timeout,
+            **options,
+        )
+        if results:
+            return results[0]
+        seconds = participant._settings.read_timeout_seconds if timeout is None else timeout
+        try:
+            async with asyncio.timeout_at(started + seconds), self._queue:
+                if state.read_steps >= SLICE_STEPS:
+                    await asyncio.sleep(PAUSE_SECONDS)
+                    state.read_steps = 0
+                # The state was current enough above, and only gets newer.
+                return await participant.read(lambda _: query(), consistency="local")
+        except TimeoutError:
+            raise ReadFailedError("the read timed out behind other large reads") from None

@@ -1,0 +1,198 @@
+"""Derives locks, queues and schedules from their keys.
+
+A scan skips over the keys that it only needs to count. It is a generator that does a bounded amount
+of work per step, so its caller can pause it or end the page. Names may contain slashes, so the keys
+of ``a/b`` can lie between those of ``a``; each object is reported at its first key.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import re
+from collections.abc import Generator, Iterator
+from itertools import islice
+from operator import attrgetter
+from typing import TypeAlias
+
+from clusterconsensus.store.model.errors import InvalidOperationError
+from clusterconsensus.store.model.keys import prefix_end
+from clusterconsensus.store.model.layout import (
+    READER,
+    QueueKeys,
+    end_of_directory,
+    is_child,
+    owner_key,
+    parse_owner,
+)
+from clusterconsensus.store.model.operations import KeyValue
+from clusterconsensus.store.model.rows import (
+    SHOWN_PROCESSES,
+    DeadLetterRow,
+    LockRow,
+    Process,
+    QueueRow,
+    RowT,
+    ScheduleRow,
+    display,
+)
+from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record, runners_prefix
+from clusterconsensus.store.replicated.sorted_map import SortedMap
+
+KEYS_PER_STEP = 256
+
+
+Steps: TypeAlias = Iterator[tuple[bytes, RowT | None] | None]
+"""Each step is a key at which a later scan can start, with the row found there, if any.
+
+None is a pause within the work for one row.
+"""
+
+_QUEUE_KEY = re.compile(rb"queue/(.*?)/(?:claims|dead|entries|tries)/", re.DOTALL)
+_token = attrgetter("create_revision")
+
+
+class Scanner:
+    """Scans keys that do not change meanwhile.
+
+    Arguments:
+        keys: All keys of the store.
+        now: The Unix time from which ages are calculated.
+        prefix: Only names that start with this are reported.
+        start: Objects whose first key is before this one are skipped.
+    """
+
+    def __init__(
+        self, keys: SortedMap[KeyValue], now: float, prefix: bytes = b"", start: bytes = b""
+    ) -> None:
+        self._keys = keys
+        self._now = now
+        self._prefix = prefix
+        self._start = start
+
+    def _bounds(self, root: bytes) -> tuple[bytes, bytes]:
+        return max(root + self._prefix, self._start), prefix_end(root + self._prefix)
+
+    def _count(self, directory: bytes) -> int:
+        return self._keys.count(directory, end_of_directory(directory))
+
+    def _children(self, directory: bytes) -> Iterator[list[KeyValue]]:
+        """Yield the keys directly below a directory, in chunks that may be empty."""
+        below = self._keys.values(directory, end_of_directory(directory))
+        while chunk := list(islice(below, KEYS_PER_STEP)):
+            yield [kv for kv in chunk if is_child(kv.key, directory)]
+
+    def locks(self, *kinds: str) -> Steps[LockRow]:
+        """Scan the wait queues of some kinds, which must be in alphabetical order."""
+        for kind in kinds:
+            root = kind.encode() + b"/"
+            position, end = self._bounds(root)
+            seen: set[bytes] = set()
+            while kv := next(self._keys.values(position, end), None):
+                directory = kv.key[: kv.key.rfind(b"/") + 1]
+                resume, position, row = max(position, directory), kv.key + b"\0", None
+                if len(directory) > len(root + self._prefix) and directory not in seen:
+                    seen.add(directory)
+                    row = yield from self._lock(kind, directory, kv.key)
+                    if row and row.holder_count + row.waiter_count == self._count(directory):
+                        position = end_of_directory(directory)
+                yield resume, row
+
+    def _lock(
+        self, kind: str, directory: bytes, first: bytes
+    ) -> Generator[None, None, LockRow | None]:
+        """Describe a wait queue. Return None if it has a key before ``first``."""
+        count, first_writer = 0, math.inf
+        oldest: list[KeyValue] = []
+        for chunk in self._children(directory):
+            if chunk and chunk[0].key < first:
+                return None
+            count += len(chunk)
+            oldest = heapq.nsmallest(2 * SHOWN_PROCESSES, oldest + chunk, key=_token)
+            if kind == "rwlock":
+                writers = (kv.create_revision for kv in chunk if kv.value != READER)
+                first_writer = min([first_writer, *writers])
+            yield None
+        holders = 1
+        if kind == "semaphore":
+            records = (parse_owner(self._keys.get(owner_key(kv.lease))) for kv in oldest)
+            holders = min(count, next((each.limit for each in records if each), 1))
+        elif kind == "rwlock" and oldest[0].create_revision < first_writer:
+            holders = 0
+            for chunk in self._children(directory):
+                holders += sum(kv.create_revision < first_writer for kv in chunk)
+                yield None
+        return LockRow(
+            display(directory[len(kind) + 1 : -1]),
+            kind,
+            holders,
+            count - holders,
+            [self._process(kv) for kv in oldest[:holders][:SHOWN_PROCESSES]],
+            [self._process(kv) for kv in oldest[holders:][:SHOWN_PROCESSES]],
+        )
+
+    def _process(self, kv: KeyValue) -> Process:
+        record = parse_owner(self._keys.get(owner_key(kv.lease)))
+        return Process(
+            display(record.owner.encode()) if record else "",
+            display(kv.value),
+            str(kv.create_revision),
+            f"{kv.lease:016x}",
+            max(0.0, self._now - record.since) if record else None,
+        )
+
+    def queues(self) -> Steps[QueueRow]:
+        """Scan the work queues, without visiting their entries."""
+        position, end = self._bounds(b"queue/")
+        while kv := next(self._keys.values(position, end), None):
+            found = _QUEUE_KEY.match(kv.key)
+            if found is None:
+                position = kv.key + b"\0"
+                yield kv.key, None
+                continue
+            name, part, queue = found[1], found[0], QueueKeys(found[1])
+            resume, position, row = max(position, queue.top), end_of_directory(part), None
+            parts = (queue.claims, queue.dead, queue.entries, queue.tries)
+            claims, dead, entries, _ = counts = [self._count(each) for each in parts]
+            if name.startswith(self._prefix) and not any(counts[: parts.index(part)]):
+                taken = max(0, claims - self._count(queue.timers))
+                delayed = self._keys.count(
+                    queue.timer(self._now, b""), end_of_directory(queue.timers)
+                )
+                ready = max(0, entries - taken - delayed)
+                row = QueueRow(display(name), ready, taken, delayed, dead)
+            if sum(counts) == self._count(queue.top):
+                position = end_of_directory(queue.top)
+            yield resume, row
+
+    def dead_letters(self, queue: bytes) -> Steps[DeadLetterRow]:
+        """Scan the dead letters of one queue."""
+        root = QueueKeys(queue).dead
+        for kv in self._keys.values(*self._bounds(root)):
+            yield kv.key, DeadLetterRow(display(kv.key[len(root) :]), display(kv.value))
+
+    def schedules(self) -> Steps[ScheduleRow]:
+        """Scan the schedules."""
+        for kv in self._keys.values(*self._bounds(SCHEDULES)):
+            name = kv.key[len(SCHEDULES) :]
+            try:
+                record = parse_record(kv)
+            except InvalidOperationError:
+                yield kv.key, ScheduleRow(display(name), "invalid")
+                continue
+            state = record.outcome or ("interrupted" if record.token else "new")
+            if state == "interrupted":
+                for chunk in self._children(runners_prefix(name)):
+                    if record.token in map(_token, chunk):
+                        state = "running"
+                        break
+                    yield None
+            row = ScheduleRow(
+                display(name),
+                display(state.encode()),
+                display(record.rule.encode()),
+                display(record.owner.encode()),
+                record.started or None,
+                record.next or None,
+            )
+            yield kv.key, row

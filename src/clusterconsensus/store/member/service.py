@@ -1,0 +1,224 @@
+"""Serves a store at the HTTP and gRPC client ports.
+
+The permissions that a request needs follow from its content. Results are immutable, so they are
+encoded after the read, one slice at a time and only as fast as the client takes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from inspect import isawaitable
+from typing import Any
+from weakref import finalize
+
+import msgspec
+
+from clusterconsensus import calls
+from clusterconsensus.calls import Permission
+from clusterconsensus.errors import ApplyError, InvalidChangeError, OverloadedError
+from clusterconsensus.participant import Participant
+from clusterconsensus.runtime.requests.client_sessions import unknown
+from clusterconsensus.store import wire
+from clusterconsensus.store.member.inspector import Inspector
+from clusterconsensus.store.member.json_results import encode_json
+from clusterconsensus.store.member.pacing import ReadPacer
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.member.watch_server import WatchServer
+from clusterconsensus.store.model.codec import to_change
+from clusterconsensus.store.model.errors import StoreError, TooManyOperationsError
+from clusterconsensus.store.model.limits import MAX_TOTAL_OPERATIONS
+from clusterconsensus.store.model.operations import (
+    Change,
+    DeleteResult,
+    KeyValue,
+    PutResult,
+    RangeResult,
+    Transaction,
+    TransactionResult,
+)
+from clusterconsensus.store.model.permissions import required_permissions, returns_entries
+from clusterconsensus.store.model.validation import changes_something, walk
+from clusterconsensus.store.replicated.queries import payload_bytes
+from clusterconsensus.transport.http.paths import FRAMES_TYPE
+from clusterconsensus.transport.responder import Body, Caller, Content
+
+CHANGES_PER_SLICE = 1024
+MAX_UNSENT_ENTRIES = 4_000_000
+"""Entries in the results of reads that clients have not taken yet. An entry that only its result
+refers to, as with ``keys_only``, takes about 70 bytes."""
+SMALL_ENTRIES = 1_000
+"""A result with up to this many entries is neither counted nor refused."""
+MAX_UNSENT_RESULT_BYTES = 128 * 1024 * 1024
+"""Results of changes that clients have not taken yet. They share no memory with the store."""
+COPIED_ENTRY_BYTES = 200
+
+
+class StoreService:
+    """Implements ``StateService`` for a store."""
+
+    def __init__(
+        self,
+        participant: Participant[Any],
+        state: StoreState,
+        reads: ReadPacer,
+        inspector: Inspector,
+    ) -> None:
+        self.inspector = inspector
+        self._reads = reads
+        self._unsent_entries = self._unsent_result_bytes = 0
+        self._access = participant.client_access
+        self._state = state
+        self.watches = WatchServer(participant, state)
+
+    async def submit(self, call: calls.Submit, caller: Caller) -> Body:
+        self._access.check_batch(call)
+        changes: list[Change] = []
+        operations = 0
+        for plain in call.changes:
+            try:
+                change = to_change(plain)
+                needed = required_permissions(change)
+            except (msgspec.ValidationError, RecursionError) as error:
+                raise InvalidChangeError(
+                    f"change {len(changes)} of the batch is not a store operation: {error}"
+                ) from None
+            calls.demand_all(needed, caller.permissions)
+            operations += sum(1 for _ in walk(change)) if type(change) is Transaction else 1
+            if changes and operations > MAX_TOTAL_OPERATIONS:  # a batch is applied in one piece
+                raise TooManyOperationsError(
+                    f"the batch exceeds the limit of {MAX_TOTAL_OPERATIONS} operations in a request"
+                )
+            changes.append(change)
+            if len(changes) % CHANGES_PER_SLICE == 0:
+                await asyncio.sleep(0)
+        first = changes[0]
+        is_single = len(changes) == 1 and not call.session
+        entries = 0  # the result of an applied change must not be refused
+        copies: Sequence[object] = ()
+        if is_single and isinstance(first, Transaction) and not changes_something(first):
+            results = [await self._look(first, call.timeout_seconds)]
+            entries = _entries_in(results)
+        else:
+            calls.demand_all({Permission.SUBMIT}, caller.permissions)  # it takes room in the log
+            call = msgspec.structs.replace(call, changes=changes)
+            self._check_unsent_results(call)
+            copies = results = await self._access.submit(call, caller.name)
+        if caller.accepts_frames:
+            framed = [
+                wire.Failed(calls.failure(each)) if isinstance(each, ApplyError) else each
+                for each in results
+            ]
+            return Body(self._content(wire.encode_results(framed), entries, copies), FRAMES_TYPE)
+        named = [
+            {"error": calls.failure(each)} if isinstance(each, ApplyError) else {"value": each}
+            for each in results
+        ]
+        return Body(self._content(encode_json(named), entries, copies), is_read_only=entries > 0)
+
+    def _check_unsent_results(self, call: calls.Submit) -> None:
+        """Refuse changes that return data, while clients are not reading earlier results."""
+        limit = MAX_UNSENT_RESULT_BYTES
+        if self._unsent_result_bytes > limit and any(map(returns_entries, call.changes)):
+            refusal = OverloadedError(
+                f"unread results of changes exceed the limit of {limit} bytes at this member"
+            )
+            raise unknown(call.number, refusal) if call.session else refusal
+
+    async def _look(self, transaction: Transaction, timeout: float | None) -> object:
+        """Execute a read-only transaction without the log."""
+        try:
+            return await self._reads.read(lambda: self._state.look(transaction), timeout=timeout)
+        except StoreError as error:
+            return ApplyError(type(error).__name__, str(error))
+
+    async def read(self, call: calls.Read, caller: Caller) -> Body:
+        question = call.question
+        if isinstance(question, list) and question[:1] == ["follow"]:
+            # Otherwise a partitioned member would report "no events" to a long poll forever.
+            await self.watches.current_revision()
+        result = await self._reads.read(
+            lambda: self._state.query(question),
+            consistency=call.consistency,
+            max_staleness_seconds=call.max_staleness_seconds,
+            timeout=call.timeout_seconds,
+        )
+        if isawaitable(result):
+            result = await result
+        if caller.accepts_frames and isinstance(result, list):
+            return Body(
+                self._content(wire.encode_results(result), _entries_in(result)), FRAMES_TYPE
+            )
+        return Body(self._content(encode_json(result), _entries_in(result)))
+
+    async def watch(self, request: bytes, caller: Caller) -> Body:
+        return await self.watches.handle(request, caller.name)
+
+    def _content(
+        self, parts: Iterator[bytes], entries: int, copies: Sequence[object] = ()
+    ) -> Content:
+        """Return a small body whole, and a large one as chunks that are encoded on demand."""
+        if entries > SMALL_ENTRIES and self._unsent_entries > MAX_UNSENT_ENTRIES:
+            raise OverloadedError(
+                f"unread responses exceed the limit of {MAX_UNSENT_ENTRIES} keys at this member"
+            )
+        chunk = _next_chunk(parts)
+        if len(chunk) < wire.SLICE_BYTES:
+            return chunk
+        entries, size = entries if entries > SMALL_ENTRIES else 0, sum(map(_copied_bytes, copies))
+        self._unsent_entries += entries
+        self._unsent_result_bytes += size
+        finalize(parts, self._on_freed, entries, size)  # also if the body is never started
+        return _chunks(chunk, parts)
+
+    def _on_freed(self, entries: int, size: int) -> None:
+        self._unsent_entries -= entries
+        self._unsent_result_bytes -= size
+
+
+def inspector_of(participant: Participant[Any]) -> Inspector | None:
+    """Return the inspector of the participant's store, or None if it does not run a store."""
+    service = participant.client_access.service
+    return service.inspector if isinstance(service, StoreService) else None
+
+
+def _entries_in(result: object) -> int:
+    if isinstance(result, TransactionResult):
+        result = result.responses
+    if isinstance(result, list | tuple):
+        return sum(map(_entries_in, result))
+    return len(result.kvs) if isinstance(result, RangeResult) else 0
+
+
+def _copied_bytes(result: object) -> int:
+    """Estimate the memory that the result of a change occupies."""
+    if isinstance(result, TransactionResult):
+        return sum(map(_copied_bytes, result.responses))
+    entries: Sequence[KeyValue] = ()
+    if isinstance(result, RangeResult):
+        entries = result.kvs
+    elif isinstance(result, DeleteResult):
+        entries = result.previous
+    elif isinstance(result, PutResult) and result.previous is not None:
+        entries = (result.previous,)
+    return COPIED_ENTRY_BYTES * len(entries) + payload_bytes(entries)
+
+
+async def _chunks(chunk: bytes, parts: Iterator[bytes]) -> AsyncGenerator[bytes, None]:
+    try:
+        while chunk:
+            yield chunk
+            await asyncio.sleep(0)
+            chunk = _next_chunk(parts)
+    finally:
+        del parts  # a traceback must not keep the result in memory
+
+
+def _next_chunk(parts: Iterator[bytes]) -> bytes:
+    taken, size = [], 0
+    for part in parts:
+        taken.append(part)
+        size += len(part)
+        if size >= wire.SLICE_BYTES:
+            break
+    return b"".join(taken)

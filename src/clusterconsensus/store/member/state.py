@@ -1,0 +1,135 @@
+"""A member's copy of the store: the replicated state with its local observers."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.calls import Permission
+from clusterconsensus.errors import BrokenInvariantError, InvalidChangeError
+from clusterconsensus.store.member.watch import WatchHub
+from clusterconsensus.store.model.codec import to_change
+from clusterconsensus.store.model.errors import (
+    InvalidOperationError,
+    TooManyOperationsError,
+)
+from clusterconsensus.store.model.keys import end_of
+from clusterconsensus.store.model.limits import (
+    LIMITS_LEVEL,
+    MAX_OPERATIONS,
+    MIN_HISTORY_QUOTA_BYTES,
+)
+from clusterconsensus.store.model.operations import (
+    Change,
+    Follow,
+    Question,
+    Range,
+)
+from clusterconsensus.store.model.permissions import required_permissions
+from clusterconsensus.store.model.validation import check_question
+from clusterconsensus.store.replicated import legacy
+from clusterconsensus.store.replicated.draft import Draft
+from clusterconsensus.store.replicated.history import Revision
+from clusterconsensus.store.replicated.state import ReplicatedState
+
+logger = logging.getLogger("clusterconsensus.store")
+
+MAX_FOLLOW_SECONDS = 60.0
+"""The longest time that a ``Follow`` query waits for events."""
+
+
+class StoreState(ReplicatedState):
+    """The state of a store: keys, leases and recent history. It is an ordinary ``State``."""
+
+    _clock_interval = 1
+    """The applier checks its time slice after every request: any one can be expensive."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.watches = WatchHub(lambda: self.space)
+        self.on_lease: Callable[[int], None] = lambda id: None
+        """Called on this member after a lease was granted, renewed, checkpointed or revoked."""
+
+    def on_committed(self, committed: Revision | None, draft: Draft | None = None) -> None:
+        """Notify local observers. Their failure must not turn an applied change into an error."""
+        try:
+            if draft is not None:
+                for id in draft.saved_leases:
+                    self.on_lease(id)
+            if committed is not None:
+                self.watches.on_revision(committed)
+        except Exception as error:
+            logger.exception("failed to notify the observers of revision %d", self.space.revision)
+            self.watches.fail_all(BrokenInvariantError(f"failed to deliver an event: {error!r}"))
+
+    def on_replaced(self) -> None:
+        """Let the watches follow the new keyspace."""
+        self.watches.on_installed()
+
+    def query(self, question: Any) -> Any:
+        """Serve a client's ``Range``, ``Follow`` or list of ranges, as structs or as plain data."""
+        if isinstance(question, list | tuple) and not (question and isinstance(question[0], str)):
+            if len(question) > MAX_OPERATIONS:
+                raise TooManyOperationsError(
+                    f"a read of {len(question)} ranges exceeds the limit of {MAX_OPERATIONS}"
+                )
+            return self.read_ranges([_parse(each, Range) for each in question])
+        query = _parse(question, Question)
+        if isinstance(query, Follow):
+            watch = self.watches.open(*end_of(query), query.revision)
+            return watch.gather(min(query.seconds, MAX_FOLLOW_SECONDS))
+        return self.read_range(query)
+
+    # -- hooks
+
+    def _store_usage(self) -> dict[str, int]:
+        """Return the figures of ``Status.store``."""
+        keys = self.space.keys
+        locks = (b"lock", b"rwlock", b"semaphore")
+        usage = {
+            "size_bytes": self.size_bytes,
+            "history_bytes": self.space.history_bytes,
+            "keys": len(keys),
+            "leases": len(self.leases),
+            "revision": self.space.revision,
+            "lock_contenders": sum(keys.count(kind + b"/", kind + b"0") for kind in locks),
+        }
+        if quota := self.quota_bytes:
+            usage["quota_bytes"] = quota
+            usage["quota_used_percent"] = max(
+                100 * self.size_bytes // quota,
+                100 * self.space.history.compactable_bytes // max(quota, MIN_HISTORY_QUOTA_BYTES),
+            )
+        return usage
+
+    def _admit_at_level(self, change: Change, level: int) -> None:
+        """Keep a change out of the log if a cluster at this feature level cannot apply it.
+
+        The participant calls this for every change, from whichever port.
+        """
+        if level < LIMITS_LEVEL:
+            legacy.admit(change)
+
+    def _permissions_for(self, change: Any) -> frozenset[Permission]:
+        """Return what a client needs to submit a change, which may be plain data."""
+        try:
+            return required_permissions(to_change(change))
+        except (msgspec.ValidationError, RecursionError) as error:
+            raise InvalidChangeError(f"the change is not a store operation: {error}") from None
+
+    def _max_legacy_result_bytes(self) -> int:
+        """Return how many bytes of results the applier may cache below feature level 4."""
+        return self.size_bytes + self.space.history_bytes + legacy.MAX_SURPLUS_BYTES
+
+
+def _parse(query: Any, expected: Any) -> Any:
+    if not isinstance(query, expected):
+        try:
+            query = msgspec.convert(query, expected)
+        except msgspec.ValidationError as error:
+            raise InvalidOperationError(f"invalid store query: {error}") from None
+    check_question(query)
+    return query

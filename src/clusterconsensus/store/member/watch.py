@@ -1,0 +1,349 @@
+"""Watches: every revision of a key range, complete, once and in order (T5).
+
+A watch is either live or catching up. The hub appends each new revision to the backlog of the live
+watches that it concerns. A watch that starts in the past, whose backlog is full, or whose keyspace
+was replaced by a snapshot catches up from the history instead. If the history was compacted
+meanwhile, the watch ends with a ``CompactedError``.
+
+Everything here runs in the event loop, except ``WatchHub.on_installed``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable
+from copy import copy
+from itertools import islice
+
+from clusterconsensus.errors import ConsensusError, ParticipantClosedError
+from clusterconsensus.store.closing import AsyncClosing
+from clusterconsensus.store.member.interval_tree import Interval, IntervalTree
+from clusterconsensus.store.model.errors import CompactedError
+from clusterconsensus.store.model.limits import MAX_KEY_BYTES
+from clusterconsensus.store.model.operations import Event, FollowResult
+from clusterconsensus.store.replicated.history import (
+    SCANNED_EVENTS,
+    Revision,
+    by_revision,
+    events_bytes,
+    events_in,
+)
+from clusterconsensus.store.replicated.keyspace import Keyspace
+
+MAX_WAITING_REVISIONS = 256
+"""The longest backlog of one watch."""
+
+MAX_DISPATCHED_EVENTS = 1_000_000
+"""The most events that one revision adds to backlogs. Further watches read it from the history."""
+
+GATHERED_BYTES = 1024 * 1024
+"""The target size of a ``FollowResult``."""
+
+_AFTER_ALL_KEYS = b"\xff" * (MAX_KEY_BYTES + 1)
+
+
+class Watch(AsyncClosing):
+    """An asynchronous iterator of ``(revision, events)``.
+
+    To serve many watches from one task, set ``on_ready`` and call ``poll`` instead of iterating.
+    """
+
+    def __init__(self, hub: WatchHub, first: bytes, end: bytes | None, revision: int) -> None:
+        self.first = first
+        self.end = end
+        self.next_revision = revision
+        """No revision below this one will be returned."""
+        self.on_ready: Callable[[], object] | None = None
+        """Called when ``poll`` may have news. It runs while a change is applied, so it must only
+        wake the reader."""
+        self._hub = hub
+        self._backlog: deque[Revision] = deque()
+        self._resume_at: int | None = revision if revision <= hub.space.revision else None
+        """Where to read the history after the backlog; None while the watch is live."""
+        self._error: ConsensusError | None = None
+        self._readers: list[asyncio.Future[None]] = []
+
+    @property
+    def interval(self) -> Interval:
+        """The watched range."""
+        return self.first, _AFTER_ALL_KEYS if self.end is None else self.end
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether ``poll`` raises once the backlog is read."""
+        return self._error is not None
+
+    @property
+    def progress(self) -> int:
+        """The revision up to which all events of this watch have been returned."""
+        revision = self._hub.space.revision
+        if self._backlog:
+            return self._backlog[0][0] - 1
+        return revision if self._resume_at is None else min(revision, self._resume_at - 1)
+
+    # -- reading
+
+    def poll(self) -> Revision | None:
+        """Return the next revision, or None if the watch has caught up with this member.
+
+        Raises:
+            CompactedError: the history no longer has it; read the range and watch from there.
+            ConsensusError: the watch or the store was closed, or the member stopped or was removed.
+        """
+        space = self._hub.space
+        if not self._backlog and self._resume_at is not None and self._error is None:
+            self._read_history(space, self._resume_at)
+        if self._backlog:
+            revision = self._backlog.popleft()
+            self.next_revision = revision[0] + 1
+            return revision
+        if self._error is not None:
+            raise copy(self._error)  # watches share the error, but must not share a traceback
+        return None
+
+    def _read_history(self, space: Keyspace, since: int) -> None:
+        if since < space.compacted:
+            self.fail(
+                CompactedError(f"revision {since} is compacted; the oldest is {space.compacted}")
+            )
+            return
+        events = next(space.history.select(self.first, self.end, since), ())
+        self._backlog.extend(islice(by_revision(events), self._hub.max_waiting))
+        self._resume_at = None
+        if self._backlog:
+            # Skip unrelated revisions now, so that compacting them does not end the watch.
+            later = space.history.select(self.first, self.end, self._backlog[-1][0] + 1)
+            self._resume_at = next((chunk[0].kv.mod_revision for chunk in later), None)
+
+    def __aiter__(self) -> Watch:
+        return self
+
+    async def __anext__(self) -> Revision:
+        """Wait for the next revision; see ``poll``. Cancellation loses no revision."""
+        while (revision := self.poll()) is None:
+            ready = asyncio.get_running_loop().create_future()
+            self._readers.append(ready)
+            self._hub.readers.add(ready)
+            try:
+                await ready
+            finally:
+                self._readers.remove(ready)
+                self._hub.readers.discard(ready)
+        return revision
+
+    async def gather(self, seconds: float) -> FollowResult:
+        """Wait for events, return up to about ``GATHERED_BYTES`` of them, and close the watch."""
+        revisions: list[Revision] = []
+        with contextlib.closing(self):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    revisions.append(await anext(self))
+            size = sum(events_bytes(events) for _, events in revisions)
+            while self._backlog and size < GATHERED_BYTES:
+                revisions.append(self._backlog.popleft())
+                size += events_bytes(revisions[-1][1])
+            return FollowResult(max(self.next_revision, self.progress + 1), tuple(revisions))
+
+    def close(self) -> None:
+        """End the watch and drop its backlog. Idempotent."""
+        self.on_ready = None
+        self._drop_backlog()
+        self.fail(ParticipantClosedError("the watch is closed"))
+
+    async def aclose(self) -> None:
+        """End the watch. Idempotent."""
+        self.close()
+
+    # -- called by the hub
+
+    def deliver(self, revision: Revision) -> None:
+        """Accept the events of a new revision."""
+        if self._resume_at is None and revision[0] >= self.next_revision:
+            if len(self._backlog) < self._hub.max_waiting:
+                self._backlog.append(revision)
+            else:
+                self._resume_at = revision[0]
+        self._wake()
+
+    def fall_behind(self, revision: int) -> None:
+        """Read this revision and later ones from the history."""
+        if self._resume_at is None:
+            self._resume_at = max(revision, self.next_revision)
+        self._wake()
+
+    def trim(self, compacted: int) -> None:
+        """Drop a backlog that keeps compacted events in memory."""
+        if self._backlog and self._backlog[0][0] < compacted:
+            self._drop_backlog()
+
+    def fail(self, error: ConsensusError) -> None:
+        """End the watch with an error, after its backlog."""
+        if self._error is None:
+            self._error = error
+            self._hub.remove(self)
+            self.fall_behind(self._hub.space.revision + 1)
+
+    def _drop_backlog(self) -> None:
+        if self._backlog:
+            self._resume_at = self._backlog[0][0]
+            self._backlog.clear()
+
+    def _wake(self) -> None:
+        for ready in self._readers:
+            if not ready.done():
+                ready.set_result(None)
+        if self.on_ready is not None:
+            self.on_ready()
+
+
+class WatchHub:
+    """Delivers each new revision to the watches of its keys.
+
+    Watches are referenced weakly, so a watch ends when its reader drops it.
+    """
+
+    def __init__(self, space: Callable[[], Keyspace]) -> None:
+        self.max_waiting = MAX_WAITING_REVISIONS
+        self.readers: set[asyncio.Future[None]] = set()
+        """Keeps waiting tasks, and thereby their watches, from being garbage collected."""
+        self._latest_space = space
+        self._space = space()
+        self._watches: dict[Interval, dict[weakref.ref[Watch], None]] = {}
+        self._ranges = IntervalTree()
+        """The watched intervals that are not single keys."""
+        self._dropped: list[tuple[Interval, weakref.ref[Watch]]] = []
+        """Garbage-collected watches. The collector runs at any time, so removal is deferred."""
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._closed: ConsensusError | None = None
+        self._trimmed = self._trim_next = -1
+
+    def __len__(self) -> int:
+        return len(self._watching(tuple(self._watches)))
+
+    @property
+    def space(self) -> Keyspace:
+        """The keyspace that the watches follow."""
+        self._follow_install()
+        return self._space
+
+    def open(self, first: bytes, end: bytes | None, revision: int) -> Watch:
+        """Watch a range from a past or future revision on; 0 means the next revision."""
+        with contextlib.suppress(RuntimeError):  # polling needs no loop
+            self._loop = asyncio.get_running_loop()
+        self._remove_dropped()
+        watch = Watch(self, first, end, revision or self.space.revision + 1)
+        interval, dropped = watch.interval, self._dropped
+        if interval not in self._watches:
+            self._watches[interval] = {}
+            if not _is_single_key(interval):
+                self._ranges.add(interval)
+        reference = weakref.ref(watch, lambda dead: dropped.append((interval, dead)))
+        self._watches[interval][reference] = None
+        if self._closed is not None:
+            watch.fail(self._closed)
+        return watch
+
+    def remove(self, watch: Watch) -> None:
+        """Stop delivering to a watch."""
+        self._remove(watch.interval, weakref.ref(watch))
+
+    def _remove(self, interval: Interval, reference: weakref.ref[Watch]) -> None:
+        watches = self._watches.get(interval)
+        if watches is not None:
+            watches.pop(reference, None)
+            if not watches:
+                del self._watches[interval]
+                if not _is_single_key(interval):
+                    self._ranges.discard(interval)
+
+    def _remove_dropped(self) -> None:
+        while self._dropped:
+            self._remove(*self._dropped.pop())
+
+    def _watching(self, intervals: Iterable[Interval]) -> list[Watch]:
+        return [
+            watch
+            for interval in intervals
+            for reference in tuple(self._watches.get(interval, ()))
+            if (watch := reference()) is not None
+        ]
+
+    def on_revision(self, revision: Revision) -> None:
+        """Deliver the revision that was just committed."""
+        if not self._watches:
+            return
+        self._remove_dropped()
+        history = self.space.history
+        number, events = revision
+        intervals = self._affected(events)
+        if len(events) == 1:
+            for watch in self._watching(intervals):
+                watch.deliver(revision)
+            return
+        dispatched = 0
+        for interval in intervals:
+            if dispatched > MAX_DISPATCHED_EVENTS:
+                for watch in self._watching([interval]):
+                    watch.fall_behind(number)
+                continue
+            if len(events) <= SCANNED_EVENTS:
+                selected = events_in(events, *interval)
+            else:
+                selected = tuple(next(history.select(*interval, number), ()))
+            if selected:
+                dispatched += len(selected)
+                for watch in self._watching([interval]):
+                    watch.deliver((number, selected))
+
+    def _affected(self, events: tuple[Event, ...]) -> list[Interval]:
+        """Return the watched intervals that contain events, or all of them if that is cheaper."""
+        found: list[Interval] = []
+        for searched, event in enumerate(events):
+            if searched + len(found) > len(self._watches):
+                return list(self._watches)
+            key = event.kv.key
+            found += self._ranges.containing(key)
+            if (single := (key, key + b"\0")) in self._watches:
+                found.append(single)
+        return found if len(events) == 1 else list(dict.fromkeys(found))
+
+    def on_installed(self) -> None:
+        """Note that the keyspace was replaced. May be called in any thread."""
+        if self._loop is None:
+            return
+        with contextlib.suppress(RuntimeError):  # the loop is closed, so no reader is waiting
+            self._loop.call_soon_threadsafe(self._follow_install)
+
+    def _follow_install(self) -> None:
+        """Switch to a replaced keyspace. Live watches have seen the old one up to its end."""
+        latest = self._latest_space()
+        if latest is not self._space:
+            missed, self._space = self._space.revision + 1, latest
+            for watch in self._watching(self._watches):
+                watch.fall_behind(missed)
+
+    def trim(self) -> None:
+        """Free the unread events that were already compacted at the previous call."""
+        self._remove_dropped()
+        if self._trim_next > self._trimmed:
+            for watch in self._watching(self._watches):
+                watch.trim(self._trim_next)
+        self._trimmed, self._trim_next = self._trim_next, self.space.compacted
+
+    def fail_all(self, error: ConsensusError) -> None:
+        """End every open watch."""
+        for watch in self._watching(self._watches):
+            with contextlib.suppress(Exception):  # a failing callback must not keep others open
+                watch.fail(error)
+
+    def close(self, error: ConsensusError) -> None:
+        """End every watch, including those opened later."""
+        self._closed = error
+        self.fail_all(error)
+
+
+def _is_single_key(interval: Interval) -> bool:
+    return interval[1] == interval[0] + b"\0"

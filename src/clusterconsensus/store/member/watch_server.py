@@ -1,0 +1,240 @@
+"""The member's side of watch streams. One response carries all watches of a client.
+
+A stream lasts only while the member can prove that it is current, by a linearizable read that all
+streams share. Each proof becomes a heartbeat. If one fails, the stream ends with that error, and
+the client resumes at another member.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import AsyncGenerator, Iterator
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from clusterconsensus import calls
+from clusterconsensus.client.failover import MIN_ELECTION_SECONDS
+from clusterconsensus.errors import ConsensusError, OverloadedError
+from clusterconsensus.participant import Participant
+from clusterconsensus.store import wire
+from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.member.watch import Watch, WatchHub
+from clusterconsensus.store.model.errors import StoreError
+from clusterconsensus.store.model.operations import Event, Range
+from clusterconsensus.store.model.validation import check_question, end_of
+from clusterconsensus.transport.http.paths import FRAMES_TYPE
+from clusterconsensus.transport.responder import BadRequestError, Body
+
+HEARTBEAT = 0.5
+"""Election timeouts between two heartbeats, and the greatest age of the proof for one."""
+MAX_MEMBER_WATCHES = 500_000
+"""Watches of all clients at one member. Each full KiB of keys counts as one more."""
+WATCHES_PER_SLICE = 256
+"""Watches that are opened, polled or closed in one iteration of the event loop."""
+
+_decode_request = msgspec.json.Decoder(wire.WatchRequest).decode
+
+
+class WatchServer:
+    """The watch streams of one member."""
+
+    def __init__(self, participant: Participant[Any], state: StoreState) -> None:
+        self._participant = participant
+        self._state = state
+        seconds = participant.client_access.info().election_seconds
+        self._election_seconds = max(MIN_ELECTION_SECONDS, seconds)
+        self._budget = _Budget()
+        self.streams: dict[tuple[str, str], _Stream] = {}
+        """By caller and name, so that a client can update only its own."""
+
+    async def current_revision(self) -> int:
+        """Return the local revision, or raise if this member may be stale."""
+        return await self._participant.read(
+            lambda _: self._state.watches.space.revision,
+            consistency="local",
+            max_staleness_seconds=HEARTBEAT * self._election_seconds,
+            timeout=self._election_seconds,
+        )
+
+    async def handle(self, body: bytes, caller: str) -> Body:
+        """Execute a ``WatchRequest``."""
+        try:
+            request = _decode_request(body)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            raise BadRequestError(f"invalid request body for 'watch': {error}") from None
+        if max(len(request.add), len(request.remove)) > wire.MAX_WATCHES:
+            raise BadRequestError(f"a request may add or remove at most {wire.MAX_WATCHES} watches")
+        key = (caller, request.stream)
+        if request.open:
+            return Body(self._serve(key, request, await self.current_revision()), FRAMES_TYPE)
+        if (stream := self.streams.get(key)) is None:
+            return Body(b"false")
+        await stream.update(request)
+        return Body(b"true")
+
+    async def _serve(
+        self, key: tuple[str, str], request: wire.WatchRequest, revision: int
+    ) -> AsyncGenerator[bytes, None]:
+        stream = _Stream(self._state.watches, self._budget, revision)
+        heartbeats = asyncio.create_task(self._prove(stream), name="watch stream heartbeats")
+        try:
+            if self.streams.setdefault(key, stream) is not stream:
+                raise OverloadedError("a watch stream with this name is already open")
+            await stream.update(request)
+            while True:
+                yield await stream.next_chunk()
+        except ConsensusError as error:
+            yield wire.encode(wire.Failed(calls.failure(error)))
+        finally:
+            heartbeats.cancel()
+            stream.close()
+            if self.streams.get(key) is stream:
+                del self.streams[key]
+
+    async def _prove(self, stream: _Stream) -> None:
+        try:
+            while True:
+                await asyncio.sleep(HEARTBEAT * self._election_seconds)
+                stream.on_proof(await self.current_revision())
+        except ConsensusError as error:
+            stream.on_proof(error)
+
+
+class _Budget:
+    """The weight of the watches in all streams of a member."""
+
+    used = 0
+
+
+def _member_is_full() -> OverloadedError:
+    return OverloadedError(f"this member has reached its limit of {MAX_MEMBER_WATCHES} watches")
+
+
+def _weight(watch: Watch) -> int:
+    return 1 + (len(watch.first) + len(watch.end or b"")) // 1024
+
+
+class _Stream:
+    """The watches of one client. It buffers nothing: events stay in the hub until they are sent."""
+
+    def __init__(self, hub: WatchHub, budget: _Budget, revision: int) -> None:
+        self._hub = hub
+        self._budget = budget
+        self._watches: dict[int, Watch] = {}
+        self._last_id = 0
+        self._ready: OrderedDict[int, None] = OrderedDict()
+        """The watches that may have events, and the refused ones; served round robin."""
+        self._frames: Iterator[bytes] = iter(())
+        """The unsent part of the current revision."""
+        self._proof: int | ConsensusError | None = revision
+        """The result of the latest proof, until it is sent."""
+        self._wake = asyncio.Event()
+        self._is_closed = False
+
+    async def update(self, request: wire.WatchRequest) -> None:
+        for index, id in enumerate(request.remove, 1):
+            if index % WATCHES_PER_SLICE == 0:
+                await asyncio.sleep(0)
+            self._remove(id)
+        for index, (id, key, range_end, revision) in enumerate(request.add, 1):
+            if index % WATCHES_PER_SLICE == 0:
+                await asyncio.sleep(0)
+            if self._is_closed:
+                return
+            if id <= self._last_id:
+                raise BadRequestError(f"watch ids must increase, but {id} follows {self._last_id}")
+            self._last_id = id
+            if self._budget.used >= MAX_MEMBER_WATCHES:
+                self._refuse(id)
+                continue
+            keys = Range(key, range_end)
+            check_question(keys)
+            watch = self._watches[id] = self._hub.open(*end_of(keys), revision)
+            watch.on_ready = partial(self._on_ready, id)
+            self._budget.used += _weight(watch)
+            self._on_ready(id)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._remove_in_slices(list(self._watches))
+
+    def _remove_in_slices(self, ids: list[int]) -> None:
+        for _ in range(min(len(ids), WATCHES_PER_SLICE)):
+            self._remove(ids.pop())
+        if ids:
+            asyncio.get_running_loop().call_soon(self._remove_in_slices, ids)
+
+    def on_proof(self, result: int | ConsensusError) -> None:
+        self._proof = result
+        self._wake.set()
+
+    def _on_ready(self, id: int) -> None:
+        if id in self._watches:
+            self._ready[id] = None
+            self._wake.set()
+
+    def _refuse(self, id: int) -> None:
+        """End one watch because the member is full. The client's other watches continue."""
+        if len(self._ready) > 2 * wire.MAX_WATCHES:  # the client does not read its refusals
+            raise _member_is_full()
+        self._ready[id] = None
+        self._wake.set()
+
+    def _remove(self, id: int) -> None:
+        if (watch := self._watches.pop(id, None)) is not None:
+            self._ready.pop(id, None)
+            self._budget.used -= _weight(watch)
+            watch.close()
+
+    async def next_chunk(self) -> bytes:
+        """Wait for frames to send; raises if this member can no longer serve the stream."""
+        while True:
+            if self._ready or self._proof is not None:
+                await asyncio.sleep(0)
+            else:
+                self._wake.clear()
+                await self._wake.wait()
+            if chunk := self._collect():
+                return bytes(chunk)
+
+    def _collect(self) -> bytearray:
+        if isinstance(self._proof, ConsensusError):
+            raise self._proof
+        chunk = bytearray()
+        for _ in range(WATCHES_PER_SLICE):
+            for frame in self._frames:
+                chunk += frame
+                if len(chunk) >= wire.SLICE_BYTES:
+                    return chunk
+            if self._proof is not None:  # only between revisions: it must not overtake an event
+                behind = map(self._watches.get, self._ready)
+                revision = min([self._proof, *(each.progress if each else 0 for each in behind)])
+                chunk += wire.encode(wire.Progress(revision, self._last_id))
+                self._proof = None
+            if not self._ready:
+                break
+            id = self._ready.popitem(last=False)[0]
+            if id not in self._watches:
+                chunk += wire.encode(wire.Failed(calls.failure(_member_is_full()), id))
+                continue
+            try:
+                polled = self._watches[id].poll()
+            except StoreError as error:  # compacted; any other error concerns the whole member
+                chunk += wire.encode(wire.Failed(calls.failure(error), id))
+                self._remove(id)
+                continue
+            if polled is not None:
+                first = self._first_waiter(self._watches[id], polled[1][0])
+                self._frames = wire.encode_events(id, *polled, first)
+                self._ready[id] = None
+        return chunk
+
+    def _first_waiter(self, watch: Watch, event: Event) -> tuple[bytes, int] | None:
+        """Save a waiter the read that would follow the deletion of its blocker."""
+        is_release = event.deleted and event.previous is not None and event.previous.lease
+        if is_release and watch.end == watch.first + b"\0":
+            return self._hub.space.first_waiter(watch.first)
+        return None

@@ -1,0 +1,139 @@
+"""Checks of atomic operations that need no state."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+from clusterconsensus.store.model.atomic_operations import (
+    Add,
+    AtomicChange,
+    Claim,
+    Enqueue,
+    PutExpiring,
+    QueuePut,
+    Release,
+    RenewLeases,
+    Settle,
+)
+from clusterconsensus.store.model.errors import InvalidOperationError
+from clusterconsensus.store.model.layout import is_child, parse_integer
+from clusterconsensus.store.model.limits import (
+    MAX_INTEGER,
+    MAX_KEY_BYTES,
+    MAX_TTL_SECONDS,
+    MAX_VALUE_BYTES,
+)
+
+MAX_RENEWALS = 2048
+"""Leases in one ``RenewLeases``."""
+
+MAX_COUNT = 2**31 - 1
+"""The largest limit of a semaphore, and the largest number of tries."""
+
+MAX_OWNER_CHARACTERS = 300
+
+_RESERVED = re.compile(rb"/(claims|entries)(/|\Z)")
+
+_QUEUE_KEY_BYTES = 71
+"""The bytes by which the longest key of a work queue exceeds the queue's name."""
+
+
+def check_atomic(change: AtomicChange) -> None:
+    """Reject an operation that no store accepts.
+
+    Raises:
+        InvalidOperationError: the message names the field and its limit.
+    """
+    ATOMIC_CHECKS[type(change)](change)
+
+
+def _check_renewal(change: RenewLeases) -> None:
+    _within("the number of leases to renew", len(change.ids), 0, MAX_RENEWALS)
+    for lease in change.ids:
+        _within("a lease id", lease, 1, MAX_INTEGER)
+
+
+def _check_add(change: Add) -> None:
+    _within("the length of a key", len(change.key), 1, MAX_KEY_BYTES)
+    parse_integer(change.amount.encode(errors="replace"), "the amount")
+    _check_lease(change)
+
+
+def _check_put_expiring(change: PutExpiring) -> None:
+    _within("the length of a key", len(change.key), 1, MAX_KEY_BYTES)
+    _check_value(change.value)
+    _check_lease(change, least_ttl=1)
+
+
+def _check_enqueue(change: Enqueue) -> None:
+    if not change.prefix.endswith(b"/") or not is_child(change.name, b""):
+        raise InvalidOperationError(
+            "the prefix of a wait queue must end in '/', and a waiter's name must not contain one"
+        )
+    _within("the length of a key", len(change.prefix) + len(change.name), 1, MAX_KEY_BYTES)
+    _within("limit", change.limit, 1, MAX_COUNT)
+    _within("the length of the owner", len(change.owner), 0, MAX_OWNER_CHARACTERS)
+    _check_value(change.value)
+    _check_lease(change)
+
+
+def _check_release(change: Release) -> None:
+    _within("the length of a key", len(change.key), 1, MAX_KEY_BYTES)
+    _within("a lease id", change.lease, 1, MAX_INTEGER)
+
+
+def _check_queue_put(change: QueuePut) -> None:
+    _check_queue(change.queue)
+    _within("delay", change.delay, 0, MAX_TTL_SECONDS)
+    _within("priority", change.priority, 0, 999)
+    _check_value(change.value)
+
+
+def _check_claim(change: Claim) -> None:
+    _check_queue(change.queue)
+    _within("max_tries", change.max_tries, 1, MAX_COUNT)
+    _check_lease(change)
+
+
+def _check_settle(change: Settle) -> None:
+    _check_queue(change.queue)
+    _within("delay", change.delay, 0, MAX_TTL_SECONDS)
+    _within("the length of an entry's name", len(change.name), 0, MAX_KEY_BYTES)
+    _within("a lease id", change.lease, 1, MAX_INTEGER)
+
+
+ATOMIC_CHECKS: dict[type, Callable[[Any], None]] = {
+    RenewLeases: _check_renewal,
+    Add: _check_add,
+    PutExpiring: _check_put_expiring,
+    Enqueue: _check_enqueue,
+    Release: _check_release,
+    QueuePut: _check_queue_put,
+    Claim: _check_claim,
+    Settle: _check_settle,
+}
+
+
+def _check_queue(name: bytes) -> None:
+    _within("the length of a queue's name", len(name), 0, MAX_KEY_BYTES - _QUEUE_KEY_BYTES)
+    if _RESERVED.search(name):
+        raise InvalidOperationError("a queue's name must not contain '/claims' or '/entries'")
+
+
+def _check_value(value: bytes) -> None:
+    if len(value) > MAX_VALUE_BYTES:
+        raise InvalidOperationError(
+            f"a value of {len(value)} bytes exceeds the limit of {MAX_VALUE_BYTES}"
+        )
+
+
+def _check_lease(change: Add | PutExpiring | Enqueue | Claim, least_ttl: int = 0) -> None:
+    _within("ttl", change.ttl, least_ttl, MAX_TTL_SECONDS)
+    _within("a lease id", change.lease, 1 if change.ttl else -MAX_INTEGER - 1, MAX_INTEGER)
+
+
+def _within(what: str, value: float, least: int, most: int) -> None:
+    if not least <= value <= most:
+        raise InvalidOperationError(f"{what} must be from {least} to {most}, got {value}")

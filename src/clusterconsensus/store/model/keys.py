@@ -1,0 +1,88 @@
+"""Conversion of the keys and prefixes that callers pass into bytes and ranges."""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+import msgspec
+
+from clusterconsensus.errors import InvalidChangeError
+from clusterconsensus.store.model.operations import (
+    Compare,
+    CompareTarget,
+    Delete,
+    Question,
+    Range,
+    Transaction,
+)
+
+Text = str | bytes
+"""A key or a value. Strings are encoded as UTF-8."""
+
+PartT = TypeVar("PartT", bound=msgspec.Struct)
+_TEXTS = ("key", "range_end", "value")
+
+
+def encoded(text: Text) -> bytes:
+    """Return a key or a value as bytes."""
+    if type(text) is bytes:
+        return text
+    if isinstance(text, str):
+        return text.encode()
+    if isinstance(text, (bytes, bytearray, memoryview)):
+        return bytes(text)
+    raise TypeError(f"keys, values and names must be str or bytes, got {text!r:.80}")
+
+
+def in_bytes(part: PartT) -> PartT:
+    """Return a comparison or an operation with its strings encoded as bytes."""
+    fields = {name: getattr(part, name, b"") for name in _TEXTS}
+    changed: dict[str, Any] = {
+        name: encoded(value) for name, value in fields.items() if not isinstance(value, bytes)
+    }
+    if isinstance(part, Transaction):
+        for comparison in part.compare:
+            _check_comparison(comparison)
+        changed = {
+            name: tuple(map(in_bytes, getattr(part, name)))
+            for name in ("compare", "success", "failure")
+        }
+    return msgspec.structs.replace(part, **changed) if changed else part
+
+
+def _check_comparison(comparison: object) -> None:
+    """Reject a condition whose operand is in the field that its target ignores."""
+    if not isinstance(comparison, Compare):
+        raise InvalidChangeError(
+            f"the conditions of a transaction must be Compare objects, got {comparison!r:.80}; "
+            "pass operations as success=[...]"
+        )
+    if comparison.target == CompareTarget.VALUE:
+        if comparison.number != 0 and not comparison.value:
+            raise InvalidChangeError(
+                f"a comparison of the value needs value=..., got number={comparison.number!r:.80}"
+            )
+    elif comparison.value and not comparison.number:
+        raise InvalidChangeError(
+            "a comparison of a version, revision or lease needs number=..., "
+            f"got value={comparison.value!r:.80}"
+        )
+
+
+def end_of(request: Question | Delete | Compare) -> tuple[bytes, bytes | None]:
+    """Return the first key and the exclusive end of a range, as ``SortedMap`` takes them."""
+    if not request.range_end:
+        return request.key, request.key + b"\0"
+    return request.key, None if request.range_end == b"\0" else request.range_end
+
+
+def prefix_end(prefix: bytes) -> bytes:
+    """Return the end of the range of all keys that start with ``prefix``."""
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
+
+
+def prefix_range(prefix: Text) -> Range:
+    """Return the range of all keys that start with ``prefix``, which may be empty."""
+    first = encoded(prefix)
+    return Range(first or b"\0", prefix_end(first))

@@ -1,0 +1,162 @@
+"""The keys and values of the recipes, shared by members and callers.
+
+Clients of earlier versions and of etcd read and write the same keys, so this layout is fixed.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import zlib
+from collections.abc import Iterable
+from itertools import islice
+from typing import Annotated
+
+import msgspec
+
+from clusterconsensus.store.model.atomic_operations import Enqueue
+from clusterconsensus.store.model.errors import InvalidOperationError
+from clusterconsensus.store.model.operations import KeyValue
+
+READER = b"read"
+"""The value of a reader's key in the wait queue of a read-write lock."""
+
+MAX_BLOCKERS = 16
+"""A position names at most this many blockers."""
+
+MAX_DIGITS = 600
+"""The length of a counter's value. Python converts this many digits however it is configured."""
+
+OWNERS = b".owners/"
+CONSUMERS = b".consumers/"
+
+_TIMER = re.compile(rb"([0-9a-f]{16})/(.+)", re.DOTALL)
+
+
+def end_of_directory(prefix: bytes) -> bytes:
+    """Return the end of the range of keys below a prefix that ends in a slash."""
+    return prefix[:-1] + b"0"
+
+
+def is_child(key: bytes, prefix: bytes) -> bool:
+    """Return whether a key below ``prefix`` is directly below it, with no further slash."""
+    return key.find(b"/", len(prefix)) < 0
+
+
+def waiter_name(lease: int) -> bytes:
+    """Return the last part of the key of the waiter that owns a lease."""
+    return b"%016x" % lease
+
+
+def conflicts(other: KeyValue, waiter: Enqueue) -> bool:
+    """Return whether a key below a waiter's prefix counts against its limit."""
+    in_queue = waiter.nested or is_child(other.key, waiter.prefix)
+    return in_queue and not (waiter.shared and other.value == READER)
+
+
+def blockers_among(conflicting: Iterable[KeyValue], limit: int) -> tuple[tuple[bytes, ...], int]:
+    """Return a waiter's blockers and horizon, given the conflicting keys ahead, nearest first."""
+    nearest = list(islice(conflicting, limit))
+    if len(nearest) < limit:
+        return (), 0
+    return tuple(kv.key for kv in nearest[:MAX_BLOCKERS]), nearest[0].create_revision
+
+
+class OwnerRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The JSON value of ``.owners/<lease>``: the process that holds or awaits a lock."""
+
+    owner: str
+    since: float
+    """When it began to hold, or else to wait, by the replicated clock."""
+    limit: Annotated[int, msgspec.Meta(ge=1)] = 1
+    """The number of holders that its semaphore admits."""
+
+
+def parse_owner(kv: KeyValue | None) -> OwnerRecord | None:
+    """Decode an owner record; return None if it is missing or malformed."""
+    try:
+        return msgspec.json.decode(kv.value, type=OwnerRecord) if kv else None
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None
+
+
+def owner_key(lease: int) -> bytes:
+    """Return the key of a waiter's ``OwnerRecord``."""
+    return OWNERS + waiter_name(lease)
+
+
+def expiry_lease(key: bytes, unique: int) -> int:
+    """Return an id that marks a lease as existing only to expire ``key``.
+
+    The low 39 bits come from ``unique``, the others from the key.
+    """
+    return (zlib.crc32(key) >> 8 or 1) << 39 | unique & (2**39 - 1)
+
+
+def parse_integer(digits: bytes, what: str) -> int:
+    """Parse a counter's value or amount; an empty value is 0."""
+    try:
+        if len(digits) <= MAX_DIGITS:
+            return int(digits or b"0")
+    except ValueError:
+        pass
+    raise InvalidOperationError(f"{what} must be an integer of at most {MAX_DIGITS} digits")
+
+
+def summed(current: KeyValue | None, amount: str) -> bytes:
+    """Return a counter's value after an addition."""
+    before = parse_integer(current.value, f"the value of {current.key!r:.80}") if current else 0
+    digits = b"%d" % (before + int(amount or "0"))
+    if len(digits) > MAX_DIGITS:
+        raise InvalidOperationError(f"the sum exceeds the limit of {MAX_DIGITS} digits")
+    return digits
+
+
+class QueueKeys:
+    """The key prefixes of a work queue.
+
+    An entry stays under ``entries`` until it is done. It is available unless a key of the same name
+    exists under ``claims``. A consumer's claim is attached to its lease. A delayed entry has a
+    claim without a lease, and a key under ``timers`` that sorts by the time at which it is due.
+    """
+
+    __slots__ = ("claims", "consumers", "dead", "entries", "timers", "top", "tries")
+
+    def __init__(self, queue: bytes) -> None:
+        self.top = top = b"queue/" + queue + b"/"
+        self.entries = top + b"entries/"
+        self.claims = top + b"claims/"
+        self.tries = top + b"tries/"
+        self.timers = top + b"tries/due/"
+        self.dead = top + b"dead/"
+        self.consumers = CONSUMERS + queue + b"/"
+
+    def timer(self, due: float, name: bytes) -> bytes:
+        """Return the key that makes an entry available at a time."""
+        return b"%b%016x/%b" % (self.timers, max(0, math.ceil(due * 1000)), name)
+
+    def parse_timer(self, key: bytes) -> tuple[float, bytes]:
+        """Return the time and the entry of a timer. A malformed timer is long overdue."""
+        found = _TIMER.fullmatch(key, len(self.timers))
+        return (int(found[1], 16) / 1000, found[2]) if found else (0.0, b"")
+
+
+def entry_name(priority: int, revision: int, unique: int = 0) -> bytes:
+    """Return the name of an entry that is added after ``revision``; names sort in queue order."""
+    return b"%03d/%016x-%016x" % (priority, revision, unique)
+
+
+def tries_of(record: KeyValue | None) -> int:
+    """Return how often an entry was delivered, given its key under ``tries``.
+
+    Each claim raises the key's version. Its value is the number of versions that do not count.
+    """
+    if record is None:
+        return 0
+    is_number = record.value.isdigit() and len(record.value) < 19
+    return max(0, record.version - (int(record.value) if is_number else 0))
+
+
+def refunded(record: KeyValue) -> bytes:
+    """Return the value that takes back one try when it is written to a key under ``tries``."""
+    return b"%d" % (record.version + 1 - (tries_of(record) - 1))

@@ -1,0 +1,98 @@
+"""The rows of the listings, as the admin listener sends them in JSON.
+
+Names and values are for display: they are escaped and shortened. Times are Unix seconds.
+"""
+
+from __future__ import annotations
+
+from typing import Generic, TypeVar
+
+import msgspec
+
+from clusterconsensus.printable import printable
+
+MAX_TEXT_BYTES = 200
+
+SHOWN_PROCESSES = 10
+"""A row describes this many holders, and as many waiters."""
+
+RowT = TypeVar("RowT")
+
+
+def display(data: bytes) -> str:
+    """Return the start of a name or value as one line, with unprintable characters escaped."""
+    text = printable(data[:MAX_TEXT_BYTES].decode("utf-8", "backslashreplace"), 4 * MAX_TEXT_BYTES)
+    return text if len(data) <= MAX_TEXT_BYTES else f"{text}... ({len(data)} bytes)"
+
+
+class Process(msgspec.Struct, frozen=True):
+    """A holder of a lock or a waiter. Clients of earlier versions record no owner and no age."""
+
+    owner: str
+    value: str
+    token: str
+    """In decimal. Tokens of a restored cluster can exceed the precision of JSON numbers."""
+    lease: str
+    age_seconds: float | None
+
+
+class LockRow(msgspec.Struct, frozen=True):
+    """A lock, read-write lock, semaphore or election, with its first holders and waiters."""
+
+    name: str
+    kind: str
+    holder_count: int
+    waiter_count: int
+    holders: list[Process]
+    waiters: list[Process]
+
+
+class QueueRow(msgspec.Struct, frozen=True):
+    """A work queue, with the number of entries in each state."""
+
+    name: str
+    ready: int
+    taken: int
+    delayed: int
+    dead: int
+
+
+class DeadLetterRow(msgspec.Struct, frozen=True):
+    """A queue entry that has used up its tries."""
+
+    name: str
+    value: str
+
+
+class ScheduleRow(msgspec.Struct, frozen=True):
+    """A schedule and its latest run."""
+
+    name: str
+    state: str
+    """``new``, ``running``, ``done``, ``failed``, ``interrupted`` or ``invalid``."""
+    rule: str = ""
+    owner: str = ""
+    started: float | None = None
+    next: float | None = None
+
+
+class LeaseRow(msgspec.Struct, frozen=True):
+    """A lease, with a sample of its keys. The id is hexadecimal."""
+
+    id: str
+    ttl: int
+    seconds_left: float
+    owner: str
+    key_count: int
+    keys: list[str]
+
+
+class Listing(msgspec.Struct, Generic[RowT], frozen=True):
+    """One page of a listing."""
+
+    rows: list[RowT]
+    next: str
+    """The cursor of the next page; empty on the last one. A page may have a cursor but no rows."""
+    time: float
+    usage: dict[str, int]
+    """The same figures as ``Status.store``."""

@@ -1,0 +1,56 @@
+"""Takes a lock from its holder."""
+
+from __future__ import annotations
+
+from itertools import takewhile
+
+from clusterconsensus.errors import SettingsError
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.model.layout import READER, owner_key, parse_owner
+from clusterconsensus.store.model.operations import (
+    Compare,
+    CompareResult,
+    CompareTarget,
+    Delete,
+    KeyValue,
+    Range,
+)
+from clusterconsensus.store.model.rows import SHOWN_PROCESSES, display
+from clusterconsensus.store.recipes.wait_queue import read_queue
+
+
+async def break_lock(
+    store: KeyStore, kind: str, name: bytes, token: int | None = None
+) -> tuple[str, int] | None:
+    """Delete the key of one holder, and return its owner and token.
+
+    Returns None if the lock is free, no holder has ``token``, or the holder released the lock
+    meanwhile. Waiters and later holders are never affected.
+
+    Raises:
+        SettingsError: there are several holders, and no token was given.
+    """
+    holders = await _holders(store, kind, b"%b/%b/" % (kind.encode(), name))
+    if token is None and len(holders) > 1:
+        raise SettingsError(
+            f"{kind} '{display(name)}' has {len(holders)} holders: select one with --token"
+        )
+    holder = next((kv for kv in holders if token in (None, kv.create_revision)), None)
+    if holder is None:
+        return None
+    record = parse_owner(await store.entry(owner_key(holder.lease)))
+    same = Compare(holder.key, CompareTarget.CREATE, CompareResult.EQUAL, holder.create_revision)
+    if not (await store.transaction([same], [Delete(holder.key)])).succeeded:
+        return None
+    return display(record.owner.encode() if record else holder.value), holder.create_revision
+
+
+async def _holders(store: KeyStore, kind: str, prefix: bytes) -> list[KeyValue]:
+    queue, _ = await read_queue(store, prefix, 0 if kind in ("rwlock", "semaphore") else 1)
+    if kind == "rwlock":
+        return list(takewhile(lambda kv: kv.value == READER, queue)) or queue[:1]
+    if kind == "semaphore" and queue:
+        keys = [Range(owner_key(kv.lease)) for kv in queue[: 2 * SHOWN_PROCESSES]]
+        records = [parse_owner(kv) for found in await store.ask_all(keys) for kv in found.kvs]
+        return queue[: next((each.limit for each in records if each), 1)]
+    return queue

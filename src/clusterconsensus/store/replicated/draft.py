@@ -1,0 +1,256 @@
+"""The only way to write keys and leases: each write is counted and can be undone.
+
+Operations therefore need not check everything before their first write. Whatever they raise, the
+state machine rolls the draft back, and the change has no effect.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from copy import copy
+from dataclasses import dataclass, field
+
+from clusterconsensus.state import Context
+from clusterconsensus.store.model.errors import (
+    CostLimitError,
+    LeaseExistsError,
+    LeaseNotFoundError,
+    QuotaExceededError,
+)
+from clusterconsensus.store.model.limits import (
+    DELETE_STEPS,
+    ENTRY_BYTES,
+    LIMITS_LEVEL,
+    MAX_LEASE_KEYS,
+    MIN_HISTORY_QUOTA_BYTES,
+    OPERATION_STEPS,
+    Cost,
+)
+from clusterconsensus.store.model.operations import Compare, KeyValue, Range, RangeResult
+from clusterconsensus.store.replicated.keyspace import BULK_DELETE_KEYS, Keyspace
+from clusterconsensus.store.replicated.queries import holds, payload_bytes
+from clusterconsensus.store.replicated.sorted_map import SortedMap
+
+MIN_ENCODED_ENTRY_BYTES = 9
+"""The least that encoding adds to a key and its value."""
+
+
+@dataclass(slots=True)
+class LeaseRecord:
+    """A lease and the keys that are attached to it."""
+
+    id: int
+    ttl: int
+    renewals: int = 0
+    granted: int = 0
+    """The sequence of the grant, which distinguishes leases that reuse an id; 0 if unknown."""
+    age_ms: int = 0
+    """A replicated lower bound for the time since the last renewal."""
+    keys: set[bytes] = field(default_factory=set)
+
+
+class Draft:
+    """The uncommitted effects of one change."""
+
+    __slots__ = ("_has_put", "_reserve", "context", "cost", "leases", "saved_leases", "space")
+
+    def __init__(
+        self, space: Keyspace, leases: dict[int, LeaseRecord], context: Context, cost: Cost
+    ) -> None:
+        self.space = space
+        self.leases = leases
+        self.context = context
+        self.cost = cost
+        self.saved_leases: dict[int, LeaseRecord | None] = {}
+        """The original of each lease that was changed; None for a new lease."""
+        self._has_put = False
+        self._reserve = 0.0
+
+    @property
+    def time(self) -> float:
+        """The replicated clock."""
+        return self.context.time
+
+    @property
+    def revision(self) -> int:
+        """The revision of the store if the change ended now."""
+        return self.space.current
+
+    @property
+    def next_revision(self) -> int:
+        """The revision that the writes of this change get."""
+        return self.space.revision + 1
+
+    # -- reading
+
+    @property
+    def keys(self) -> SortedMap[KeyValue]:
+        """The keys, for lookups of constant cost. Callers must not modify the map."""
+        return self.space.keys
+
+    def get(self, key: bytes) -> KeyValue | None:
+        """Return the entry of a key, if it exists."""
+        return self.space.keys.get(key)
+
+    def scan(self, first: bytes, end: bytes | None, reverse: bool = False) -> Iterator[KeyValue]:
+        """Iterate over a range. The caller must not write meanwhile."""
+        return self.cost.metered(self.space.keys.values(first, end, reverse))
+
+    def count(self, first: bytes, end: bytes | None) -> int:
+        """Return the number of keys in a range."""
+        return self.space.keys.count(first, end)
+
+    def range(self, query: Range) -> RangeResult:
+        """Read a range that becomes part of the result."""
+        self.cost.charge(OPERATION_STEPS)
+        result = self.space.range(query, self.cost)
+        self.charge_result(result.kvs)
+        return result
+
+    def holds(self, compare: Compare) -> bool:
+        """Return whether a comparison is true."""
+        self.cost.charge(OPERATION_STEPS)
+        return holds(self.space.keys, compare, self.cost)
+
+    def charge_result(self, entries: Sequence[KeyValue]) -> None:
+        """Count entries that become part of the result, before anything encodes them."""
+        self.cost.charge(len(entries))
+        self.cost.charge_result(MIN_ENCODED_ENTRY_BYTES * len(entries) + payload_bytes(entries))
+
+    # -- writing keys
+
+    def put(self, key: bytes, value: bytes, lease: int = 0) -> KeyValue | None:
+        """Set a key and return its previous entry."""
+        self.cost.charge(OPERATION_STEPS)
+        attached = self.lease(lease).keys if lease else None
+        self._has_put = True
+        previous = self.space.keys.get(key)
+        self.space.put(key, value, lease, previous)
+        if previous is not None and previous.lease and previous.lease != lease:
+            self.leases[previous.lease].keys.discard(key)
+        if attached is not None and key not in attached:
+            if len(attached) >= MAX_LEASE_KEYS and self.context.level >= LIMITS_LEVEL:
+                raise CostLimitError(
+                    f"lease {lease} has reached the limit of {MAX_LEASE_KEYS} keys; use another one"
+                )
+            attached.add(key)
+        return previous
+
+    def delete(self, key: bytes) -> KeyValue | None:
+        """Remove a key and return its entry, if it exists."""
+        self.cost.charge(OPERATION_STEPS)
+        previous = self.space.delete(key)
+        if previous is not None and previous.lease:
+            self.leases[previous.lease].keys.discard(key)
+        return previous
+
+    def delete_range(self, first: bytes, end: bytes | None) -> list[KeyValue]:
+        """Remove a range of keys and return their entries."""
+        self.cost.charge(max(OPERATION_STEPS, DELETE_STEPS * self.count(first, end)))
+        entries = self.space.delete_range(first, end)
+        for kv in entries:
+            if kv.lease:
+                self.leases[kv.lease].keys.discard(kv.key)
+        return entries
+
+    # -- leases
+
+    def lease(self, id: int) -> LeaseRecord:
+        """Return a lease for reading, or raise ``LeaseNotFoundError``."""
+        lease = self.leases.get(id)
+        if lease is None:
+            raise LeaseNotFoundError(f"lease {id} does not exist; it may have expired")
+        return lease
+
+    def lease_keys(self, id: int) -> set[bytes] | None:
+        """Return the keys of a lease for reading, or None if the lease does not exist."""
+        lease = self.leases.get(id)
+        return None if lease is None else lease.keys
+
+    def grant(self, id: int, ttl: int) -> None:
+        """Create a lease, or raise ``LeaseExistsError``."""
+        if id in self.leases:
+            raise LeaseExistsError(f"lease {id} already exists")
+        granted = self.context.sequence if self.context.level >= LIMITS_LEVEL else 0
+        self._replace(LeaseRecord(id, ttl, 0, granted))
+
+    def renew(self, id: int) -> int:
+        """Renew a lease and return its TTL, or 0 if it does not exist."""
+        self.cost.charge(OPERATION_STEPS)
+        lease = self.leases.get(id)
+        if lease is None:
+            return 0
+        self._replace(LeaseRecord(id, lease.ttl, lease.renewals + 1, lease.granted, 0, lease.keys))
+        return lease.ttl
+
+    def set_age(self, id: int, age_ms: int) -> None:
+        """Record how long a lease has gone without a renewal."""
+        lease = copy(self.lease(id))
+        lease.age_ms = age_ms
+        self._replace(lease)
+
+    def revoke(self, id: int) -> None:
+        """Remove a lease and its keys. No cost limit refuses this: every lease must be able to end.
+
+        Raises:
+            LeaseNotFoundError: the lease does not exist.
+        """
+        lease = self.lease(id)
+        self.saved_leases.setdefault(id, lease)
+        del self.leases[id]
+        keys = sorted(lease.keys)
+        if len(keys) >= BULK_DELETE_KEYS and self.count(keys[0], keys[-1]) == len(keys) - 1:
+            self.space.delete_range(keys[0], keys[-1] + b"\0")  # no other key lies between them
+        else:
+            for key in keys:
+                self.space.delete(key)
+        steps = OPERATION_STEPS * len(lease.keys)
+        self.cost.steps += steps  # still counts against the batch
+        self.cost.max_steps += steps
+
+    def _replace(self, lease: LeaseRecord) -> None:
+        self.saved_leases.setdefault(lease.id, self.leases.get(lease.id))
+        self.leases[lease.id] = lease
+
+    # -- finishing
+
+    def ignore_quota(self, up_to_bytes: float = math.inf) -> None:
+        """Allow this change to exceed the quota, because emptying a full store depends on it."""
+        self._reserve = up_to_bytes
+
+    def check_quota(self, quota: int) -> None:
+        """Raise ``QuotaExceededError`` if this change makes the store grow beyond its quota."""
+        space = self.space
+        size = space.size_bytes + space.growth_bytes + ENTRY_BYTES * len(self.leases)
+        if size > quota + self._reserve:
+            saved = self.saved_leases.items()
+            new_leases = sum((id in self.leases) - (lease is not None) for id, lease in saved)
+            if space.growth_bytes + ENTRY_BYTES * new_leases > 0:
+                raise QuotaExceededError(
+                    f"the store would grow to {size} bytes, above its quota of {quota}; delete "
+                    "keys or raise the quota"
+                )
+        if self._reserve:
+            return
+        history = space.history.compactable_bytes
+        if history > quota and history > MIN_HISTORY_QUOTA_BYTES and self._has_put:
+            raise QuotaExceededError(
+                f"the history of the store has {history} bytes, above its quota of "
+                f"{max(quota, MIN_HISTORY_QUOTA_BYTES)}; compact the history or raise the quota"
+            )
+
+    def roll_back(self) -> None:
+        """Undo all writes."""
+        leases = self.leases
+        for id, saved in self.saved_leases.items():
+            if saved is None:
+                leases.pop(id, None)
+            else:
+                leases[id] = saved
+        for event in reversed(self.space.pending):
+            if event.kv.lease in leases:
+                leases[event.kv.lease].keys.discard(event.kv.key)
+            if event.previous is not None and event.previous.lease in leases:
+                leases[event.previous.lease].keys.add(event.kv.key)
+        self.space.roll_back()

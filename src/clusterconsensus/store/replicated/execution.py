@@ -1,0 +1,172 @@
+"""Execution of puts, deletes, transactions and lease operations on a draft."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+from clusterconsensus.store.model.errors import KeyNotFoundError
+from clusterconsensus.store.model.keys import end_of
+from clusterconsensus.store.model.limits import LIMITS_LEVEL
+from clusterconsensus.store.model.operations import (
+    CheckpointLeases,
+    Delete,
+    DeleteResult,
+    Done,
+    GrantLease,
+    KeyValue,
+    LeaseResult,
+    OperationResult,
+    Put,
+    PutResult,
+    Range,
+    RenewLease,
+    Result,
+    RevokeLease,
+    Transaction,
+    TransactionResult,
+)
+from clusterconsensus.store.replicated.atomic_execution import ATOMIC_EXECUTORS
+from clusterconsensus.store.replicated.draft import Draft, LeaseRecord
+
+
+def _put(draft: Draft, put: Put) -> PutResult:
+    value, lease = put.value, put.lease
+    if put.ignore_value or put.ignore_lease:
+        if lease:
+            draft.lease(lease)  # outside a transaction, etcd reports a missing lease first
+        existing = _existing(draft, put.key)
+        value = existing.value if put.ignore_value else value
+        lease = existing.lease if put.ignore_lease else lease
+    previous = draft.put(put.key, value, lease)
+    if previous is None or not put.want_previous:
+        return PutResult(draft.space.revision + 1)
+    draft.charge_result((previous,))
+    return PutResult(draft.revision, previous)
+
+
+def _existing(draft: Draft, key: bytes, deleted_from: bytes | None = None) -> KeyValue:
+    kv = draft.get(key)
+    if kv is None or (deleted_from is not None and key >= deleted_from):
+        raise KeyNotFoundError(f"the key {key!r:.200} does not exist")
+    return kv
+
+
+def _delete(draft: Draft, delete: Delete) -> DeleteResult:
+    previous: tuple[KeyValue, ...] = ()
+    if delete.want_previous:
+        previous = draft.range(Range(delete.key, delete.range_end)).kvs
+    if delete.range_end:
+        deleted = len(draft.delete_range(*end_of(delete)))
+    else:
+        deleted = int(draft.delete(delete.key) is not None)
+    return DeleteResult(draft.revision, deleted, previous)
+
+
+# -- transactions
+
+
+class _Plan(NamedTuple):
+    """The branch of a transaction that its comparisons selected."""
+
+    succeeded: bool
+    steps: list[Put | Delete | Range | _Plan]
+
+
+def run_transaction(draft: Draft, transaction: Transaction) -> TransactionResult:
+    """Evaluate all comparisons, including nested ones, and then run the selected branches."""
+    plan = _plan(draft, transaction)
+    _check_plan(draft, list(_flatten(plan)))
+    return _run_plan(draft, plan)
+
+
+def _plan(draft: Draft, transaction: Transaction) -> _Plan:
+    succeeded = all(map(draft.holds, transaction.compare))
+    branch = transaction.success if succeeded else transaction.failure
+    steps = [_plan(draft, each) if isinstance(each, Transaction) else each for each in branch]
+    return _Plan(succeeded, steps)
+
+
+def _flatten(plan: _Plan) -> Iterator[Put | Delete | Range]:
+    for step in plan.steps:
+        if isinstance(step, _Plan):
+            yield from _flatten(step)
+        else:
+            yield step
+
+
+def _check_plan(draft: Draft, operations: list[Put | Delete | Range]) -> None:
+    """Report errors in the order that etcd does: those of puts first, then those of ranges."""
+    deleted_from: bytes | None = None
+    for each in operations:
+        if isinstance(each, Put):
+            if each.ignore_value or each.ignore_lease:
+                _existing(draft, each.key, deleted_from)
+            if each.lease:
+                draft.lease(each.lease)
+        elif isinstance(each, Delete) and each.range_end == b"\0":
+            deleted_from = min(each.key, deleted_from or each.key)
+    for each in operations:
+        if isinstance(each, Range):
+            draft.space.check_revision(each.revision)
+
+
+def _run_plan(draft: Draft, plan: _Plan) -> TransactionResult:
+    responses: list[OperationResult] = []
+    for step in plan.steps:
+        if isinstance(step, Put):
+            responses.append(_put(draft, step))
+        elif isinstance(step, Delete):
+            responses.append(_delete(draft, step))
+        elif isinstance(step, Range):
+            responses.append(draft.range(step))
+        else:
+            responses.append(_run_plan(draft, step))
+    return TransactionResult(draft.revision, plan.succeeded, tuple(responses))
+
+
+# -- leases
+
+
+def _grant(draft: Draft, grant: GrantLease) -> LeaseResult:
+    draft.grant(grant.id, grant.ttl)
+    return LeaseResult(draft.space.revision, grant.id, grant.ttl)
+
+
+def _renew(draft: Draft, renew: RenewLease) -> LeaseResult:
+    return LeaseResult(draft.space.revision, renew.id, draft.renew(renew.id))
+
+
+def _revoke(draft: Draft, revoke: RevokeLease) -> LeaseResult:
+    if revoke.renewals is not None:
+        lease = draft.leases.get(revoke.id)
+        granted = revoke.granted if draft.context.level >= LIMITS_LEVEL else None
+        if lease is None or not _is_unchanged(lease, granted, revoke.renewals):
+            return LeaseResult(draft.space.revision, revoke.id, lease.ttl if lease else 0)
+    draft.revoke(revoke.id)
+    return LeaseResult(draft.revision, revoke.id)
+
+
+def _checkpoint(draft: Draft, checkpoint: CheckpointLeases) -> Done:
+    for id, granted, renewals, age_ms in checkpoint.ages:
+        lease = draft.leases.get(id)
+        if lease is not None and _is_unchanged(lease, granted, renewals) and age_ms > lease.age_ms:
+            draft.set_age(id, min(age_ms, 1000 * lease.ttl))
+    return Done(draft.revision)
+
+
+def _is_unchanged(lease: LeaseRecord, granted: int | None, renewals: int) -> bool:
+    """Return whether a lease was neither renewed nor granted again since the master saw it (T2)."""
+    return lease.renewals == renewals and granted in (None, lease.granted)
+
+
+EXECUTORS: dict[type, Callable[[Draft, Any], Result]] = {
+    Put: _put,
+    Delete: _delete,
+    Transaction: run_transaction,
+    GrantLease: _grant,
+    RenewLease: _renew,
+    RevokeLease: _revoke,
+    CheckpointLeases: _checkpoint,
+    **ATOMIC_EXECUTORS,
+}

@@ -1,0 +1,176 @@
+"""The events of all revisions since the last compaction, indexed by key.
+
+Events are stored in segments of about a thousand, each with its own key order. Finding the events
+of a key range takes one binary search per segment, whatever else has changed.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+from operator import attrgetter, itemgetter
+
+from clusterconsensus.store.model.operations import Event
+
+Revision = tuple[int, tuple[Event, ...]]
+"""A revision number and its events."""
+
+EVENT_BYTES = 200
+"""The approximate memory overhead of an event."""
+
+SEGMENT_EVENTS = 1024
+SCANNED_EVENTS = 32
+"""Up to this many events are scanned instead of indexed."""
+
+_revision = attrgetter("kv.mod_revision")
+_number = itemgetter(0)
+
+
+def events_bytes(events: Iterable[Event]) -> int:
+    """Return the approximate size of events in a response, including previous values."""
+    size = 0
+    for event in events:
+        size += EVENT_BYTES + len(event.kv.key) + len(event.kv.value)
+        if event.previous is not None:
+            size += len(event.previous.key) + len(event.previous.value)
+    return size
+
+
+def by_revision(events: Sequence[Event]) -> Iterator[Revision]:
+    """Group events that are in revision order."""
+    if events and _revision(events[0]) == _revision(events[-1]):
+        return iter([(_revision(events[0]), tuple(events))])
+    return ((number, tuple(group)) for number, group in groupby(events, _revision))
+
+
+class _Segment:
+    """The events of consecutive, complete revisions."""
+
+    __slots__ = ("_keys", "_positions", "events", "last")
+
+    def __init__(self, events: Sequence[Event]) -> None:
+        self.events = tuple(events)
+        self.last: int = _revision(events[-1])
+        keys = [event.kv.key for event in events]
+        order = sorted(range(len(keys)), key=keys.__getitem__)
+        self._keys: list[bytes] = [keys[index] for index in order]
+        self._positions = None
+        """The index in ``events`` of each of ``_keys``; None if the events are in key order."""
+        if keys != self._keys:
+            self._positions = array("I", order)
+
+    def select(self, first: bytes, end: bytes | None, since: int) -> Sequence[Event]:
+        keys, events = self._keys, self.events
+        low = bisect_left(keys, first)
+        high = len(keys) if end is None else bisect_left(keys, end, low)
+        if low == high:
+            return ()
+        start = bisect_left(events, since, key=_revision)
+        if self._positions is None or high - low == len(keys):
+            return events[max(low, start) : high]
+        return [events[index] for index in sorted(self._positions[low:high]) if index >= start]
+
+
+class History:
+    """A sequence of revisions, oldest first."""
+
+    def __init__(self) -> None:
+        self.size_bytes = 0
+        """The approximate memory that history takes in addition to the current keys."""
+        self._revisions: list[Revision] = []
+        self._totals = [0]
+        """The running total of bytes before each revision, and after the last one."""
+        self._segments: list[_Segment] = []
+        self._tail: list[Event] = []
+        """The events after the last segment."""
+        self._tail_index: _Segment | None = None
+        self._scanned = 0
+        """Tail events that were searched since the last append. An index must save that much."""
+
+    def __len__(self) -> int:
+        return len(self._revisions)
+
+    def __getitem__(self, index: int) -> Revision:
+        return self._revisions[index]
+
+    def __iter__(self) -> Iterator[Revision]:
+        return iter(self._revisions)
+
+    @property
+    def compactable_bytes(self) -> int:
+        """The part of ``size_bytes`` that compaction can free: the newest revision always stays."""
+        return self._totals[-2] - self._totals[0] if self._revisions else 0
+
+    def append(self, revision: Revision) -> None:
+        """Add the next revision."""
+        events = revision[1]
+        size = 0
+        for event in events:
+            size += EVENT_BYTES
+            if (previous := event.previous) is not None:
+                size += len(previous.value) + len(previous.key)
+        if len(self._tail) + len(events) <= SEGMENT_EVENTS:
+            self._tail += events
+        else:
+            self._start_segment(events)
+        self._tail_index, self._scanned = None, 0
+        self._revisions.append(revision)
+        self._totals.append(self._totals[-1] + size)
+        self.size_bytes += size
+
+    def _start_segment(self, events: Sequence[Event]) -> None:
+        if self._tail:
+            self._segments.append(_Segment(self._tail))
+            self._tail = []
+        if len(events) > SEGMENT_EVENTS:
+            self._segments.append(_Segment(events))
+        else:
+            self._tail += events
+
+    def discard_before(self, revision: int) -> None:
+        """Remove all revisions below this one."""
+        segments = self._segments[self._segment_of(revision) :]
+        if segments and (start := bisect_left(segments[0].events, revision, key=_revision)):
+            segments[0] = _Segment(segments[0].events[start:])
+        self._segments, self._tail_index = segments, None
+        del self._tail[: bisect_left(self._tail, revision, key=_revision)]
+        count = bisect_left(self._revisions, revision, key=_number)
+        del self._revisions[:count], self._totals[:count]
+        self.size_bytes = self._totals[-1] - self._totals[0]
+
+    def revision_within(self, size: int) -> int:
+        """Return the revision to compact at so that at most ``size`` bytes remain, if possible."""
+        index = bisect_left(self._totals, self._totals[-1] - size)
+        return self._revisions[min(index, len(self._revisions) - 1)][0]
+
+    def bytes_since(self, revision: int) -> int:
+        """Return the size of this revision and all later ones."""
+        return self._totals[-1] - self._totals[bisect_left(self._revisions, revision, key=_number)]
+
+    def select(self, first: bytes, end: bytes | None, since: int) -> Iterator[Sequence[Event]]:
+        """Yield the events of a key range from a revision on, in chunks of complete revisions."""
+        for index in range(self._segment_of(since), len(self._segments)):
+            if events := self._segments[index].select(first, end, since):
+                yield events
+        start = bisect_left(self._tail, since, key=_revision)
+        count = len(self._tail) - start
+        self._scanned += count
+        if count <= SCANNED_EVENTS or self._scanned <= len(self._tail):
+            events = events_in(self._tail[start:], first, end)
+        else:
+            self._tail_index = self._tail_index or _Segment(self._tail)
+            events = self._tail_index.select(first, end, since)
+        if events:
+            yield events
+
+    def _segment_of(self, revision: int) -> int:
+        return bisect_left(self._segments, revision, key=attrgetter("last"))
+
+
+def events_in(events: Iterable[Event], first: bytes, end: bytes | None) -> tuple[Event, ...]:
+    """Return the events of a key range."""
+    return tuple(
+        [each for each in events if first <= each.kv.key and (end is None or each.kv.key < end)]
+    )

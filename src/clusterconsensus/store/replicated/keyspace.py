@@ -1,0 +1,228 @@
+"""The keys of a store, with their revisions and their history.
+
+The current keys are one sorted map. Writes take effect there at once and are recorded as pending
+events, which ``commit`` turns into a revision and ``roll_back`` undoes.
+"""
+
+from __future__ import annotations
+
+from itertools import chain, islice
+
+from clusterconsensus.store.model.errors import CompactedError, FutureRevisionError
+from clusterconsensus.store.model.keys import end_of
+from clusterconsensus.store.model.limits import ENTRY_BYTES, Cost
+from clusterconsensus.store.model.operations import Event, KeyValue, Range, RangeResult
+from clusterconsensus.store.replicated.history import History, Revision
+from clusterconsensus.store.replicated.indexes import Indexes
+from clusterconsensus.store.replicated.queries import RangeView, payload_bytes, select
+from clusterconsensus.store.replicated.sorted_map import SortedMap
+
+BULK_DELETE_KEYS = 1024
+"""A deletion of this many keys is undone from a copy of the map, instead of key by key."""
+
+RECENT_EVENTS = 10_000
+"""Up to this many events are read from the history to find the recently written keys of a range."""
+
+
+class Keyspace:
+    """All keys of a store. Leases are only numbers here."""
+
+    def __init__(self) -> None:
+        self.revision = 1
+        self.compacted = -1
+        """Revisions below this one can be neither read nor watched."""
+        self.keys: SortedMap[KeyValue] = SortedMap()
+        self.size_bytes = 0
+        """The size of the committed keys and values, with their overhead."""
+        self.history = History()
+        self.indexes = Indexes()
+        self.pending: list[Event] = []
+        """The uncommitted writes. Each is recorded before it takes effect."""
+        self.growth_bytes = 0
+        """The bytes that uncommitted writes add to ``size_bytes``."""
+        self._savepoint: tuple[int, SortedMap[KeyValue]] | None = None
+        """The number of pending events, and the keys, before the first bulk deletion."""
+
+    @property
+    def history_bytes(self) -> int:
+        """The approximate memory that history takes in addition to the current keys."""
+        return self.history.size_bytes
+
+    @property
+    def current(self) -> int:
+        """The revision that reads see: the next one while there are uncommitted writes."""
+        return self.revision + 1 if self.pending else self.revision
+
+    # -- writing
+
+    def put(self, key: bytes, value: bytes, lease: int, previous: KeyValue | None) -> None:
+        """Set a key whose current entry is ``previous``."""
+        revision = self.revision + 1
+        if previous is None:
+            kv = KeyValue(key, value, revision, revision, 1, lease)
+            self.growth_bytes += ENTRY_BYTES + len(key) + len(value)
+        else:
+            kv = KeyValue(
+                previous.key, value, previous.create_revision, revision, previous.version + 1, lease
+            )
+            self.growth_bytes += len(value) - len(previous.value)
+        self.pending.append(Event(kv, previous))
+        self.keys.set(kv.key, kv)
+
+    def commit_put(self, key: bytes, value: bytes) -> Revision | None:
+        """Set a key without a lease, as a revision of its own. No write may be pending.
+
+        Returns None if the key has a lease. Then, or if this raises, nothing has changed.
+        """
+        slot = self.keys.slot(key)
+        if slot is None:
+            try:
+                self.put(key, value, 0, None)
+                return self.commit()
+            except BaseException:
+                self.roll_back()
+                raise
+        values, index = slot
+        previous, revision = values[index], self.revision + 1
+        if previous.lease:
+            return None
+        kv = KeyValue(previous.key, value, previous.create_revision, revision, previous.version + 1)
+        committed = (revision, (Event(kv, previous),))
+        self._record(committed)
+        values[index] = kv
+        self.size_bytes += len(value) - len(previous.value)
+        return committed
+
+    def delete(self, key: bytes) -> KeyValue | None:
+        """Remove a key and return its entry, if it exists."""
+        previous = self.keys.get(key)
+        if previous is not None:
+            self.pending.append(Event(KeyValue(key, b"", 0, self.revision + 1), previous, True))
+            self.growth_bytes -= ENTRY_BYTES + len(key) + len(previous.value)
+            self.keys.remove(key)
+        return previous
+
+    def delete_range(self, first: bytes, end: bytes | None) -> list[KeyValue]:
+        """Remove a range of keys and return their entries."""
+        entries = list(self.keys.values(first, end))
+        if self._savepoint is None and len(self.pending) + len(entries) >= BULK_DELETE_KEYS:
+            self._savepoint = len(self.pending), self.keys.copy()
+        if entries:
+            revision = self.revision + 1
+            self.pending += [Event(KeyValue(kv.key, b"", 0, revision), kv, True) for kv in entries]
+            self.growth_bytes -= ENTRY_BYTES * len(entries) + payload_bytes(entries)
+            self.keys.remove_range(first, end)
+        return entries
+
+    def commit(self) -> Revision | None:
+        """Turn the uncommitted writes, if there are any, into the next revision."""
+        if not self.pending:
+            return None
+        committed = (self.revision + 1, tuple(self.pending))
+        self._record(committed)
+        self.size_bytes += self.growth_bytes
+        self.pending, self.growth_bytes, self._savepoint = [], 0, None
+        return committed
+
+    def _record(self, committed: Revision) -> None:
+        try:
+            self.indexes.on_revision(committed[1])
+            self.history.append(committed)
+        except BaseException:
+            self.indexes = Indexes()  # only caches, which must not keep rolled-back events
+            raise
+        self.revision = committed[0]
+
+    def roll_back(self) -> None:
+        """Undo the uncommitted writes, including one that was recorded but did not take effect."""
+        if self._savepoint is not None:
+            count, keys = self._savepoint
+            self.keys.restore(keys)
+            del self.pending[count:]
+        self.keys.update({event.kv.key: event.previous for event in reversed(self.pending)})
+        self.pending, self.growth_bytes, self._savepoint = [], 0, None
+
+    def compact(self, revision: int) -> None:
+        """Discard the history before a revision.
+
+        Raises:
+            CompactedError: that history was already discarded.
+            FutureRevisionError: the revision does not exist yet.
+        """
+        if revision <= self.compacted:
+            raise CompactedError(f"revision {revision} is compacted, up to {self.compacted}")
+        self.check_revision(revision)
+        self.history.discard_before(revision)
+        self.compacted = revision
+
+    # -- reading
+
+    def check_revision(self, revision: int) -> None:
+        """Refuse a revision that cannot be read; 0 means the current one.
+
+        Raises:
+            CompactedError: the revision is no longer in the history.
+            FutureRevisionError: the revision does not exist yet.
+        """
+        if revision > self.revision:
+            raise FutureRevisionError(
+                f"revision {revision} does not exist yet; the current one is {self.revision}"
+            )
+        if 0 < revision < self.compacted:
+            raise CompactedError(
+                f"revision {revision} is compacted; the oldest is {self.compacted}"
+            )
+
+    def range(self, query: Range, cost: Cost | None = None) -> RangeResult:
+        """Read a range of keys; ``cost`` is that of the request that the read belongs to.
+
+        Raises:
+            CompactedError, FutureRevisionError: the revision cannot be read.
+            CostLimitError: the read takes too much work.
+        """
+        cost = cost or Cost()
+        view = RangeView(self.keys, *end_of(query))
+        if query.revision > 0:
+            self.check_revision(query.revision)
+            if query.revision < self.current:
+                view.rewind(query.revision, self.history, self.pending, cost)
+        return select(view, query, self.current, cost)
+
+    def indexed_range(self, query: Range) -> RangeResult | None:
+        """Read a filtered range without visiting the other keys, or return None.
+
+        This serves the oldest keys of an indexed wait queue, and recently written keys. Changes
+        must not use it: whether an index exists differs between members.
+        """
+        if query.revision or self.pending:
+            return None
+        if query.max_create_revision > 0:
+            first, end = query.key, query.range_end
+            found = self.indexes.created_until(self.keys, first, end, query.max_create_revision)
+        elif query.min_mod_revision > max(0, self.compacted):
+            found = self._written_since(*end_of(query), query.min_mod_revision)
+        else:
+            return None
+        if found is None:
+            return None
+        view = RangeView(SortedMap(sorted((kv.key, kv) for kv in found)), *end_of(query))
+        view.count = self.keys.count(*end_of(query))
+        return select(view, query, self.revision, Cost())
+
+    def first_waiter(self, key: bytes) -> tuple[bytes, int] | None:
+        """Return the first key and token of the wait queue that ``key`` is or was in, if known.
+
+        Like ``indexed_range``, this must not be used by changes.
+        """
+        prefix = key[: key.rfind(b"/") + 1]
+        first = self.indexes.oldest(self.keys, prefix) if prefix and not self.pending else None
+        return None if first is None else (first.key, first.create_revision)
+
+    def _written_since(self, first: bytes, end: bytes | None, since: int) -> list[KeyValue] | None:
+        """Return the entries written from a revision on, or None if a scan is cheaper."""
+        limit = min(RECENT_EVENTS, self.keys.count(first, end))
+        events = list(islice(chain.from_iterable(self.history.select(first, end, since)), limit))
+        if len(events) == limit:
+            return None
+        latest = {event.kv.key: event for event in events}
+        return [event.kv for event in latest.values() if not event.deleted]

@@ -1,0 +1,146 @@
+"""The rules for log entries below feature level 4.
+
+Members of an older version have applied these entries, or still do, and clients have seen the
+results. So each entry must have exactly the same effect and result here, defects included. Members
+compare errors by class name.
+
+* There is no quota and no cost limit. Values are limited to 1 MiB, and lease ids are positive.
+* A change with a result above 1 MiB takes effect and then fails with ``ResultTooLargeError``. Such
+  a result is never built here, so an entry that exhausted the memory of older members is harmless.
+* Many results can be too large together (``MAX_SURPLUS_BYTES``). The applier then drops some of
+  them, which changes neither the data nor the checksum.
+* A range with an extreme limit raises ``ValueError`` in the middle of its transaction. The earlier
+  writes stay, and become part of the next revision.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from clusterconsensus.runtime.applier import ResultTooLargeError
+from clusterconsensus.state import Context
+from clusterconsensus.store.model.errors import InvalidOperationError, UnsupportedOperationError
+from clusterconsensus.store.model.limits import LIMITS_LEVEL, MAX_INTEGER, MIB, Cost
+from clusterconsensus.store.model.operations import (
+    Announce,
+    Change,
+    Compact,
+    Compare,
+    Delete,
+    GrantLease,
+    KeyValue,
+    Put,
+    Range,
+    RangeResult,
+    RenewLease,
+    RevokeLease,
+    SortOrder,
+    Transaction,
+)
+from clusterconsensus.store.model.validation import check_duplicates, check_fields, walk
+from clusterconsensus.store.replicated.draft import Draft, LeaseRecord
+from clusterconsensus.store.replicated.keyspace import Keyspace
+from clusterconsensus.store.replicated.queries import has_filter
+
+CHANGES = frozenset(
+    (Put, Delete, Transaction, Compact, GrantLease, RenewLease, RevokeLease, Announce)
+)
+"""The changes that older members can decode. Any other change in the log would stop them."""
+
+MAX_VALUE_BYTES = MIB
+MAX_RESULT_BYTES = MIB
+MAX_SURPLUS_BYTES = 128 * MIB
+"""By how much the unacknowledged results may exceed the size of the store and its history."""
+
+_UNTIL_UPGRADED = f"until all members support feature level {LIMITS_LEVEL}"
+
+
+def admit(change: Change) -> None:
+    """Keep a change out of the log if older members cannot apply it safely."""
+    if type(change) not in CHANGES:
+        raise UnsupportedOperationError(f"{type(change).__name__} is unavailable {_UNTIL_UPGRADED}")
+    for part in walk(change):
+        if isinstance(part, Range) and _has_extreme_limit(part):
+            raise InvalidOperationError(
+                f"the range limit {part.limit} is unavailable {_UNTIL_UPGRADED}; 0 means no limit"
+            )
+
+
+def check(change: Change) -> None:
+    """Validate a change as older members do."""
+    try:
+        for part in walk(change, math.inf):
+            check_fields(part)
+            if isinstance(part, Put) and len(part.value) > MAX_VALUE_BYTES:
+                raise InvalidOperationError(
+                    f"a value of {len(part.value)} bytes exceeds the limit of {MAX_VALUE_BYTES} "
+                    f"that applies {_UNTIL_UPGRADED}"
+                )
+    except InvalidOperationError as error:
+        raise InvalidOperationError(str(error)) from None  # older members lack the subclasses
+    if isinstance(change, GrantLease) and change.id < 0:
+        raise InvalidOperationError(f"a lease id must be positive {_UNTIL_UPGRADED}")
+    if isinstance(change, Transaction):
+        check_duplicates(change)
+
+
+def _has_extreme_limit(query: Range) -> bool:
+    return not (
+        0 <= query.limit < MAX_INTEGER
+        or query.count_only
+        or query.sort_order != SortOrder.NONE
+        or has_filter(query)
+    )
+
+
+class LegacyDraft(Draft):
+    """A draft that reads as older members do."""
+
+    __slots__ = ("_comparisons",)
+
+    def __init__(self, space: Keyspace, leases: dict[int, LeaseRecord], context: Context) -> None:
+        super().__init__(space, leases, context, Cost(math.inf, math.inf))
+        self._comparisons: dict[Compare, bool] = {}
+
+    @property
+    def _is_too_large(self) -> bool:
+        return self.cost.result_bytes > MAX_RESULT_BYTES
+
+    def holds(self, compare: Compare) -> bool:
+        if compare not in self._comparisons:
+            self._comparisons[compare] = super().holds(compare)
+        return self._comparisons[compare]
+
+    def range(self, query: Range) -> RangeResult:
+        is_extreme = _has_extreme_limit(query)
+        if is_extreme and query.limit != -1 and not 0 < query.revision < self.revision:
+            raise ValueError(f"the range limit {query.limit} is out of range")
+        if self._is_too_large:
+            return RangeResult(self.revision)
+        if not is_extreme or query.limit > 0:
+            return super().range(query)
+        # A negative limit slices the keys like a Python list, before they are sorted.
+        everything = self.space.range(
+            Range(query.key, query.range_end, 0, query.revision), self.cost
+        )
+        kept: Sequence[KeyValue] = everything.kvs[: query.limit + 1]
+        if kept:
+            kept = super().range(replace(query, range_end=kept[-1].key + b"\0")).kvs
+        return replace(everything, kvs=tuple(kept))
+
+    def commits(self, change: Change) -> bool:
+        """Return whether a change commits the writes that a failed transaction left behind."""
+        if isinstance(change, RevokeLease):
+            return bool(self.saved_leases)
+        return isinstance(change, Put | Delete | Transaction)
+
+    def check_result(self) -> None:
+        """Fail after the change has taken effect, if its result is too large."""
+        if self._is_too_large:
+            raise ResultTooLargeError(
+                f"the change was applied, but its result exceeds the limit of {MAX_RESULT_BYTES} "
+                f"bytes that applies {_UNTIL_UPGRADED}"
+            )

@@ -1,0 +1,174 @@
+"""Evaluation of range queries and comparisons.
+
+A range at an earlier revision is the current range with the later events undone. A page of it costs
+in proportion to its own size plus the number of those events, not to the size of the range.
+"""
+
+from __future__ import annotations
+
+import heapq
+import operator
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, islice, repeat
+from operator import attrgetter
+from typing import Any
+
+from clusterconsensus.store.model.keys import end_of
+from clusterconsensus.store.model.limits import BYTES_PER_STEP, Cost
+from clusterconsensus.store.model.operations import (
+    Compare,
+    CompareResult,
+    CompareTarget,
+    Event,
+    KeyValue,
+    Range,
+    RangeResult,
+    SortOrder,
+    SortTarget,
+)
+from clusterconsensus.store.replicated.history import EVENT_BYTES, History, events_in
+from clusterconsensus.store.replicated.sorted_map import SortedMap
+
+COPIED_PER_STEP = 8
+"""Keys that are returned as they are stored need much less work than keys that are examined."""
+
+SKIPPED_PER_STEP = 256
+"""Keys that are only counted, and events that the index skips, need even less."""
+
+SORT_STEPS = 2
+
+_key = attrgetter("key")
+_value = attrgetter("value")
+
+_SORT_FIELDS = {
+    SortTarget.VERSION: attrgetter("version"),
+    SortTarget.CREATE: attrgetter("create_revision"),
+    SortTarget.MOD: attrgetter("mod_revision"),
+    SortTarget.VALUE: _value,
+}
+
+_COMPARED_FIELDS = {
+    CompareTarget.VERSION: attrgetter("version"),
+    CompareTarget.CREATE: attrgetter("create_revision"),
+    CompareTarget.MOD: attrgetter("mod_revision"),
+    CompareTarget.LEASE: attrgetter("lease"),
+    CompareTarget.VALUE: _value,
+}
+
+_OPERATORS: dict[CompareResult, Callable[[Any, Any], bool]] = {
+    CompareResult.EQUAL: operator.eq,
+    CompareResult.NOT_EQUAL: operator.ne,
+    CompareResult.GREATER: operator.gt,
+    CompareResult.LESS: operator.lt,
+}
+
+
+def payload_bytes(entries: Sequence[KeyValue]) -> int:
+    """Return the total length of the keys and values."""
+    return sum([len(kv.key) + len(kv.value) for kv in entries])
+
+
+class RangeView:
+    """The keys of a range, at the current revision or an earlier one."""
+
+    __slots__ = ("_earlier", "_end", "_first", "_keys", "count")
+
+    def __init__(self, keys: SortedMap[KeyValue], first: bytes, end: bytes | None) -> None:
+        self._keys = keys
+        self._first = first
+        self._end = end
+        self._earlier: dict[bytes, KeyValue | None] = {}
+        """The earlier entry of each key that has changed; None if the key did not exist."""
+        self.count = keys.count(first, end)
+
+    def rewind(self, revision: int, history: History, pending: list[Event], cost: Cost) -> None:
+        """Go back to a revision that is still in the history."""
+        first, end, earlier = self._first, self._end, self._earlier
+        skipped = history.bytes_since(revision + 1) // EVENT_BYTES
+        cost.charge(len(pending) + skipped // SKIPPED_PER_STEP)
+        later = chain(
+            chain.from_iterable(history.select(first, end, revision + 1)),
+            events_in(pending, first, end),
+        )
+        # Charged per event: the chunks of the history differ between members.
+        for event in cost.metered(later):
+            earlier.setdefault(event.kv.key, event.previous)
+            self.count += event.deleted - (event.previous is None)
+
+    def entries(self, reverse: bool, cost: Cost) -> Iterator[KeyValue]:
+        """Iterate in key order."""
+        current = self._keys.values(self._first, self._end, reverse)
+        earlier = self._earlier
+        if not earlier:
+            return current
+        unchanged = (kv for kv in cost.metered(current) if kv.key not in earlier)
+        restored = sorted(filter(None, earlier.values()), key=_key, reverse=reverse)
+        return heapq.merge(unchanged, restored, key=_key, reverse=reverse)
+
+
+def select(view: RangeView, query: Range, revision: int, cost: Cost) -> RangeResult:
+    """Filter, sort and limit a range."""
+    count = view.count
+    cost.charge(count // SKIPPED_PER_STEP)
+    if query.count_only:
+        return RangeResult(revision, (), count)
+    limit = query.limit if 0 < query.limit < count else count
+    descending = query.sort_order == SortOrder.DESCEND
+    by_key = query.sort_target == SortTarget.KEY
+    filtered = has_filter(query)
+    source = view.entries(descending and by_key, cost)
+    if filtered:
+        source = _filter(cost.metered(source), query)
+    # Without a sort order the limit applies before sorting, as in etcd.
+    stops_early = by_key or (query.sort_order == SortOrder.NONE and not filtered)
+    wanted = limit + 1 if stops_early else count
+    cost.charge(wanted // COPIED_PER_STEP)
+    entries = list(islice(source, wanted))
+    if not by_key:
+        cost.charge(SORT_STEPS * len(entries))
+        if query.sort_target == SortTarget.VALUE:
+            cost.charge(payload_bytes(entries) * len(entries).bit_length() // BYTES_PER_STEP)
+        entries.sort(key=_SORT_FIELDS[query.sort_target], reverse=descending)
+    more = len(entries) > limit
+    del entries[limit:]
+    if query.keys_only:
+        cost.charge(len(entries) // 2)
+        entries = [
+            KeyValue(kv.key, b"", kv.create_revision, kv.mod_revision, kv.version, kv.lease)
+            for kv in entries
+        ]
+    return RangeResult(revision, tuple(entries), count, more)
+
+
+def has_filter(query: Range) -> bool:
+    """Return whether a query selects keys by their revisions."""
+    return bool(
+        query.min_mod_revision
+        or query.max_mod_revision
+        or query.min_create_revision
+        or query.max_create_revision
+    )
+
+
+def _filter(entries: Iterator[KeyValue], query: Range) -> Iterator[KeyValue]:
+    min_mod, max_mod = query.min_mod_revision, query.max_mod_revision or 2**64
+    min_create, max_create = query.min_create_revision, query.max_create_revision or 2**64
+    return (
+        kv
+        for kv in entries
+        if min_mod <= kv.mod_revision <= max_mod and min_create <= kv.create_revision <= max_create
+    )
+
+
+def holds(keys: SortedMap[KeyValue], compare: Compare, cost: Cost) -> bool:
+    """Return whether a comparison is true. An empty range compares like a missing key."""
+    test, field = _OPERATORS[compare.result], _COMPARED_FIELDS[compare.target]
+    by_value = compare.target == CompareTarget.VALUE
+    operand = compare.value if by_value else compare.number
+    if not compare.range_end:
+        if (kv := keys.get(compare.key)) is not None:
+            return test(field(kv), operand)
+    elif count := keys.count(*end_of(compare)):
+        cost.charge(count * (1 + len(compare.value) // BYTES_PER_STEP))
+        return all(map(test, map(field, keys.values(*end_of(compare))), repeat(operand)))
+    return not by_value and test(0, operand)

@@ -1,0 +1,216 @@
+"""The snapshot formats of a store.
+
+A snapshot is a series of length-prefixed MessagePack chunks: a header and two sections, each of
+which ends with an empty chunk.
+
+* Format 1 has the history, oldest first, and then the keys. It repeats values. A store writes it as
+  long as members below feature level 4 may have to read it.
+* Format 2 has the keys, and then the events, newest first. An event omits the entry that it wrote,
+  because that is either the current entry or the one that the key's next event replaced. So each
+  value is stored once.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple, TypeVar
+
+import msgspec
+
+from clusterconsensus.state import Readable
+from clusterconsensus.store.model.limits import ENTRY_BYTES
+from clusterconsensus.store.model.operations import Event, KeyValue
+from clusterconsensus.store.replicated.draft import LeaseRecord
+from clusterconsensus.store.replicated.history import Revision, by_revision, events_bytes
+from clusterconsensus.store.replicated.keyspace import Keyspace
+from clusterconsensus.store.replicated.sorted_map import SortedMap
+
+T = TypeVar("T")
+
+CHUNK_BYTES = 128 * 1024
+"""The target size of a chunk. Encoding one holds the interpreter lock."""
+
+
+class Contents(NamedTuple):
+    """The replicated data of a store. A quota of 0 means the rules below feature level 4."""
+
+    space: Keyspace
+    leases: dict[int, LeaseRecord]
+    addresses: dict[str, tuple[str, ...]]
+    quota_bytes: int
+
+
+class _Header(msgspec.Struct, frozen=True, array_like=True):
+    """The first chunk. Older members ignore the fields after ``addresses``."""
+
+    format: int
+    revision: int
+    compacted: int
+    leases: list[tuple[int, ...]]
+    """``(id, ttl, renewals)``; format 2 adds ``granted`` and ``age_ms``."""
+    addresses: dict[str, tuple[str, ...]] = {}  # msgspec copies it
+    quota_bytes: int = 0
+    pending: tuple[Event, ...] = ()
+    """The uncommitted writes of a failed transaction; see ``legacy``."""
+
+
+class _StoredEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    kv: KeyValue | bytes
+    """Only the key, if the reader already has the entry."""
+    previous: KeyValue | None
+    deleted: bool
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_header = msgspec.msgpack.Decoder(_Header).decode
+_decode_revisions = msgspec.msgpack.Decoder(list[Revision]).decode
+_decode_events = msgspec.msgpack.Decoder(list[_StoredEvent]).decode
+_decode_keys = msgspec.msgpack.Decoder(list[KeyValue]).decode
+
+
+# -- writing
+
+
+def write(contents: Contents) -> Iterator[bytes]:
+    """Copy a store cheaply, and return an iterator that encodes the copy in any thread."""
+    space, quota = contents.space, contents.quota_bytes
+    header = _Header(
+        2 if quota else 1,
+        space.revision,
+        space.compacted,
+        [],
+        contents.addresses.copy(),
+        quota,
+        tuple(space.pending),
+    )
+    # A change replaces a lease record instead of modifying the fields that are saved here.
+    return _chunks(header, contents.leases.copy(), list(space.history), space.keys.copy())
+
+
+def _chunks(
+    header: _Header,
+    leases: dict[int, LeaseRecord],
+    history: list[Revision],
+    keys: SortedMap[KeyValue],
+) -> Iterator[bytes]:
+    for id in sorted(leases):
+        lease = leases[id]
+        fields = (id, lease.ttl, lease.renewals, lease.granted, lease.age_ms)
+        header.leases.append(fields[:3] if header.format == 1 else fields)
+    yield _framed(_encode(header))
+    if header.format == 1:
+        yield from _section(history, lambda revision: events_bytes(revision[1]))
+        yield from _section(keys.values(), _size)
+    else:
+        yield from _section(keys.values(), _size)
+        events = _stored_events(history, keys)
+        yield from _section(events, lambda event: _size(event.kv) + _size(event.previous or b""))
+
+
+def _stored_events(history: list[Revision], keys: SortedMap[KeyValue]) -> Iterator[_StoredEvent]:
+    replaced: dict[bytes, KeyValue | None] = {}
+    for _, events in reversed(history):
+        for event in reversed(events):
+            key = event.kv.key
+            is_known = event.kv == (replaced.get(key) or keys.get(key))
+            yield _StoredEvent(key if is_known else event.kv, event.previous, event.deleted)
+            replaced[key] = event.previous
+
+
+def _size(kv: KeyValue | bytes) -> int:
+    return ENTRY_BYTES + (len(kv) if isinstance(kv, bytes) else len(kv.key) + len(kv.value))
+
+
+def _section(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[bytes]:
+    chunk: list[T] = []
+    size = 0
+    for item in items:
+        chunk.append(item)
+        size += size_of(item)
+        if size >= CHUNK_BYTES:
+            yield _framed(_encode(chunk))
+            chunk, size = [], 0
+    if chunk:
+        yield _framed(_encode(chunk))
+    yield _framed(b"")
+
+
+def _framed(chunk: bytes) -> bytes:
+    return struct.pack(">I", len(chunk)) + chunk
+
+
+# -- reading
+
+
+def read(snapshot: Readable) -> Contents:
+    """Decode a snapshot of either format.
+
+    Raises:
+        ValueError: the snapshot is truncated, corrupt or of an unknown format.
+    """
+    header = _decode_header(_read_chunk(snapshot))
+    if header.format not in (1, 2):
+        raise ValueError(f"the store snapshot has the unknown format {header.format}")
+    space = Keyspace()
+    space.revision, space.compacted = header.revision, header.compacted
+    space.pending = list(header.pending)
+    (_read_format_1 if header.format == 1 else _read_format_2)(snapshot, space)
+    leases = {}
+    for id, ttl, renewals, *rest in header.leases:
+        granted, age_ms = rest or (0, 0)
+        leases[id] = LeaseRecord(id, ttl, renewals, granted, age_ms)
+    for kv in space.keys.values():
+        space.size_bytes += _size(kv)
+        if kv.lease:
+            if kv.lease not in leases:
+                raise ValueError(f"the store snapshot is corrupt: lease {kv.lease} is missing")
+            leases[kv.lease].keys.add(kv.key)
+    return Contents(space, leases, header.addresses, header.quota_bytes)
+
+
+def _read_format_1(snapshot: Readable, space: Keyspace) -> None:
+    latest: dict[bytes, KeyValue] = {}
+
+    def shared(kv: KeyValue) -> KeyValue:
+        """Keep a repeated entry in memory only once."""
+        return latest[kv.key] if latest.get(kv.key) == kv else kv
+
+    for number, stored in _read_section(snapshot, _decode_revisions):
+        events = []
+        for event in stored:
+            previous = None if event.previous is None else shared(event.previous)
+            events.append(Event(event.kv, previous, event.deleted))
+            latest[event.kv.key] = event.kv
+        space.history.append((number, tuple(events)))
+    entries = map(shared, _read_section(snapshot, _decode_keys))
+    space.keys = SortedMap((kv.key, kv) for kv in entries)
+
+
+def _read_format_2(snapshot: Readable, space: Keyspace) -> None:
+    space.keys = SortedMap((kv.key, kv) for kv in _read_section(snapshot, _decode_keys))
+    replaced: dict[bytes, KeyValue | None] = {}
+    events = []
+    for stored in _read_section(snapshot, _decode_events):
+        key = stored.kv
+        kv = (replaced.get(key) or space.keys.get(key)) if isinstance(key, bytes) else key
+        if kv is None:
+            raise ValueError(f"the store snapshot is corrupt: the key {key!r:.200} is missing")
+        events.append(Event(kv, stored.previous, stored.deleted))
+        replaced[kv.key] = stored.previous
+    for revision in by_revision(events[::-1]):
+        space.history.append(revision)
+
+
+def _read_section(snapshot: Readable, decode: Callable[[bytes], list[T]]) -> Iterator[T]:
+    while chunk := _read_chunk(snapshot):
+        yield from decode(chunk)
+
+
+def _read_chunk(snapshot: Readable) -> bytes:
+    prefix = snapshot.read(4)
+    size = int.from_bytes(prefix, "big")
+    chunk = snapshot.read(size) if size else b""
+    if len(prefix) < 4 or len(chunk) < size:
+        raise ValueError("the store snapshot is truncated")
+    return chunk

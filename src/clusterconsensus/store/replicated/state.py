@@ -1,0 +1,273 @@
+"""The state machine of a store.
+
+Each change runs on a ``Draft``, which is committed only if the change succeeded within its cost
+limits and the quota. No local clock is read here: a lease ends through a ``RevokeLease`` in the
+log, which ``housekeeping`` proposes.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from copy import copy
+from dataclasses import replace
+
+import msgspec
+
+from clusterconsensus.state import Context, Readable
+from clusterconsensus.store.model.errors import (
+    InvalidOperationError,
+    QuotaExceededError,
+)
+from clusterconsensus.store.model.limits import (
+    BYTES_PER_STEP,
+    DEFAULT_QUOTA_BYTES,
+    ENTRY_BYTES,
+    LIMITS_LEVEL,
+    MAINTENANCE_STEPS,
+    MIN_HISTORY_QUOTA_BYTES,
+    PLAIN_PUT_STEPS,
+    READ_SURPLUS_BYTES,
+    Cost,
+    SharedBudget,
+)
+from clusterconsensus.store.model.operations import (
+    Announce,
+    Change,
+    Compact,
+    Delete,
+    Done,
+    Put,
+    PutResult,
+    Range,
+    RangeResult,
+    Result,
+    SetQuota,
+    Transaction,
+    TransactionResult,
+)
+from clusterconsensus.store.model.validation import changes_something, check
+from clusterconsensus.store.replicated import legacy
+from clusterconsensus.store.replicated import snapshot as snapshots
+from clusterconsensus.store.replicated.draft import Draft, LeaseRecord
+from clusterconsensus.store.replicated.execution import EXECUTORS, run_transaction
+from clusterconsensus.store.replicated.history import History, Revision
+from clusterconsensus.store.replicated.keyspace import Keyspace
+
+_READ_CONTEXT = Context(0, 0, 0.0, 0)
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class ReplicatedState(ABC):
+    """The replicated state of a store: keys, leases and recent history."""
+
+    def __init__(self) -> None:
+        self.space = Keyspace()
+        self.leases: dict[int, LeaseRecord] = {}
+        self.addresses: dict[str, tuple[str, ...]] = {}
+        """The client addresses of each member, by member id."""
+        self.quota_bytes = DEFAULT_QUOTA_BYTES
+        """The limit for ``size_bytes``; 0 while the cluster is below feature level 4."""
+        self.read_steps = 0
+        """The work of local reads since their last pause; see ``pacing``."""
+        self._budget = SharedBudget()
+        self.quota_refusal = ""
+        """The latest error of the quota that ``housekeeping`` has not logged yet."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size that the quota limits: keys, values, and the overhead of keys and leases."""
+        return self.space.size_bytes + ENTRY_BYTES * len(self.leases)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the quota leaves no room for even the smallest new key."""
+        quota = self.quota_bytes
+        return quota > 0 and (
+            self.size_bytes + ENTRY_BYTES >= quota
+            or self.space.history.compactable_bytes > max(quota, MIN_HISTORY_QUOTA_BYTES)
+        )
+
+    # -- local observers
+
+    @abstractmethod
+    def on_committed(self, committed: Revision | None, draft: Draft | None = None) -> None:
+        """Report an applied change, and the revision that it made, if any. Must not raise."""
+
+    @abstractmethod
+    def on_replaced(self) -> None:
+        """Report that ``space`` is a different keyspace. May run in another thread."""
+
+    # -- changes
+
+    def apply(self, change: Change, context: Context) -> Result:
+        """Apply a change completely or, if anything raises, not at all.
+
+        Raises:
+            StoreError: the store refused the change.
+        """
+        if context.level < LIMITS_LEVEL and type(change) in legacy.CHANGES:
+            return self._apply_legacy(change, context)
+        if not self.quota_bytes:
+            self._upgrade()
+        self._budget.begin(context)
+        if type(change) is Put and (result := self._put_directly(change)) is not None:
+            return result
+        if isinstance(change, (Compact, Announce, SetQuota)):
+            check(change)
+            self._budget.steps += MAINTENANCE_STEPS
+            return self._maintain(change)
+        return self._apply_drafted(change, context)
+
+    def _put_directly(self, put: Put) -> PutResult | None:
+        """Apply the most common change without the overhead of a draft.
+
+        Returns None, without any effect, if a lease, an option or the quota is involved.
+        """
+        if put.lease or put.want_previous or put.ignore_value or put.ignore_lease:
+            return None
+        check(put)
+        space, key, value = self.space, put.key, put.value
+        size = space.size_bytes + ENTRY_BYTES * (len(self.leases) + 1) + len(key) + len(value)
+        if size + space.history.size_bytes > self.quota_bytes:
+            return None
+        if (committed := space.commit_put(key, value)) is None:
+            return None
+        self._budget.steps += PLAIN_PUT_STEPS
+        self.on_committed(committed)
+        return PutResult(space.revision)
+
+    def _apply_drafted(self, change: Change, context: Context) -> Result:
+        cost = Cost(batch_steps=self._budget.steps)
+        if type(change) is Delete and not change.want_previous:
+            cost.max_steps = math.inf  # it cannot fail, so its work is never repeated
+        draft = Draft(self.space, self.leases, context, cost)
+        try:
+            check(change, cost)
+            result = EXECUTORS[type(change)](draft, change)
+            if cost.result_bytes:  # a lower bound, which can save the encoding
+                self._budget.check_result(cost.result_bytes, context)
+            size = len(_encode(result))
+            cost.steps += size // BYTES_PER_STEP
+            cost.check_result(size)
+            self._budget.charge_result(size, context)
+            draft.check_quota(self.quota_bytes)
+            committed = self.space.commit()
+        except BaseException as error:
+            draft.roll_back()
+            if isinstance(error, QuotaExceededError):
+                self.quota_refusal = str(error)
+            raise
+        finally:
+            self._budget.steps += cost.steps
+        self.on_committed(committed, draft)
+        return result
+
+    def _maintain(self, change: Compact | Announce | SetQuota) -> Done:
+        """Apply a change that has a single effect, and so needs no draft."""
+        if isinstance(change, Compact):
+            self.space.compact(change.revision)
+        elif isinstance(change, Announce):
+            self.addresses[change.member] = change.addresses
+        else:
+            self.quota_bytes = change.size_bytes
+        return Done(self.space.revision)
+
+    # -- feature levels and restores
+
+    def _apply_legacy(self, change: Change, context: Context) -> Result:
+        if self.quota_bytes:
+            # Forget what the snapshot of an older member would lack, so that all members agree.
+            self.quota_bytes = 0
+            for id, lease in self.leases.items():
+                self.leases[id] = replace(lease, granted=0, age_ms=0)
+        legacy.check(change)
+        if isinstance(change, (Compact, Announce)):
+            return self._maintain(change)
+        draft = legacy.LegacyDraft(self.space, self.leases, context)
+        result = EXECUTORS[type(change)](draft, change)
+        self.on_committed(self.space.commit() if draft.commits(change) else None, draft)
+        draft.check_result()
+        return result
+
+    def _upgrade(self) -> None:
+        """Start to enforce a quota, which leaves an existing large store room to grow."""
+        self.on_committed(self.space.commit())
+        largest = max(self.size_bytes, self.space.history_bytes)
+        self.quota_bytes = max(DEFAULT_QUOTA_BYTES, 2 * largest)
+
+    def on_cluster_restored(self, floor: int) -> None:
+        """Move the revision to at least ``floor``, beyond any that the old cluster issued.
+
+        The history is discarded, so watches from an earlier revision get a ``CompactedError``.
+        """
+        self.on_committed(self.space.commit())
+        space = copy(self.space)
+        space.revision = space.compacted = max(space.revision + 2, floor)
+        space.history = History()
+        # Holders may have renewed their leases after the backup was taken.
+        self.leases = {id: replace(lease, age_ms=0) for id, lease in self.leases.items()}
+        self.space = space
+        self.on_replaced()
+
+    # -- reads
+
+    def look(self, transaction: Transaction) -> TransactionResult:
+        """Run a read-only transaction without the log.
+
+        Raises:
+            InvalidOperationError: the transaction writes, or exceeds a limit.
+            StoreError: as for ``apply``.
+        """
+        check(transaction)
+        if changes_something(transaction):
+            raise InvalidOperationError("a transaction that writes must go through the log")
+        reader = self._reader()
+        try:
+            return run_transaction(reader, transaction)
+        finally:
+            self.read_steps += reader.cost.steps
+
+    def read_ranges(self, queries: Sequence[Range]) -> list[RangeResult]:
+        """Read several ranges at one revision, within the cost limits of one request."""
+        if 0 < len(queries) <= 2 and (oldest := self.space.indexed_range(queries[-1])):
+            return [*map(self.read_range, queries[:-1]), oldest]  # a waiter reads its position
+        if len(queries) == 1:  # cannot be larger than the store
+            return [self.read_range(queries[0])]
+        reader = self._reader()
+        try:
+            return list(map(reader.range, queries))
+        finally:
+            self.read_steps += reader.cost.steps
+
+    def read_range(self, query: Range) -> RangeResult:
+        """Read one range."""
+        cost = Cost()
+        try:
+            return self.space.range(query, cost)
+        finally:
+            self.read_steps += cost.steps
+
+    def _reader(self) -> Draft:
+        limit = self.size_bytes + self.space.history_bytes + READ_SURPLUS_BYTES
+        return Draft(self.space, self.leases, _READ_CONTEXT, Cost(limit))
+
+    # -- snapshots
+
+    def snapshot(self) -> Iterator[bytes]:
+        """Return the whole state in chunks, which another thread may consume."""
+        # An unused store may not know the feature level yet, so older members must understand it.
+        is_unused = self.space.revision == 1 and not self.leases
+        quota = 0 if is_unused and self.quota_bytes == DEFAULT_QUOTA_BYTES else self.quota_bytes
+        return snapshots.write(snapshots.Contents(self.space, self.leases, self.addresses, quota))
+
+    def state_digest(self) -> Iterator[bytes]:
+        """Return what members compare. Equal stores have equal snapshots."""
+        return self.snapshot()
+
+    def install(self, snapshot: Readable) -> None:
+        """Replace the state with that of a snapshot. May run in another thread."""
+        self.space, self.leases, self.addresses, self.quota_bytes = snapshots.read(snapshot)
+        self._budget = SharedBudget()
+        self.on_replaced()

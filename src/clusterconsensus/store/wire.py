@@ -1,0 +1,221 @@
+"""The binary responses of a store, and the requests of its watch stream.
+
+A response is a sequence of frames: a 4-byte length and a MessagePack struct. Large results span
+many frames, so that neither side blocks its event loop. Requests stay JSON, which members of every
+version accept.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from clusterconsensus.calls import Failure
+from clusterconsensus.client.connector import ResponseLostError
+from clusterconsensus.store.model.operations import (
+    Event,
+    KeyValue,
+    RangeResult,
+    Result,
+    TransactionResult,
+)
+
+ItemT = TypeVar("ItemT")
+Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+
+SLICE_BYTES = 256 * 1024
+"""Roughly how much is encoded or decoded in one iteration of the event loop."""
+ENTRY_BYTES = 64
+"""The overhead in bytes that an entry adds to a slice, besides its key and value."""
+MAX_FRAME_BYTES = 64 * 1024 * 1024
+MAX_WATCHES = 100_000
+"""Watches of one client."""
+
+
+class WatchRequest(msgspec.Struct, frozen=True):
+    """Opens a stream, or changes the watches of an open one. An update returns the JSON ``false``
+    if this member does not have the stream."""
+
+    stream: Annotated[str, msgspec.Meta(max_length=64)]
+    """A random name, chosen by the client."""
+    open: bool = False
+    add: Sequence[tuple[Number, bytes, bytes, Number]] = ()
+    """The id, key, range end and first revision of each new watch. Ids must increase."""
+    remove: Sequence[Number] = ()
+
+
+class _Frame(msgspec.Struct, frozen=True, array_like=True, tag=str.lower):
+    pass
+
+
+class Failed(_Frame, frozen=True):
+    """The error of one change, of one watch, or of the whole stream (``watch`` is 0)."""
+
+    failure: Failure
+    watch: int = 0
+
+
+class Keys(_Frame, frozen=True):
+    """Entries of a range in the final ``Results``. Ranges are numbered depth first."""
+
+    range: int
+    kvs: tuple[KeyValue, ...]
+
+
+class Results(_Frame, frozen=True):
+    """The last frame of the response to a submit or a read."""
+
+    results: list[Result | Failed]
+
+
+class Events(_Frame, frozen=True):
+    """One revision of one watch. With ``more``, the next frame continues it."""
+
+    watch: int
+    revision: int
+    events: tuple[Event, ...]
+    more: bool = False
+    first_waiter: tuple[bytes, int] | None = None
+    """If the watch's only key was deleted: the key and token now first in its wait queue."""
+
+
+class Progress(_Frame, frozen=True):
+    """The heartbeat of a stream: the member is current, and has sent everything up to ``revision``
+    for the watches with ids up to ``last_watch``."""
+
+    revision: int
+    last_watch: int
+
+
+Frame = Failed | Keys | Results | Events | Progress
+
+_WITH_RANGES = frozenset({RangeResult, TransactionResult})
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Frame).decode
+
+
+def encode(frame: Frame) -> bytes:
+    """Return a frame with its length."""
+    data = _encode(frame)
+    return len(data).to_bytes(4, "big") + data
+
+
+def _decode_frame(data: bytes | bytearray) -> Frame:
+    try:
+        frame: Frame = _decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ResponseLostError(f"corrupt frame: {error}") from None
+    return frame
+
+
+class FrameReader:
+    """Decodes frames from chunks of any size."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+
+    def feed(self, chunk: bytes) -> Iterator[Frame]:
+        """Yield the frames that a chunk completes; raises ``ResponseLostError`` if corrupt."""
+        buffer = self._buffer
+        buffer += chunk
+        while len(buffer) >= 4:
+            end = 4 + int.from_bytes(buffer[:4], "big")
+            if end > MAX_FRAME_BYTES:
+                raise ResponseLostError(f"a frame of {end} bytes exceeds {MAX_FRAME_BYTES}")
+            if len(buffer) < end:
+                return
+            frame = _decode_frame(buffer[4:end])
+            del buffer[:end]
+            yield frame
+
+
+def entry_bytes(kv: KeyValue) -> int:
+    """Estimate the encoded size of an entry."""
+    return ENTRY_BYTES + len(kv.key) + len(kv.value)
+
+
+def event_bytes(event: Event) -> int:
+    """Estimate the encoded size of an event."""
+    return entry_bytes(event.kv) + (0 if event.previous is None else entry_bytes(event.previous))
+
+
+def slices(
+    items: tuple[ItemT, ...], size_of: Callable[[ItemT], int]
+) -> Iterator[tuple[ItemT, ...]]:
+    """Split items into runs of about ``SLICE_BYTES``."""
+    start = size = 0
+    for end, item_size in enumerate(map(size_of, items), 1):
+        size += item_size
+        if size >= SLICE_BYTES:
+            yield items[start:end]
+            start, size = end, 0
+    if size:
+        yield items[start:]
+
+
+def encode_events(
+    watch: int,
+    revision: int,
+    events: tuple[Event, ...],
+    first_waiter: tuple[bytes, int] | None = None,
+) -> Iterator[bytes]:
+    """Yield the frames of one revision."""
+    left = len(events)
+    for part in slices(events, event_bytes):
+        left -= len(part)
+        yield encode(Events(watch, revision, part, left > 0, first_waiter))
+
+
+def encode_results(results: Sequence[Any]) -> Iterator[bytes]:
+    """Yield the frames of a response."""
+    if _WITH_RANGES.isdisjoint(map(type, results)):
+        yield encode(Results(list(results)))
+        return
+    ranges: list[tuple[KeyValue, ...]] = []
+
+    def detach(result: RangeResult) -> RangeResult:
+        ranges.append(result.kvs)
+        return replace(result, kvs=())
+
+    skeleton = [_map_ranges(result, detach) for result in results]
+    for number, kvs in enumerate(ranges):
+        for part in slices(kvs, entry_bytes):
+            yield encode(Keys(number, part))
+    yield encode(Results(skeleton))
+
+
+async def decode_results(body: bytes) -> list[Any]:
+    """Decode a response; raises ``ResponseLostError`` if it is corrupt or incomplete."""
+    is_one_frame = int.from_bytes(body[:4], "big") + 4 == len(body) and len(body) <= SLICE_BYTES
+    if is_one_frame and type(only := _decode_frame(body[4:])) is Results:
+        return only.results
+    reader, numbers = FrameReader(), count()
+    ranges: dict[int, list[KeyValue]] = {}
+
+    def attach(result: RangeResult) -> RangeResult:
+        return replace(result, kvs=tuple(ranges.get(next(numbers), ())))
+
+    for start in range(0, len(body), SLICE_BYTES):
+        if start:
+            await asyncio.sleep(0)
+        for frame in reader.feed(body[start : start + SLICE_BYTES]):
+            if type(frame) is Keys:
+                ranges.setdefault(frame.range, []).extend(frame.kvs)
+            elif type(frame) is Results:
+                return [_map_ranges(result, attach) for result in frame.results]
+    raise ResponseLostError("the response is incomplete")
+
+
+def _map_ranges(result: Any, convert: Callable[[RangeResult], RangeResult]) -> Any:
+    if type(result) is RangeResult:
+        return convert(result)
+    if type(result) is TransactionResult:
+        nested = tuple([_map_ranges(each, convert) for each in result.responses])
+        return replace(result, responses=nested)
+    return result
