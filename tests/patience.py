@@ -1,11 +1,30 @@
-"""Timeouts for conditions that tests wait for."""
+"""Waits for conditions, with a timeout that allows for the load on the machine."""
 
 from __future__ import annotations
 
+import asyncio
 import os
+from collections.abc import Callable
 
 BUSY = min(6.0, max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1)))
 """A factor for timeouts that allows for load on the machine."""
 
 PATIENCE = 40.0 * BUSY
 """Seconds. Less than the time-out of a test."""
+
+
+async def until(condition: Callable[[], object]) -> None:
+    """Wait for a condition that has no event of its own."""
+    deadline = asyncio.get_running_loop().time() + PATIENCE
+    while not condition():
+        assert asyncio.get_running_loop().time() < deadline, "the condition never came true"
+        await asyncio.sleep(0.002)
+
+
+async def eventually(condition):
+    """Poll an asynchronous condition until it holds."""
+    async with asyncio.timeout(PATIENCE):
+        while True:
+            if await condition():
+                return
+            await asyncio.sleep(0.02)

@@ -9,7 +9,6 @@ import inspect
 import os
 import re
 import signal
-import socket
 import sys
 import textwrap
 from asyncio.subprocess import Process
@@ -21,22 +20,13 @@ import pytest
 
 import clusterconsensus
 from clusterconsensus import ConsensusError, Settings, errors, store
+from tests.documents import DOCS, FENCE, PAGES, ROOT, TEXTS, free_ports, read
 from tests.patience import PATIENCE
-
-ROOT = Path(__file__).resolve().parent.parent
-DOCS = ROOT / "docs"
-PAGES = sorted(DOCS.rglob("*.md"))
-TEXTS = [*PAGES, *(ROOT / name for name in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md"))]
 
 SIZES = (("GiB", 1024**3), ("MiB", 1024**2), ("KiB", 1024))
 RULE = re.compile(r"\b([DERSLXIMWKTV]\d{1,2}[a-g]?|[IC]-\d{1,2})\b")
-FENCE = re.compile(r"^( *)```python\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 SOLD = re.compile(r"^([abc]) sold apple number (\d+)$")
-
-
-def read(path: Path) -> str:
-    return path.read_text(encoding="utf-8")
 
 
 def rows(page: str) -> dict[str, list[str]]:
@@ -271,14 +261,6 @@ def test_every_example_compiles_and_imports_existing_names(path: Path) -> None:
 def first_program() -> str:
     blocks: list[tuple[str, str]] = FENCE.findall(read(ROOT / "README.md"))
     return blocks[0][1]
-
-
-def free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        bound = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for one in bound:
-            one.bind(("127.0.0.1", 0))
-        return [int(one.getsockname()[1]) for one in bound]
 
 
 class Shop:

@@ -1,8 +1,10 @@
-"""Clients and commands load only the modules that they need."""
+"""Clients and commands load only the modules that they need, and tests do not import tests."""
 
+import re
 import subprocess
 import sys
 from importlib import import_module
+from pathlib import Path
 
 import pytest
 
@@ -74,3 +76,14 @@ def test_released_paths_work_as_the_first_import_and_in_pickles():
         "assert pickle.loads(b'cclusterconsensus.store.operations\\nPut\\n.') is store.Put"
     )
     assert "clusterconsensus.store.model.layout" in modules_after(program)
+
+
+def test_no_test_module_is_imported_by_another_file():
+    """Shared helpers belong in helper modules, so that a test module can be changed freely."""
+    tests = Path(__file__).parent
+    imports = re.compile(r"^\s*(?:from|import) (?:tests|\.)\S*(?:\.|\b| import .*\b)test_\w+", re.M)
+    assert not [
+        f"{path.relative_to(tests)}: {found.strip()}"
+        for path in tests.rglob("*.py")
+        for found in imports.findall(path.read_text(encoding="utf-8"))
+    ]

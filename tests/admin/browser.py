@@ -13,6 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import pytest
+
+from tests.patience import PATIENCE
 
 CHROMIUM = next(
     filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), ""
@@ -136,3 +139,26 @@ async def browser(profile: Path) -> AsyncIterator[Page]:
         process.terminate()
         await process.wait()
         await reading
+
+
+needs_browser = pytest.mark.skipif(not CHROMIUM, reason="no Chromium is installed")
+CUT_OFF = """
+[...document.querySelectorAll("body *")]
+  .filter((one) => {
+    const edge = one.parentElement.closest(".card, body").getBoundingClientRect().right;
+    return one.getBoundingClientRect().right > Math.min(edge, innerWidth) + 1;
+  })
+  .map((one) => `${one.tagName} ${one.textContent}`)
+"""
+"""Finds elements that overflow their card or the window."""
+
+
+async def until_shown(page: Page, selector: str, *texts: str, without: str | None = None) -> str:
+    """Wait until an element of the page shows the expected text."""
+    deadline = asyncio.get_running_loop().time() + PATIENCE
+    while True:
+        shown = await page.text(selector)
+        if all(text in shown for text in texts) and (without is None or without not in shown):
+            return shown
+        assert asyncio.get_running_loop().time() < deadline, f"{texts} in {shown!r}"
+        await asyncio.sleep(0.05)

@@ -21,6 +21,7 @@ from clusterconsensus.admin.listener import PAGE
 from clusterconsensus.client import Client
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.tls import Tls, names_in
+from tests.admin.helpers import get
 from tests.http.helpers import listening
 from tests.participant.helpers import (
     FAST,
@@ -33,15 +34,6 @@ from tests.participant.helpers import (
 )
 
 HERE = "127.0.0.1:0"
-
-
-async def get(address: str | None, path: str, **options: Any) -> tuple[int, str]:
-    """The status and the text of a response."""
-    async with (
-        aiohttp.ClientSession() as session,
-        session.get(f"http://{address}/{path}", **options) as response,
-    ):
-        return response.status, await response.text()
 
 
 @asynccontextmanager

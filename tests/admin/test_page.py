@@ -6,28 +6,15 @@ import asyncio
 import random
 from pathlib import Path
 
-import pytest
-
 from clusterconsensus.cli.demo.cluster import Cluster, ClusterMember
 from clusterconsensus.cli.demo.member import CLUSTER
 from clusterconsensus.client import Client
-from tests.admin.browser import CHROMIUM, Page, browser
-from tests.participant.helpers import PATIENCE
+from tests.admin.browser import CUT_OFF, browser, needs_browser, until_shown
+from tests.patience import PATIENCE
 from tests.processes.served import Served
-
-needs_browser = pytest.mark.skipif(not CHROMIUM, reason="no Chromium is installed")
 
 LONG_NAMES = ("orders-consensus-0", "ip-10-0-12-117.eu-central-1.compute.internal", 64 * "x")
 
-CUT_OFF = """
-[...document.querySelectorAll("body *")]
-  .filter((one) => {
-    const edge = one.parentElement.closest(".card, body").getBoundingClientRect().right;
-    return one.getBoundingClientRect().right > Math.min(edge, innerWidth) + 1;
-  })
-  .map((one) => `${one.tagName} ${one.textContent}`)
-"""
-"""Finds elements that overflow their card or the window."""
 
 CLOCK_LABELS = """
 import("./charts.js").then(async ({ Charts, Times }) => {
@@ -52,17 +39,6 @@ import("./charts.js").then(async ({ Charts, Times }) => {
 })
 """
 """Counts the time axis labels in charts of many widths and time spans."""
-
-
-async def until_shown(page: Page, selector: str, *texts: str, without: str | None = None) -> str:
-    """Wait until an element of the page shows the expected text."""
-    deadline = asyncio.get_running_loop().time() + PATIENCE
-    while True:
-        shown = await page.text(selector)
-        if all(text in shown for text in texts) and (without is None or without not in shown):
-            return shown
-        assert asyncio.get_running_loop().time() < deadline, f"{texts} in {shown!r}"
-        await asyncio.sleep(0.05)
 
 
 async def another_leads(cluster: Cluster, member: ClusterMember) -> ClusterMember:

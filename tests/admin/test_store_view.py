@@ -10,10 +10,10 @@ import pytest
 from clusterconsensus.admin import Admin
 from clusterconsensus.cli import main as cli
 from clusterconsensus.store import LeaseLostError, Store
-from tests.admin.browser import browser
-from tests.admin.test_listener import get
-from tests.admin.test_page import CUT_OFF, needs_browser, until_shown
-from tests.participant.helpers import PATIENCE, Ports, run
+from tests.admin.browser import CUT_OFF, browser, needs_browser, until_shown
+from tests.admin.helpers import get
+from tests.participant.helpers import Ports, run
+from tests.patience import PATIENCE
 
 MARKUP = "<img src=x>[red]\x1b[2J\u202e"
 ESCAPED = "<img src=x>[red]\\x1b[2J\\u202e"

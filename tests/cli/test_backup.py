@@ -18,7 +18,8 @@ from clusterconsensus.cli.commands import snapshot as snapshot_command
 from clusterconsensus.storage.disaster_recovery import RecoveryReport
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.identity import read_identity
-from tests.participant.helpers import FAST, Cluster, Ports, cluster, run, until
+from tests.participant.helpers import FAST, Cluster, Ports, cluster, run
+from tests.patience import until
 
 MEMBER = ["--cluster", "shop2", "--member", "n", "--address", "127.0.0.1:7001"]
 

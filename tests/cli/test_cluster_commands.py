@@ -23,7 +23,8 @@ from clusterconsensus.client import Client
 from clusterconsensus.monitoring import health
 from clusterconsensus.storage import system
 from clusterconsensus.transport.tls import CLIENT_NAME
-from tests.participant.helpers import Cluster, Ports, cluster, error_of, run, until
+from tests.participant.helpers import Cluster, Ports, cluster, error_of, run
+from tests.patience import until
 from tests.transport.certificates import names_of, write
 
 Command = Callable[..., Awaitable[tuple[int, str, str]]]

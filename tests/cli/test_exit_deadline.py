@@ -7,7 +7,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.participant.helpers import PATIENCE, Ports
+from tests.participant.helpers import Ports
+from tests.patience import PATIENCE
 
 PROGRAM = """
 import os, signal, sys, threading

@@ -9,7 +9,8 @@ import pytest
 
 from clusterconsensus.cli import main
 from tests.etcd.helpers import ours
-from tests.participant.helpers import run, until
+from tests.participant.helpers import run
+from tests.patience import until
 from tests.processes.served import Served, command
 from tests.transport.certificates import names_of, write
 

@@ -13,7 +13,8 @@ from clusterconsensus.cli.commands import serve
 from clusterconsensus.clock import is_uvloop
 from clusterconsensus.transport.address import parse_address
 from tests.lowest import ROOT, lowest
-from tests.participant.helpers import PATIENCE, Ports
+from tests.participant.helpers import Ports
+from tests.patience import PATIENCE
 from tests.processes.served import Served
 
 uvloop = pytest.importorskip("uvloop")

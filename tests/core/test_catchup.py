@@ -32,17 +32,10 @@ from clusterconsensus.consensus.types import (
     SnapshotId,
 )
 from clusterconsensus.settings import Settings
+from tests.core.helpers import CHUNK, LIMITS, SECOND, piece
 from tests.core.one import FIRST, A, B, C, D, One, configuration_entry, noop, of_kind, seat, sent
 
-SECOND = Ballot(2, B)
 THIRD = Ballot(3, C)
-CHUNK = 100
-LIMITS = Settings(keep_log_entries=0, chunk_bytes=CHUNK, catch_up_bytes_per_second=1_000)
-
-
-def piece(offset: int, size: int = CHUNK) -> bytes:
-    """Return the chunk at this offset of the fake snapshot file."""
-    return bytes((offset + place) % 251 for place in range(size))
 
 
 # -- the master's side

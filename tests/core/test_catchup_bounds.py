@@ -10,8 +10,8 @@ from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.catchup import PATIENCE, PINNING, WINDOW_CHUNKS
 from clusterconsensus.consensus.messages import SnapshotAck, StartParticipation
 from clusterconsensus.consensus.types import Position, SnapshotId
+from tests.core.helpers import CHUNK, LIMITS, SECOND, piece
 from tests.core.one import FIRST, B, C, One, noop, of_kind
-from tests.core.test_catchup import CHUNK, LIMITS, SECOND, piece
 
 E = 4.0
 SIZE = 20 * CHUNK

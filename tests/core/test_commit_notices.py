@@ -6,8 +6,8 @@ from clusterconsensus.consensus.messages import Accept, Accepted, Group
 from clusterconsensus.consensus.sessions import encode_requests
 from clusterconsensus.consensus.types import Ballot, Position
 from clusterconsensus.settings import Settings
+from tests.core.helpers import ack, group, led
 from tests.core.one import B, C, One, noop, of_kind, sent
-from tests.core.test_master import ack, group, led
 
 
 def master():

@@ -11,7 +11,6 @@ from clusterconsensus.consensus.master import GROUP_OVERHEAD_BYTES
 from clusterconsensus.consensus.messages import (
     Accept,
     Accepted,
-    Group,
     OpenSession,
     Prepare,
     ProbeReply,
@@ -27,25 +26,11 @@ from clusterconsensus.consensus.sessions import (
     CloseSessions,
     decode_groups,
     decode_session_order,
-    encode_requests,
 )
 from clusterconsensus.consensus.types import NO_MEMBER, Ballot, EntryKind, Position, Role
 from clusterconsensus.settings import Settings
+from tests.core.helpers import ack, group, led
 from tests.core.one import FIRST, A, B, C, D, One, configuration_entry, noop, of_kind, sent
-
-
-def group(number: int = 1, size: int = 10) -> Group:
-    return Group(1, 1, number, 1, encode_requests([b"x" * size]))
-
-
-def led(settings: Settings | None = None) -> One:
-    one = One(settings=settings)
-    one.lead()
-    return one
-
-
-def ack(one: One, match: int, number: int = 1) -> list[effects.Effect]:
-    return one.receive(B, Accepted(one.ballot, match, number, 0, 0))
 
 
 def test_first_entry_of_new_master_is_noop() -> None:

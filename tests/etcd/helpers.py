@@ -15,7 +15,6 @@ from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE
 
 ETCD = shutil.which("etcd")
 needs_etcd = pytest.mark.skipif(
@@ -153,12 +152,3 @@ async def etcdctl(address, *arguments):
         if process.returncode is None:
             process.kill()
         await process.communicate()
-
-
-async def eventually(condition):
-    """Poll an asynchronous condition until it holds."""
-    async with asyncio.timeout(PATIENCE):
-        while True:
-            if await condition():
-                return
-            await asyncio.sleep(0.02)

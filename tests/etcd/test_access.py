@@ -9,7 +9,8 @@ import pytest
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.etcd.helpers import caller, ours
-from tests.participant.helpers import run, until
+from tests.participant.helpers import run
+from tests.patience import until
 from tests.transport.certificates import names_of, write
 
 KEY = {"key": "YQ=="}

@@ -21,7 +21,8 @@ from clusterconsensus.etcd.schema import messages
 from clusterconsensus.settings import Settings
 from tests.etcd.differences import text
 from tests.etcd.helpers import caller, channel_to, ours
-from tests.participant.helpers import run, until
+from tests.participant.helpers import run
+from tests.patience import until
 from tests.searches import how_many
 
 

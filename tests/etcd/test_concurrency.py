@@ -15,7 +15,8 @@ from clusterconsensus.etcd.errors import EtcdError
 from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from tests.etcd.helpers import Gateway
-from tests.participant.helpers import Ports, until
+from tests.participant.helpers import Ports
+from tests.patience import until
 from tests.store import contract
 from tests.store.virtual import stop
 

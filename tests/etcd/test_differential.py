@@ -6,8 +6,9 @@ import random
 import pytest
 
 from tests.etcd.differences import Drawing, comparable, text
-from tests.etcd.helpers import ETCD, eventually, ours, theirs
+from tests.etcd.helpers import ETCD, ours, theirs
 from tests.participant.helpers import run
+from tests.patience import eventually
 from tests.searches import how_many
 
 SEQUENCES = how_many(20, 60, "ETCD_SEQUENCES")

@@ -10,8 +10,8 @@ from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.store import Store
 from tests.etcd.differences import text
 from tests.etcd.helpers import Gateway, ours
-from tests.participant.helpers import FAST, Ports, until
-from tests.patience import BUSY
+from tests.participant.helpers import FAST, Ports
+from tests.patience import BUSY, until
 from tests.remote.rig import simulate
 
 

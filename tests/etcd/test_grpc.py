@@ -12,8 +12,8 @@ from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
 from clusterconsensus.transport.tls import CLIENT_NAME, names_in
 from tests.etcd.helpers import ETCD, caller, channel_to, ours, theirs
-from tests.participant.helpers import FAST, Ports, run, until
-from tests.patience import PATIENCE
+from tests.participant.helpers import FAST, Ports, run
+from tests.patience import PATIENCE, until
 from tests.transport.certificates import names_of, write
 
 PUT, RANGE, WATCH = "KV/Put", "KV/Range", "Watch/Watch"

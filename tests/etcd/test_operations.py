@@ -18,8 +18,9 @@ from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
 from clusterconsensus.store.model.operations import Range
 from tests.etcd.differences import text
-from tests.etcd.helpers import caller, channel_to, etcdctl, eventually, needs_etcd, ours, theirs
-from tests.participant.helpers import Ports, flip, run, until
+from tests.etcd.helpers import caller, channel_to, etcdctl, needs_etcd, ours, theirs
+from tests.participant.helpers import Ports, flip, run
+from tests.patience import eventually, until
 
 
 @needs_etcd

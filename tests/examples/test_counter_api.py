@@ -5,8 +5,8 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
+from tests.documents import free_ports
 from tests.examples.programs import Client, Programs
-from tests.test_docs import free_ports
 
 
 def test_counter_is_shared_by_three_members(tmp_path: Path) -> None:

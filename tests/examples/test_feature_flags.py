@@ -5,8 +5,8 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
+from tests.documents import free_ports
 from tests.examples.programs import Client, Programs
-from tests.test_docs import free_ports
 
 
 def test_three_members_serve_the_same_flags(tmp_path: Path) -> None:

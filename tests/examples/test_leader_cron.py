@@ -5,9 +5,9 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
+from tests.documents import free_ports
 from tests.examples.programs import Programs
 from tests.sync.helpers import until
-from tests.test_docs import free_ports
 
 
 def test_no_scheduled_job_runs_twice_across_failover(tmp_path: Path) -> None:

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus import transports
+from tests.documents import free_ports
 from tests.examples.programs import Program, Programs
 from tests.searches import combined
-from tests.test_docs import free_ports
 
 
 @pytest.mark.search

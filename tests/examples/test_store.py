@@ -16,8 +16,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+from tests.documents import free_ports
 from tests.patience import PATIENCE
-from tests.test_docs import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 STORE = ROOT / "examples" / "store.py"

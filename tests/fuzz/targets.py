@@ -415,7 +415,7 @@ async def calls() -> AsyncIterator[Target]:
 async def named() -> AsyncIterator[Target]:
     """Fuzz members' JSON messages; the first byte selects the path."""
     from clusterconsensus.transport.http.bodies import SEVERAL, Reader
-    from tests.http.test_bodies import golden
+    from tests.http.helpers import golden
 
     reader = Reader(SMALL.max_message_bytes, Counters())
     bodies = list(golden().values())

@@ -36,7 +36,7 @@ from clusterconsensus.transport.grpc import members_pb2 as pb
 from clusterconsensus.transport.grpc.batches import wrap_batch
 from tests.fuzz.mutating import mutated
 from tests.fuzz.targets import CALLS, TESTS, golden, request
-from tests.http.test_bodies import golden as bodies
+from tests.http.helpers import golden as bodies
 from tests.transport.helpers import free_port, run
 
 INPUTS = 60

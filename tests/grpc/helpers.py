@@ -11,7 +11,9 @@ from typing import Any
 import grpc
 
 from clusterconsensus import Context, Member, Participant, Settings
+from clusterconsensus.consensus.messages import Identify
 from clusterconsensus.state import Readable
+from clusterconsensus.transport import envelope
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.grpc.clients_pb2_grpc import ClientsStub
 from clusterconsensus.transport.tls import Tls
@@ -76,3 +78,11 @@ def participant(directory: Path, own: Member, tls: Tls | None = None) -> Partici
         transport=GrpcTransport(own.address, tls=tls),
         settings=QUICK,
     )
+
+
+RAW = Member("raw", "127.0.0.1:9")
+
+
+def sealed(number: int, source: Member = RAW, text: str = "b") -> bytes:
+    header = envelope.Header(1, "c1", source.id, "d1", source.address, text, "")
+    return envelope.sealed(header, Identify(number))

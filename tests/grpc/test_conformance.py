@@ -10,7 +10,7 @@ from clusterconsensus.settings import MIB
 from clusterconsensus.testing import TransportSuite
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.tls import Tls
-from tests.testing.test_transports import SMALL
+from tests.testing.helpers import SMALL
 from tests.transport.certificates import names_of, write
 
 

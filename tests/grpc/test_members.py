@@ -12,21 +12,15 @@ import grpc
 import pytest
 
 from clusterconsensus import Member
-from clusterconsensus.consensus.messages import Identify
-from clusterconsensus.transport import envelope
 from clusterconsensus.transport.grpc import GrpcTransport, incoming, outgoing
 from clusterconsensus.transport.grpc import members_pb2 as pb
 from clusterconsensus.transport.grpc.batches import Packer, wrap_batch
-from tests.transport.helpers import SMALL, Recorder, member, run, until
+from tests.grpc.helpers import RAW, sealed
+from tests.patience import until
+from tests.transport.helpers import SMALL, Recorder, member, run
 
-RAW = Member("raw", "127.0.0.1:9")
 HTTP = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n"
 HELLO = pb.Content(hello=pb.Hello(address=RAW.address, run=7))
-
-
-def sealed(number: int, source: Member = RAW, text: str = "b") -> bytes:
-    header = envelope.Header(1, "c1", source.id, "d1", source.address, text, "")
-    return envelope.sealed(header, Identify(number))
 
 
 def content(*messages: bytes, cluster: str = "shop") -> bytes:

@@ -28,8 +28,8 @@ from clusterconsensus.transport import grpc as package
 from clusterconsensus.transport.grpc import members_pb2
 from clusterconsensus.transport.grpc.batches import Packer, Reader, unpack, wrap_batch
 from clusterconsensus.transport.grpc.conversion import message_from_proto, message_to_proto
-from tests.core.test_messages import EARLIER, EXAMPLES
-from tests.core.test_messages import GOLDEN as PACKED
+from tests.core.messages import EARLIER, EXAMPLES
+from tests.core.messages import GOLDEN as PACKED
 
 SOURCE = Path(package.__file__).parents[3]
 HEADER = envelope.Header(1, "c1", "a", "d1", "10.0.0.1:4000", "b", "d2")

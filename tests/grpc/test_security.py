@@ -13,10 +13,10 @@ import pytest
 from clusterconsensus.transport.grpc import GrpcTransport, incoming, server, unary
 from clusterconsensus.transport.grpc import clients_pb2 as pb
 from clusterconsensus.transport.grpc.member_calls import KINDS
-from tests.grpc.helpers import bank, participant
-from tests.grpc.test_members import sealed
+from tests.grpc.helpers import bank, participant, sealed
+from tests.patience import until
 from tests.transport.certificates import names_of, write
-from tests.transport.helpers import Recorder, member, run, until
+from tests.transport.helpers import Recorder, member, run
 
 
 def test_peer_that_rejects_our_certificate_is_not_reported_lost(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from clusterconsensus.simulation import run as simulate
 from clusterconsensus.transport import envelope
 from clusterconsensus.transport.grpc import members_pb2 as pb
 from clusterconsensus.transport.grpc.conversion import message_from_proto, message_to_proto
-from tests.simulation.test_client_sessions import Trial
+from tests.simulation.client_trials import Trial
 
 
 def test_all_simulated_messages_round_trip_through_protobuf(

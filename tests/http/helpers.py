@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
+import msgspec
 from starlette.applications import Starlette
 
+from clusterconsensus import Context
 from clusterconsensus.calls import Call
 from clusterconsensus.errors import ConsensusError
+from clusterconsensus.state import Readable
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.asgi.client_api import client_routes
 from clusterconsensus.transport.asgi.listener import Listener
+from tests.patience import PATIENCE
 
 
 class Scripted:
@@ -87,3 +96,50 @@ async def raw(address: str, context: ssl.SSLContext | None = None) -> AsyncItera
         writer.transport.abort()
         with suppress(ConnectionError, ssl.SSLError):
             await writer.wait_closed()
+
+
+def golden() -> dict[str, str]:
+    lines = (Path(__file__).parent / "golden" / "messages.txt").read_text().splitlines()
+    return dict(line.split(": ", 1) for line in lines if not line.startswith("#"))
+
+
+class Stock:
+    """Counts."""
+
+    def __init__(self) -> None:
+        self.items: dict[str, int] = {}
+
+    def apply(self, change: Any, context: Context) -> int:
+        name, delta = change
+        self.items[name] = self.items.get(name, 0) + delta
+        return self.items[name]
+
+    def query(self, question: Any) -> int:
+        return self.items.get(question, 0)
+
+    def snapshot(self) -> bytes:
+        return msgspec.json.encode(self.items)
+
+    def install(self, snapshot: Readable) -> None:
+        self.items = msgspec.json.decode(snapshot.read())
+
+
+@contextmanager
+def running(directory: Path, port: int, *arguments: str) -> Iterator[None]:
+    """A process of this Python that listens on a port."""
+    with (directory / "log").open("ab") as log:
+        process = subprocess.Popen([sys.executable, *arguments], cwd=directory, stderr=log)
+    try:
+        deadline = time.monotonic() + PATIENCE
+        while True:
+            with socket.socket() as knocking:
+                if knocking.connect_ex(("127.0.0.1", port)) == 0:
+                    break
+            said = (directory / "log").read_text()
+            assert process.poll() is None, said
+            assert time.monotonic() < deadline, said
+            time.sleep(0.02)
+        yield
+    finally:
+        process.kill()
+        process.wait()

@@ -7,7 +7,6 @@ new field must have a default.
 from __future__ import annotations
 
 import time
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -31,7 +30,8 @@ from clusterconsensus.transport.envelope import EnvelopeError, Header
 from clusterconsensus.transport.frames import FrameError
 from clusterconsensus.transport.http.bodies import SEVERAL, Packer, Reader, written
 from clusterconsensus.transport.http.json_messages import SHOWN_BYTES, WORDS
-from tests.core.test_messages import BALLOT, EARLIER, EXAMPLES, LAST
+from tests.core.messages import BALLOT, EARLIER, EXAMPLES, LAST
+from tests.http.helpers import golden
 from tests.searches import how_many
 
 HEADER = Header(1, "c1", "a", "d1", "10.0.0.1:7001", "b", "d2")
@@ -62,11 +62,6 @@ MESSAGES = {type(message).__name__: message for message in EXAMPLES} | ENTRIES
 
 def parts(message: Message) -> tuple[bytes, bytes]:
     return envelope.packed(HEADER), encode(message)
-
-
-def golden() -> dict[str, str]:
-    lines = (Path(__file__).parent / "golden" / "messages.txt").read_text().splitlines()
-    return dict(line.split(": ", 1) for line in lines if not line.startswith("#"))
 
 
 def reader(limit: int = 100_000) -> tuple[Reader, Counters]:

@@ -12,8 +12,8 @@ from starlette.routing import Mount
 
 from clusterconsensus.transport.asgi.origin_check import is_loopback
 from clusterconsensus.transport.http import HttpTransport
+from tests.http.answering import ACCEPT_BY_HAND, answering, body_of
 from tests.http.helpers import Scripted, listening
-from tests.http.test_transport import ACCEPT_BY_HAND, answering, body_of
 from tests.transport.helpers import Recorder, member, run
 
 PATHS = (

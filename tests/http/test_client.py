@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from clusterconsensus import ApplyError, Context, Member, Participant, calls, errors
+from clusterconsensus import ApplyError, Member, Participant, calls, errors
 from clusterconsensus.client import Client, failover, session
 from clusterconsensus.errors import (
     ConsensusError,
@@ -24,11 +24,11 @@ from clusterconsensus.errors import (
     SettingsError,
     TransportError,
 )
-from clusterconsensus.state import Readable
 from clusterconsensus.transport.http import HttpTransport
-from tests.http.helpers import Scripted, listening, served
+from tests.http.helpers import Scripted, Stock, listening, served
 from tests.participant.helpers import FAST
-from tests.transport.helpers import free_port, member, run, until
+from tests.patience import until
+from tests.transport.helpers import free_port, member, run
 
 
 async def error_of(call: Any) -> ConsensusError:
@@ -459,27 +459,6 @@ def test_error_gives_reason_when_no_member_can_serve_request(
             assert "answered 302: <html>" in str(await error_of(asked.status()))
 
     run(main())
-
-
-class Stock:
-    """Counts."""
-
-    def __init__(self) -> None:
-        self.items: dict[str, int] = {}
-
-    def apply(self, change: Any, context: Context) -> int:
-        name, delta = change
-        self.items[name] = self.items.get(name, 0) + delta
-        return self.items[name]
-
-    def query(self, question: Any) -> int:
-        return self.items.get(question, 0)
-
-    def snapshot(self) -> bytes:
-        return msgspec.json.encode(self.items)
-
-    def install(self, snapshot: Readable) -> None:
-        self.items = msgspec.json.decode(snapshot.read())
 
 
 @pytest.mark.usefixtures("each_loop")

@@ -5,16 +5,12 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import socket
 import subprocess
-import sys
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from tests.http.helpers import running
 from tests.patience import PATIENCE
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import free_port
@@ -61,27 +57,6 @@ def ask_all(directory: Path, address: str, asked: list[tuple[str, str]]) -> None
         parts = expected.replace("127.0.0.1:8001", address).split("...")
         pattern = ".*".join(map(re.escape, parts))
         assert re.fullmatch(pattern, answer.strip(), re.DOTALL), f"{command}\n{answer}"
-
-
-@contextmanager
-def running(directory: Path, port: int, *arguments: str) -> Iterator[None]:
-    """A process of this Python that listens on a port."""
-    with (directory / "log").open("ab") as log:
-        process = subprocess.Popen([sys.executable, *arguments], cwd=directory, stderr=log)
-    try:
-        deadline = time.monotonic() + PATIENCE
-        while True:
-            with socket.socket() as knocking:
-                if knocking.connect_ex(("127.0.0.1", port)) == 0:
-                    break
-            said = (directory / "log").read_text()
-            assert process.poll() is None, said
-            assert time.monotonic() < deadline, said
-            time.sleep(0.02)
-        yield
-    finally:
-        process.kill()
-        process.wait()
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl")

@@ -25,8 +25,9 @@ from clusterconsensus.transport.asgi import admission, connection, listener
 from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.http.transport import HttpTransport
 from tests.http.helpers import Raw, listening, raw
+from tests.patience import until
 from tests.transport.certificates import names_of, write
-from tests.transport.helpers import Recorder, run, until
+from tests.transport.helpers import Recorder, run
 
 GET = b"GET /hello HTTP/1.1\r\nHost: x\r\n\r\n"
 

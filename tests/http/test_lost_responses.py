@@ -14,7 +14,8 @@ from clusterconsensus import OutcomeUnknownError, SessionExpiredError
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 from clusterconsensus.transport.address import parse_address
-from tests.participant.helpers import cluster, error_of, run, until
+from tests.participant.helpers import cluster, error_of, run
+from tests.patience import until
 
 
 class Line:

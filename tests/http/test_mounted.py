@@ -11,9 +11,10 @@ import uvicorn
 
 from clusterconsensus import Participant
 from clusterconsensus.transport.http import HttpTransport
-from tests.http.test_client import Stock
+from tests.http.helpers import Stock
 from tests.participant.helpers import STEADY
-from tests.transport.helpers import member, run, until
+from tests.patience import until
+from tests.transport.helpers import member, run
 
 
 class Server(uvicorn.Server):

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
 from functools import partial
 from io import BytesIO
 from pathlib import Path
@@ -18,7 +16,7 @@ import msgspec
 import pytest
 
 from clusterconsensus import Member, Settings, Transport
-from clusterconsensus.consensus.messages import Accept, Accepted, Message, ReadAsk
+from clusterconsensus.consensus.messages import Accept, Accepted, ReadAsk
 from clusterconsensus.settings import KIB, MIB
 from clusterconsensus.testing import TransportSuite, examine
 from clusterconsensus.transport import connections, envelope
@@ -27,10 +25,12 @@ from clusterconsensus.transport.http import incoming
 from clusterconsensus.transport.http.bodies import checksum
 from clusterconsensus.transport.http.transport import HttpTransport
 from clusterconsensus.transport.tls import Tls
-from tests.core.test_messages import BALLOT, LAST
+from tests.core.messages import BALLOT, LAST
+from tests.http.answering import ACCEPT_BY_HAND, A, answering, body_of, sealed
 from tests.http.helpers import Scripted, listening, raw
+from tests.patience import until
 from tests.transport.certificates import names_of, write
-from tests.transport.helpers import Recorder, member, run, until
+from tests.transport.helpers import Recorder, member, run
 
 SMALL = Settings(
     max_change_bytes=256 * KIB,
@@ -82,59 +82,8 @@ def test_https_transport_passes_conformance_check(check: str) -> None:
 
 # -- requests by hand
 
-A = Member("a", "127.0.0.1:1")
 ACCEPT = Accept(BALLOT, LAST, (), 41, 5)
 ACCEPTED = Accepted(BALLOT, 41, 5, 41, 7)
-
-
-def sealed(message: Message, source: Member, to: Member) -> bytes:
-    header = envelope.Header(envelope.VERSION, "c1", source.id, "d", source.address, to.id, "")
-    return envelope.sealed(header, message)
-
-
-class Answering(Recorder):
-    """A receiver that replies to each message with a preset response."""
-
-    def __init__(self, transport: Transport, own: Member, *answers: Message) -> None:
-        super().__init__()
-        self.transport, self.own, self.answers = transport, own, answers
-
-    def receive(self, messages: Sequence[bytes], sender: str | None = None) -> None:
-        super().receive(messages, sender)
-        asyncio.get_running_loop().call_soon(self.answer)
-
-    def has(self, count: int) -> bool:
-        """Return whether the given number of messages has arrived."""
-        return len(self.messages) == count
-
-    def answer(self) -> None:
-        for answer in self.answers:
-            self.transport.send("shop", A, [sealed(answer, self.own, A)])
-
-
-@asynccontextmanager
-async def answering(*answers: Message, **options: Any) -> AsyncIterator[Answering]:
-    """A transport with the cluster ``shop``, whose member ``b`` answers ``a``."""
-    own = member("b")
-    transport = HttpTransport(own.address, **options)
-    receiver = Answering(transport, own, *answers)
-    await transport.attach("shop", own, receiver)
-    try:
-        yield receiver
-    finally:
-        await transport.detach("shop")
-
-
-def body_of(message: dict[str, Any], source: Member = A) -> bytes:
-    return json.dumps(
-        {
-            "cluster_id": "c1",
-            "source_id": source.id,
-            "source_address": source.address,
-            "to_id": "b",
-            "message": message,
-        }
-    ).encode()
 
 
 async def post(
@@ -147,12 +96,6 @@ async def post(
         http.post(url, data=BytesIO(body), headers=headers) as response,
     ):
         return response.status, await response.text()
-
-
-ACCEPT_BY_HAND = msgspec.json.decode(
-    b'{"ballot": {"instance": 7, "owner": "a@d1"}, "entries": [], "commit": 41, "round": 5,'
-    b'"previous": {"ballot": {"instance": 7, "owner": "a@d1"}, "seq": 41}}'
-)
 
 
 def test_protocol_reply_is_returned_in_http_response() -> None:

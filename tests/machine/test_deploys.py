@@ -18,23 +18,20 @@ from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.runtime.replay import records
 from clusterconsensus.runtime.replay.fingerprint import fingerprint
 from clusterconsensus.storage.files import RealFiles
+from tests.machine.deploys import (
+    LOG_ONLY,
+    NEW_FIELD,
+    NEW_METHOD,
+    NOTE,
+    REQUIRED_FIELD,
+    content,
+    deploy,
+    form_cluster,
+    reopen,
+)
 from tests.machine.versions import TRADED, summary, trade, version
-from tests.participant.helpers import STEADY, Book, Told, cluster, until
-
-LOG_ONLY = replace(STEADY, snapshot_on_close=False)
-NOTE = 'note: str = "none"'
-NEW_FIELD = (NOTE, NOTE + '\n    currency: str = "EUR"')
-NEW_METHOD = ("    def count", "    def clear(self):\n        self.total = 0\n\n    def count")
-REQUIRED_FIELD = ("cents: int\n", "cents: int\n    currency: str\n")
-
-
-def content(base):
-    return {path.name: path.read_bytes() for path in (base / "a").iterdir() if path.name != "lock"}
-
-
-async def reopen(base, state, query=summary, settings=STEADY):
-    async with cluster(base, settings=settings) as members:
-        return await (await members.start("a", state=state)).read(query)
+from tests.participant.helpers import STEADY, Book, Told, cluster
+from tests.patience import until
 
 
 @pytest.fixture(scope="module")
@@ -162,18 +159,6 @@ def test_invalid_call_fails_only_for_its_client_and_is_never_applied_later(tmp_p
         assert await reopen(tmp_path, version(*NEW_METHOD).Shop()) == TRADED
 
     run(main())
-
-
-async def form_cluster(members, app):
-    await members.form("a", state=app.Shop())
-    for name in "bc":
-        await members.start(name, state=app.Shop())
-        await members["a"].add_participant(members.member(name))
-
-
-async def deploy(members, name, state):
-    await members.stop(name)
-    await (await members.start(name, state=state)).read(vars)
 
 
 def test_documented_procedure_replaces_a_method_and_admits_a_new_member(tmp_path):

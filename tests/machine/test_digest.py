@@ -26,8 +26,7 @@ from clusterconsensus import Machine
 from clusterconsensus.machine import digest
 from clusterconsensus.machine.digest import digest_steps
 from tests.codec.values import Colour, Crate, Maker, Size
-from tests.machine.test_machine import restarted
-from tests.machine.test_snapshots import Account, Bank, holding, untyped
+from tests.machine.helpers import Account, Bank, holding, restarted, untyped
 
 
 @dataclass

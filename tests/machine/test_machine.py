@@ -18,7 +18,7 @@ from clusterconsensus import (
 )
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.machine import call
-from clusterconsensus.state import Context
+from tests.machine.helpers import NOW, restarted, through
 
 
 @dataclass
@@ -52,17 +52,6 @@ class Till(Machine):
         return "no number"
 
     def _hidden(self) -> None: ...
-
-
-NOW = Context(1, 0, 5.0, 1)
-
-
-def through(till, function, *args, **named):
-    """Call a method as it would be called on a member."""
-    codec = MsgpackCodec()
-    method, change = call(till, function, args, named)
-    found = till.apply(codec.decode_change(codec.encode_change(change)), NOW)
-    return method.result(codec.decode_result(codec.encode_result(found)))
 
 
 def test_arguments_and_results_keep_their_types():
@@ -167,13 +156,6 @@ class Hall(Machine):
 
     def sell(self, owner: str | None) -> None:
         self.owner = owner
-
-
-def restarted(machine):
-    """Return the state after a round trip through a snapshot."""
-    after = type(machine)()
-    after.install(io.BytesIO(machine.snapshot()))
-    return after
 
 
 def result(machine, function, *args):

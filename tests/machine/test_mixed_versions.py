@@ -13,7 +13,7 @@ from clusterconsensus.runtime.replay.fingerprint import fingerprint
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.tcp import TcpTransport
-from tests.machine.test_deploys import LOG_ONLY, NEW_FIELD, NEW_METHOD, deploy, form_cluster, reopen
+from tests.machine.deploys import LOG_ONLY, NEW_FIELD, NEW_METHOD, deploy, form_cluster, reopen
 from tests.machine.versions import TRADED, summary, trade, version
 from tests.participant.helpers import STEADY, cluster
 

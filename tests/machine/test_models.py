@@ -12,8 +12,7 @@ from pydantic import BaseModel, Field, HttpUrl, SecretStr
 
 from clusterconsensus import InvalidChangeError, Machine
 from clusterconsensus.codec.models import json_dec_hook, json_enc_hook
-from tests.machine.test_machine import NOW, restarted, through
-from tests.machine.test_snapshots import holding
+from tests.machine.helpers import NOW, holding, restarted, through
 
 
 class Line(BaseModel, strict=True):

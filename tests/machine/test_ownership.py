@@ -29,10 +29,9 @@ from pydantic import BaseModel
 from clusterconsensus import InvalidChangeError, Machine, SettingsError
 from clusterconsensus.machine import call, ownership, shallow_copy, time_budget, write_access
 from clusterconsensus.machine.ownership import Ownership
-from tests.machine.test_machine import NOW
-from tests.machine.test_snapshots import exact, holding, untyped
+from tests.machine.helpers import NOW, exact, holding, untyped
 from tests.patience import PATIENCE
-from tests.processes.test_versions import unpacked
+from tests.processes.releases import unpacked
 
 
 @dataclass

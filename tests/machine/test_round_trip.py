@@ -33,8 +33,7 @@ from clusterconsensus import Context, InvalidChangeError, Machine
 from clusterconsensus.codec import MsgpackCodec, pairing
 from clusterconsensus.machine import call
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.machine.test_machine import restarted
-from tests.machine.test_snapshots import holding
+from tests.machine.helpers import holding, restarted
 
 T = TypeVar("T")
 ID = UUID(int=0xABC)

@@ -19,7 +19,7 @@ from clusterconsensus.verification.deploys.scenarios import (
     traffic,
 )
 from clusterconsensus.verification.deploys.versions import CHARGING, FIRST, deployed
-from tests.participant.helpers import until
+from tests.patience import until
 from tests.searches import how_many
 
 FIRST_SEED = how_many(0, 0, "DEPLOY_SEED")

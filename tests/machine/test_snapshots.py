@@ -3,9 +3,8 @@
 import asyncio
 import io
 import threading
-from dataclasses import dataclass, field
-from datetime import datetime, timedelta, timezone
-from enum import Enum, StrEnum
+from datetime import datetime
+from enum import Enum
 from random import Random
 from typing import Any, NamedTuple, TypedDict
 from zoneinfo import ZoneInfo, available_timezones
@@ -16,76 +15,13 @@ import pytest
 from clusterconsensus import Context, Machine, SnapshotError
 from clusterconsensus.machine import encoder
 from clusterconsensus.machine.base import snapshot_steps
-from tests.machine.test_machine import restarted
-from tests.participant.helpers import STEADY, Book, cluster, run, until
-
-
-class Colour(StrEnum):
-    RED = "red"
-
-
-@dataclass
-class Account:
-    balance: float = 0
-    history: list = field(default_factory=list)
+from tests.machine.helpers import Account, Bank, Colour, exact, holding, restarted, untyped
+from tests.participant.helpers import STEADY, Book, cluster, run
+from tests.patience import until
 
 
 class Point(TypedDict):
     x: int
-
-
-def holding(annotation, value):
-    kind = type("Holder", (Machine,), {"__annotations__": {"value": annotation}, "value": None})
-    machine = kind()
-    machine.value = value
-    return machine
-
-
-def exact(value, seen):
-    """Describe a value with all its types and shared objects."""
-    if isinstance(value, dict | list | set | Account):
-        if id(value) in seen:
-            return seen[id(value)]
-        seen[id(value)] = len(seen)
-    if isinstance(value, set | frozenset):
-        return type(value), sorted(map(repr, value))
-    if isinstance(value, dict | Account):
-        return type(value), [
-            exact(item, seen) for item in getattr(value, "__dict__", value).items()
-        ]
-    if isinstance(value, list | tuple):
-        return type(value), [exact(item, seen) for item in value]
-    return repr(value)
-
-
-def untyped(rng, made, depth=3):
-    if not depth or rng.random() < 0.3:
-        moment = datetime(2030, 1, 1, tzinfo=timezone(timedelta(hours=rng.randrange(3))))
-        return rng.choice([0, 1.0, True, None, "x", float("nan"), bytearray(2), Colour.RED, moment])
-    if made and rng.random() < 0.1:
-        return rng.choice(made)
-    parts = [untyped(rng, made, depth - 1) for _ in range(rng.randrange(5))]
-    made.append(rng.choice([parts, tuple(parts), {(n, "k"): v for n, v in enumerate(parts)}]))
-    return made[-1]
-
-
-class Bank(Machine):
-    accounts: dict[float, Account] = {}  # noqa: RUF012
-    newest: Account | None = None
-    rates: set[float] = set()  # noqa: RUF012
-    notes: Any = None
-
-    def open(self, count: int) -> None:
-        for _ in range(count):
-            self.accounts[len(self.accounts) + 0.5] = Account(1.0)
-
-    def spoil(self) -> None:
-        self.accounts[-1.0] = Account("none")
-
-    def stumble(self) -> None:
-        self.notes, self.one, self.two = "kept", 1, 2
-        del self.rates
-        raise KeyError
 
 
 @pytest.mark.parametrize("step", [3, 20, 4000])

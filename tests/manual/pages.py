@@ -4,7 +4,7 @@ import ast
 import inspect
 import re
 
-from tests.test_docs import FENCE, ROOT, read
+from tests.documents import FENCE, ROOT, read
 
 ADDRESS = re.compile(r"\b\d+\.\d+\.\d+\.(\d+):(\d+)")
 OTHER_MEMBERS = re.compile(r', "[bc]": "[\d.:]+"')

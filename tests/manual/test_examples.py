@@ -28,13 +28,13 @@ from clusterconsensus.client import Client
 from clusterconsensus.store import Store
 from clusterconsensus.testing import TemporaryStore
 from clusterconsensus.transport.grpc import GrpcTransport, clients_pb2, clients_pb2_grpc
-from tests.http.test_docs import running
+from tests.documents import FENCE, PAGES, ROOT, TEXTS, read
+from tests.http.helpers import running
 from tests.manual.pages import ADDRESS, Page
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
-from tests.store.test_documented import RECIPES
+from tests.store.documented import RECIPES
 from tests.sync.helpers import until
-from tests.test_docs import FENCE, PAGES, ROOT, TEXTS, read
 
 RUN_ELSEWHERE = {
     "locks.md": "store/test_documented.py",

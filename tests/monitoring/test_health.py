@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from clusterconsensus import Member, Role, Status
 from clusterconsensus.monitoring.health import duration, findings, why_not_alive, why_not_ready
-from tests.participant.helpers import cluster, run, until
+from tests.participant.helpers import cluster, run
+from tests.patience import until
 
 
 @pytest.fixture(name="master", scope="module")

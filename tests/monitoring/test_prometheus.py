@@ -14,7 +14,8 @@ from clusterconsensus import Participant, WrongLoopError
 from clusterconsensus.monitoring.metrics import METRICS, PREFIX
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.monitoring.queue_metrics import QUEUE_METRICS
-from tests.participant.helpers import cluster, run, until
+from tests.participant.helpers import cluster, run
+from tests.patience import until
 from tests.sync.helpers import founded
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "monitoring.md"

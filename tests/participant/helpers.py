@@ -12,7 +12,7 @@ import gc
 import shutil
 import socket
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -21,11 +21,11 @@ import msgspec
 
 from clusterconsensus import (
     Codec,
-    ConsensusError,
     Context,
     EventHandler,
     Member,
     Participant,
+    ParticipantEvent,
     Receiver,
     Settings,
     TcpTransport,
@@ -35,7 +35,7 @@ from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.settings import KIB
 from clusterconsensus.state import Readable
 from clusterconsensus.storage.files import Files, RealFiles, WritableFile
-from tests.patience import PATIENCE
+from tests.patience import PATIENCE, until
 
 T = TypeVar("T")
 
@@ -67,14 +67,6 @@ def run(main: Coroutine[None, None, T]) -> T:
     result = asyncio.run(checked())
     gc.collect()
     return result
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait for a condition that has no event of its own."""
-    deadline = asyncio.get_running_loop().time() + PATIENCE
-    while not condition():
-        assert asyncio.get_running_loop().time() < deadline, "the condition never came true"
-        await asyncio.sleep(0.005)
 
 
 def flip(path: str, offset: int) -> None:
@@ -417,20 +409,44 @@ def is_once(history: Sequence[str]) -> bool:
     return len(history) == len(set(history))
 
 
-__all__ = [
-    "FAST",
-    "PATIENCE",
-    "STEADY",
-    "Book",
-    "Cluster",
-    "ConsensusError",
-    "Cuts",
-    "FaultyFiles",
-    "Ports",
-    "Told",
-    "cluster",
-    "error_of",
-    "is_once",
-    "run",
-    "until",
-]
+def make(
+    base: Path, name: str, members: Mapping[str, str] | None, **more: Any
+) -> Participant[Book]:
+    given: dict[str, Any] = {
+        "cluster": "shop",
+        "member": name,
+        "members": members,
+        "state": Book(),
+        "directory": base / name,
+        "settings": FAST,
+    }
+    return Participant(**given | more)
+
+
+def obstacle(participant: Participant[Book]) -> str:
+    """Return why a member has no cluster yet, as reported to callers that wait for a master."""
+    driver = participant._driver
+    assert driver is not None
+    return driver.roster.obstacle
+
+
+class Reader:
+    """Reads the events of a participant to the end."""
+
+    def __init__(self, participant: Participant[Book], *, commits: bool = False) -> None:
+        self.events: list[ParticipantEvent] = []
+        self.task = asyncio.ensure_future(self._read(participant, commits))
+
+    async def _read(self, participant: Participant[Book], commits: bool) -> None:
+        async for event in participant.events(commits=commits):
+            self.events.append(event)
+
+    def of(self, kind: type[Any]) -> list[Any]:
+        return [event for event in self.events if isinstance(event, kind)]
+
+
+async def reader_of(participant: Participant[Book], *, commits: bool = False) -> Reader:
+    """Return a reader that has already started."""
+    reader = Reader(participant, commits=commits)
+    await asyncio.sleep(0)
+    return reader

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,8 @@ from clusterconsensus.runtime.membership.bootstrap import difference
 from clusterconsensus.runtime.monitors import quorum_monitor
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.identity import open_directory
-from tests.participant.helpers import FAST, Book, Ports, error_of, run, until
+from tests.participant.helpers import Book, Ports, error_of, make, obstacle, run
+from tests.patience import until
 
 Members = dict[str, str]
 
@@ -35,20 +36,6 @@ def members() -> Iterator[Members]:
     ports = Ports()
     yield {name: ports.take() for name in "abc"}
     ports.close()
-
-
-def make(
-    base: Path, name: str, members: Mapping[str, str] | None, **more: Any
-) -> Participant[Book]:
-    given: dict[str, Any] = {
-        "cluster": "shop",
-        "member": name,
-        "members": members,
-        "state": Book(),
-        "directory": base / name,
-        "settings": FAST,
-    }
-    return Participant(**given | more)
 
 
 def cluster_ids(*participants: Participant[Book]) -> set[str]:
@@ -74,13 +61,6 @@ def test_cluster_forms_when_last_listed_member_starts(
             assert {seat.standing for seat in seats} == {Standing.VOTER}
 
     run(main())
-
-
-def obstacle(participant: Participant[Book]) -> str:
-    """Return why a member has no cluster yet, as reported to callers that wait for a master."""
-    driver = participant._driver
-    assert driver is not None
-    return driver.roster.obstacle
 
 
 def test_single_member_list_forms_cluster(tmp_path: Path, members: Members) -> None:

@@ -38,8 +38,8 @@ from tests.participant.helpers import (
     error_of,
     is_once,
     run,
-    until,
 )
+from tests.patience import until
 
 
 def test_submit_on_any_member_returns_result(tmp_path: Path) -> None:

@@ -24,7 +24,8 @@ from clusterconsensus.participant.client_handler import ParticipantClientHandler
 from clusterconsensus.settings import KIB
 from clusterconsensus.storage.disaster_recovery import restore
 from clusterconsensus.storage.files import RealFiles
-from tests.participant.helpers import FAST, STEADY, cluster, error_of, run, until
+from tests.participant.helpers import FAST, STEADY, cluster, error_of, run
+from tests.patience import until
 
 
 def test_repeated_request_returns_original_result_on_any_member(tmp_path: Path) -> None:

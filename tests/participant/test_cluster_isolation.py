@@ -16,16 +16,8 @@ from clusterconsensus import (
     StoragePoisonedError,
     TcpTransport,
 )
-from tests.participant.helpers import (
-    FAST,
-    STEADY,
-    Cluster,
-    FaultyFiles,
-    Ports,
-    error_of,
-    run,
-    until,
-)
+from tests.participant.helpers import FAST, STEADY, Cluster, FaultyFiles, Ports, error_of, run
+from tests.patience import until
 
 NAMES = "abc"
 

@@ -21,34 +21,20 @@ from clusterconsensus import (
     MembershipChanged,
     MsgpackCodec,
     Outcome,
-    Participant,
     ParticipantClosedError,
     ParticipantEvent,
     Trouble,
 )
-from tests.participant.helpers import FAST, STEADY, Book, Told, cluster, error_of, run, until
-
-
-class Reader:
-    """Reads the events of a participant to the end."""
-
-    def __init__(self, participant: Participant[Book], *, commits: bool = False) -> None:
-        self.events: list[ParticipantEvent] = []
-        self.task = asyncio.ensure_future(self._read(participant, commits))
-
-    async def _read(self, participant: Participant[Book], commits: bool) -> None:
-        async for event in participant.events(commits=commits):
-            self.events.append(event)
-
-    def of(self, kind: type[Any]) -> list[Any]:
-        return [event for event in self.events if isinstance(event, kind)]
-
-
-async def reader_of(participant: Participant[Book], *, commits: bool = False) -> Reader:
-    """Return a reader that has already started."""
-    reader = Reader(participant, commits=commits)
-    await asyncio.sleep(0)
-    return reader
+from tests.participant.helpers import (
+    FAST,
+    STEADY,
+    Told,
+    cluster,
+    error_of,
+    reader_of,
+    run,
+)
+from tests.patience import until
 
 
 def test_handler_on_every_member_receives_every_commit(tmp_path: Path) -> None:

@@ -9,7 +9,8 @@ import msgspec
 
 from clusterconsensus import ElectionError, NoMasterError, Role
 from clusterconsensus.consensus.types import member_id_of
-from tests.participant.helpers import FAST, Told, cluster, error_of, run, until
+from tests.participant.helpers import FAST, Told, cluster, error_of, run
+from tests.patience import until
 
 
 def test_another_master_takes_over_when_one_leaves(tmp_path: Path) -> None:

@@ -26,10 +26,10 @@ from tests.participant.helpers import (
     Told,
     cluster,
     error_of,
+    reader_of,
     run,
-    until,
 )
-from tests.participant.test_events import reader_of
+from tests.patience import until
 
 SMALL = msgspec.structs.replace(
     STEADY,

@@ -13,7 +13,8 @@ from clusterconsensus import (
     SettingsError,
     Standing,
 )
-from tests.participant.helpers import FAST, cluster, error_of, run, until
+from tests.participant.helpers import FAST, cluster, error_of, run
+from tests.patience import until
 
 
 def test_members_join_through_the_master_or_a_follower(tmp_path: Path) -> None:

@@ -10,7 +10,8 @@ import msgspec
 from clusterconsensus import ReadFailedError, SettingsError
 from clusterconsensus.clock import boot_seconds
 from clusterconsensus.runtime.environment import Environment
-from tests.participant.helpers import FAST, STEADY, Cluster, cluster, error_of, run, until
+from tests.participant.helpers import FAST, STEADY, Cluster, cluster, error_of, run
+from tests.patience import until
 
 LEASES = msgspec.structs.replace(STEADY, lease_reads=True)
 SHORT = msgspec.structs.replace(FAST, lease_reads=True)

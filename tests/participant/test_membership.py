@@ -31,8 +31,8 @@ from tests.participant.helpers import (
     error_of,
     flip,
     run,
-    until,
 )
+from tests.patience import until
 
 
 def test_add_works_through_any_member_and_is_idempotent(tmp_path: Path) -> None:

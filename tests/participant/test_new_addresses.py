@@ -9,8 +9,8 @@ import pytest
 
 from clusterconsensus import Participant
 from clusterconsensus.consensus.messages import Accept
-from tests.participant.helpers import Book, Ports, run, until
-from tests.participant.test_bootstrap import make
+from tests.participant.helpers import Book, Ports, make, run
+from tests.patience import until
 
 
 def addresses(participant: Participant[Book]) -> dict[str, str]:

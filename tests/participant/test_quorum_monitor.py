@@ -19,16 +19,8 @@ from clusterconsensus import (
 )
 from clusterconsensus.monitoring.health import findings
 from clusterconsensus.runtime.monitors import quorum_monitor
-from tests.participant.helpers import (
-    FAST,
-    STEADY,
-    Book,
-    Ports,
-    cluster,
-    error_of,
-    run,
-    until,
-)
+from tests.participant.helpers import FAST, STEADY, Book, Ports, cluster, error_of, run
+from tests.patience import until
 
 
 @pytest.fixture(autouse=True)

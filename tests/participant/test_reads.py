@@ -15,7 +15,8 @@ from clusterconsensus import (
     ReadFailedError,
     SettingsError,
 )
-from tests.participant.helpers import FAST, STEADY, Book, cluster, error_of, run, until
+from tests.participant.helpers import FAST, STEADY, Book, cluster, error_of, run
+from tests.patience import until
 
 
 def x_of(book: Book) -> int:

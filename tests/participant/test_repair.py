@@ -33,7 +33,8 @@ from clusterconsensus.store import Store
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.tcp import TcpTransport
-from tests.participant.helpers import FAST, STEADY, Book, cluster, run, until
+from tests.participant.helpers import FAST, STEADY, Book, cluster, run
+from tests.patience import until
 
 
 class Odd(Book):

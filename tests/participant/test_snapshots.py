@@ -13,16 +13,8 @@ import pytest
 
 from clusterconsensus import Settings, SnapshotError
 from clusterconsensus.runtime.status import SnapshotInstalled, SnapshotTaken, Trouble
-from tests.participant.helpers import (
-    FAST,
-    STEADY,
-    Book,
-    Cluster,
-    cluster,
-    error_of,
-    run,
-    until,
-)
+from tests.participant.helpers import FAST, STEADY, Book, Cluster, cluster, error_of, run
+from tests.patience import until
 
 SMALL = msgspec.structs.replace(
     STEADY,

@@ -8,8 +8,8 @@ import pytest
 from clusterconsensus import ParticipantClosedError, WrongDirectoryError
 from clusterconsensus.cli import main as cli
 from clusterconsensus.runtime.membership import bootstrap, split_guard
-from tests.participant.helpers import FAST, cluster, run, until
-from tests.participant.test_bootstrap import make, obstacle
+from tests.participant.helpers import FAST, cluster, make, obstacle, run
+from tests.patience import until
 
 
 async def start_alone(held):

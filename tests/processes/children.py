@@ -12,7 +12,7 @@ import random
 import signal
 import socket
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,7 @@ import clusterconsensus
 from clusterconsensus.simulation.checkers.history import Operation
 from clusterconsensus.simulation.checkers.linearizability import check as linearizable
 from clusterconsensus.simulation.checkers.models import MapModel
-from tests.patience import PATIENCE
+from tests.patience import PATIENCE, until
 from tests.processes.member import Order
 from tests.processes.operations import gathered, outcomes, placed
 from tests.searches import IS_FULL
@@ -327,14 +327,6 @@ class Group:
 
 def read_history(path: Path) -> Changes:
     return msgspec.json.decode(path.read_bytes(), type=Changes)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait for a condition that has no event of its own."""
-    deadline = asyncio.get_running_loop().time() + PATIENCE
-    while not condition():
-        assert asyncio.get_running_loop().time() < deadline, "the condition never came true"
-        await asyncio.sleep(0.005)
 
 
 def check(group: Group, histories: list[Changes]) -> None:

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from clusterconsensus import Participant, ReplayError
-from tests.machine.test_deploys import REQUIRED_FIELD, content
+from tests.machine.deploys import REQUIRED_FIELD, content
 from tests.machine.versions import version
 from tests.processes.children import SOURCE
-from tests.processes.test_versions import run, unpacked
+from tests.processes.releases import ask, run, unpacked
 
 RELEASES = {3: "911e203", 4: "6d15076"}
 """The released commits, by feature level."""
@@ -29,10 +29,6 @@ async def start_released(group, kind):
     group.arguments = {"kind": kind, "members": group.addresses}
     group.sources = dict.fromkeys(group.names, group.old)
     await asyncio.gather(*map(group.start, group.names))
-
-
-async def ask(group, name, command):
-    return (await group.running[name].ask(command)).get("result")
 
 
 async def assert_changed_classes_are_refused(group):

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.patience import PATIENCE
-from tests.processes.children import Group, RefusedError, check, until
+from tests.patience import PATIENCE, until
+from tests.processes.children import Group, RefusedError, check
 
 pytestmark = pytest.mark.skipif(
     not hasattr(signal, "SIGKILL"), reason="there is no kill -9 on this system"

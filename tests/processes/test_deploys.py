@@ -4,8 +4,7 @@ import asyncio
 import random
 
 from tests.processes.children import SOURCE
-from tests.processes.test_application_upgrades import ask
-from tests.processes.test_versions import run
+from tests.processes.releases import ask, run
 
 RECEIPTS = (
     *("total: int = 5", "total: int = 5\n    receipts: list[int] = []"),

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.namespaces import has_namespaces
 from tests.processes.single_member import BEGINNING, run
-from tests.storage.test_system import has_namespaces
 
 
 def test_relative_data_directory_survives_chdir(tmp_path: Path) -> None:

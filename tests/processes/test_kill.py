@@ -9,12 +9,8 @@ linearizability checker verifies the history.
 from __future__ import annotations
 
 import asyncio
-import random
 import signal
-import sys
-from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -22,56 +18,15 @@ from clusterconsensus.simulation.checkers.history import Operation
 from clusterconsensus.simulation.checkers.linearizability import Verdict
 from clusterconsensus.simulation.checkers.linearizability import check as linearizable
 from clusterconsensus.simulation.checkers.models import MapModel
-from tests.patience import PATIENCE
-from tests.processes.children import Group, check, until
+from tests.patience import PATIENCE, until
+from tests.processes.children import Group
+from tests.processes.kills import SEED, kill_master, kill_one, run
 from tests.processes.operations import with_a_stale_read
 from tests.searches import how_many
-
-SEED = how_many(1, random.randrange(1, 1_000_000), "CLUSTERCONSENSUS_KILL_SEED")
 
 pytestmark = pytest.mark.skipif(
     not hasattr(signal, "SIGKILL"), reason="there is no kill -9 on this system"
 )
-
-
-def run(
-    base: Path,
-    names: str,
-    story: Callable[[Group], Awaitable[None]],
-    seconds: float = PATIENCE,
-    **more: Any,
-) -> None:
-    """Form a group, run a fault scenario, and check the final state. ``more`` is passed to
-    ``Group``."""
-
-    async def main() -> None:
-        group = Group(base, names, SEED, **more)
-        try:
-            async with asyncio.timeout(seconds):
-                await group.form()
-                await group.progress()
-                await story(group)
-                check(group, await group.finish())
-        except BaseException:
-            print(f"seed {SEED}\n{group.logs()}", file=sys.stderr)
-            raise
-        finally:
-            await group.close()
-
-    asyncio.run(main())
-
-
-async def kill_one(group: Group, name: str) -> None:
-    """Kill a member; the others go on; it comes back."""
-    others = [other for other in group.names if other != name]
-    await group.kill(name)
-    await group.progress(*others)
-    await group.restart(name)
-    await group.progress(name)
-
-
-async def kill_master(group: Group) -> None:
-    await kill_one(group, await group.master())
 
 
 async def kill_follower(group: Group) -> None:

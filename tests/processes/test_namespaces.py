@@ -15,7 +15,7 @@ from clusterconsensus import DirectoryInUseError
 from clusterconsensus.cli import main
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.identity import open_directory
-from tests.storage.test_system import has_namespaces
+from tests.namespaces import has_namespaces
 
 pytestmark = pytest.mark.skipif(not has_namespaces(), reason="needs Linux and root")
 

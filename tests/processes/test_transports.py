@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus import transports
-from tests.processes.test_kill import kill_master, run
+from tests.processes.kills import kill_master, run
 from tests.searches import combined
 from tests.transport import certificates
 

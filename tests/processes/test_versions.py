@@ -7,17 +7,11 @@ if the clone lacks that commit, as a shallow clone does.
 from __future__ import annotations
 
 import asyncio
-import io
 import os
 import shutil
-import subprocess
 import sys
-import tarfile
-from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any
 
-import msgspec
 import pytest
 
 from clusterconsensus.admin import Admin
@@ -28,8 +22,7 @@ from clusterconsensus.storage.disaster_recovery import recover
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.inspect import WHOLE, inspect
 from tests.participant.helpers import cluster
-from tests.patience import PATIENCE
-from tests.processes.children import ROOT, SOURCE, Child, Group
+from tests.processes.releases import Mixed, run, unpacked
 
 RELEASED = "c17f518"
 """The last commit of feature level 2."""
@@ -39,107 +32,6 @@ RELEASED = "c17f518"
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source tree of the released version."""
     return unpacked(RELEASED, tmp_path_factory)
-
-
-def unpacked(commit: str, places: pytest.TempPathFactory) -> Path:
-    found = subprocess.run(
-        ["git", "archive", commit, "src"], cwd=ROOT, capture_output=True, check=False
-    )
-    if found.returncode:
-        pytest.skip(f"this clone does not hold the commit {commit}")
-    place = places.mktemp(commit)
-    with tarfile.open(fileobj=io.BytesIO(found.stdout)) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
-        archive.extractall(place)
-    return place / "src"
-
-
-class Mixed(Group):
-    """A group whose members run one version or the other."""
-
-    def __init__(self, base: Path, names: str, old: Path) -> None:
-        super().__init__(base, names, 1)
-        self.old = old
-        self.program = "tests.processes.upgrade_member"
-        self.arguments: dict[str, object] = {}
-        self.sources = dict.fromkeys(names, SOURCE)
-
-    async def start(self, name: str) -> Child:
-        self._lives[name] += 1
-        order = {
-            "id": name,
-            "address": self.addresses[name],
-            "directory": str(self.base / name),
-            "parent": os.getpid(),
-            **self.arguments,
-        }
-        with self._log(name) as log:
-            process = await asyncio.create_subprocess_exec(
-                sys.executable,
-                "-m",
-                self.program,
-                msgspec.json.encode(order).decode(),
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=log,
-                cwd=ROOT,
-                env={**os.environ, "PYTHONPATH": f"{self.sources[name]}:{ROOT}"},
-            )
-        child = self.running[name] = Child(self, name, process)
-        await child.begin()
-        return child
-
-    async def upgrade(self, name: str) -> None:
-        """Stop a member cleanly and restart it with this version."""
-        await self.running.pop(name).leave()
-        self.sources[name] = SOURCE
-        await self.start(name)
-
-    async def add(self, name: str, by: str) -> None:
-        await self.running[by].ask("add", id=name, address=self.addresses[name])
-
-    async def count(self, name: str) -> int:
-        """Submit one change through a member and return the new count."""
-        return int((await self.running[name].ask("submit"))["count"])
-
-    async def seen(self, name: str) -> int:
-        """How many changes a linearizable read through a member finds."""
-        return int((await self.running[name].ask("read"))["count"])
-
-    async def level(self, name: str) -> int:
-        return int((await self.running[name].ask("status"))["level"])
-
-    async def is_upgraded(self) -> None:
-        """Wait until the master knows that every member runs this version."""
-        while True:
-            if await self.level(await self.master()) == FEATURE_LEVEL:
-                return
-            await asyncio.sleep(0.02)
-
-    async def refusal(self, name: str, do: str, **content: object) -> str:
-        """Return a member's error for a command that it refuses."""
-        try:
-            await self.running[name].ask(do, **content)
-        except AssertionError as error:
-            return str(error)
-        raise AssertionError(f"{do} was not refused")
-
-
-def run(
-    base: Path, names: str, old: Path, story: Callable[[Mixed], Awaitable[Any]], patience: int = 1
-) -> None:
-    async def main() -> None:
-        group = Mixed(base, names, old)
-        try:
-            async with asyncio.timeout(patience * PATIENCE):
-                await story(group)
-        except BaseException:
-            print(group.logs(), file=sys.stderr)
-            raise
-        finally:
-            await group.close()
-
-    asyncio.run(main())
 
 
 def test_an_old_cluster_is_upgraded_one_member_at_a_time(tmp_path: Path, released: Path) -> None:

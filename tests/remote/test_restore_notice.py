@@ -11,10 +11,10 @@ from clusterconsensus.client import Client
 from clusterconsensus.consensus.lineage import descendant_id
 from clusterconsensus.participant.client_access import ClientAccess
 from clusterconsensus.store import Range, Store
-from tests.patience import PATIENCE
+from tests.patience import PATIENCE, until
 from tests.remote.rig import Wires, simulate
 from tests.store.virtual import started, stop
-from tests.transport.helpers import free_port, run, until
+from tests.transport.helpers import free_port, run
 
 
 @pytest.fixture

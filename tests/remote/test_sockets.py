@@ -32,11 +32,11 @@ from clusterconsensus.transport.grpc import GrpcTransport, unread
 from clusterconsensus.transport.grpc import clients_pb2 as pb
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.grpc.helpers import client_stub
-from tests.patience import PATIENCE
-from tests.processes.test_versions import unpacked
+from tests.patience import PATIENCE, until
+from tests.processes.releases import unpacked
 from tests.remote.rig import take
 from tests.transport.certificates import names_of, write
-from tests.transport.helpers import free_port, run, until
+from tests.transport.helpers import free_port, run
 
 
 @asynccontextmanager

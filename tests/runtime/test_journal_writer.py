@@ -19,7 +19,7 @@ from clusterconsensus.storage.files import RealFile, RealFiles
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.verification.journals.model import ballot, entries, read_all
 from clusterconsensus.verification.mutants.fake_host import FakeHost
-from tests.participant.helpers import until
+from tests.patience import until
 from tests.resources import descriptors
 from tests.runtime.helpers import run
 

@@ -11,8 +11,8 @@ from clusterconsensus.settings import Settings
 from clusterconsensus.storage.identity import read_identity
 from clusterconsensus.storage.segments import segment_path
 from clusterconsensus.storage.snapshot_store import SnapshotStore, snapshot_path
+from tests.storage.backups import configuration, made, snapshot
 from tests.storage.model import PATH, SMALL_BYTES, ballot, entries, open_journal
-from tests.storage.test_backup import configuration, made, snapshot
 
 
 def start(files, *, repair=True, alone=False, **identity):

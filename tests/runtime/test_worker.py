@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from clusterconsensus.runtime.worker import ThreadWorker, Worker, call
-from tests.participant.helpers import until
+from tests.patience import until
 from tests.runtime.helpers import run
 
 

@@ -11,7 +11,7 @@ from clusterconsensus.settings import KIB, Settings
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.machine import Machine
 from clusterconsensus.simulation.world.loop import World
-from tests.simulation.test_client_sessions import Tally
+from tests.simulation.client_trials import Tally
 
 SMALL = Settings(segment_bytes=64 * KIB, max_sessions=10, session_expiry_seconds=600.0)
 

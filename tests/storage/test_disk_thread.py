@@ -19,7 +19,7 @@ import pytest
 from clusterconsensus.storage import disk_thread
 from clusterconsensus.storage.disk_thread import DiskThread
 from clusterconsensus.storage.files import RealFile
-from tests.participant.helpers import until
+from tests.patience import until
 from tests.resources import descriptors, thread_ids
 from tests.runtime.helpers import run
 

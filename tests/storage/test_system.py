@@ -15,22 +15,13 @@ import pytest
 
 from clusterconsensus.storage import system
 from clusterconsensus.storage.files import RealFiles
+from tests.namespaces import has_namespaces
 
 FREE = """
 import sys
 from clusterconsensus.storage.files import RealFiles
 print(RealFiles().free_bytes(sys.argv[1]))
 """
-
-
-def has_namespaces() -> bool:
-    return (
-        sys.platform == "linux"
-        and os.geteuid() == 0
-        and not subprocess.call(
-            ["unshare", "--mount", "--pid", "--fork", "true"], stderr=subprocess.DEVNULL
-        )
-    )
 
 
 @pytest.mark.parametrize(

@@ -4,14 +4,18 @@ import asyncio
 import contextlib
 import contextvars
 import functools
+import itertools
 import types
 from concurrent.futures import ThreadPoolExecutor
+
+import pytest
 
 from clusterconsensus import sync
 from clusterconsensus.admin import Admin
 from clusterconsensus.store import Store, StoreClient
 from tests.participant import helpers
-from tests.store import virtual
+from tests.patience import until
+from tests.store import contract, virtual
 
 ASYNCHRONOUS = ("virtual", "fallback", "embedded", "remote")
 ALL = (*ASYNCHRONOUS, "blocking")
@@ -79,7 +83,7 @@ class Setup:
     async def assert_nothing_left(self):
         """The tests use leases that are too long to expire while this waits."""
         with contextlib.suppress(AssertionError):
-            await helpers.until(lambda: not self._leftovers())
+            await until(lambda: not self._leftovers())
         assert not self._leftovers()
 
 
@@ -152,3 +156,26 @@ async def cancel_at(point, coroutine):
         task.result()
     assert task.cancelled() == reached, f"the cancellation at point {point} was swallowed"
     return reached
+
+
+TTL = 900
+
+
+def on(*kinds):
+    def decorate(test):
+        @pytest.mark.parametrize("kind", kinds)
+        def wrapper(kind, tmp_path):
+            contract.run(kind, tmp_path, test)
+
+        return wrapper
+
+    return decorate
+
+
+async def at_every_point(setup, scenario):
+    for point in itertools.count():
+        was_cancelled = await scenario(point)
+        await setup.assert_nothing_left()
+        if not was_cancelled:
+            assert point >= 2
+            return

@@ -11,12 +11,10 @@ from clusterconsensus.store import InvalidOperationError, LeaseLostError, WaitTi
 from clusterconsensus.store.embedded import StoreOnParticipant
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import RevokeLease
-from tests.participant.helpers import until
-from tests.patience import PATIENCE
+from tests.patience import PATIENCE, until
 from tests.store import contract
+from tests.store.contract import TTL, at_every_point, on
 from tests.store.virtual import hold, stop
-
-TTL = 900
 
 EXCLUSIVE = {
     b"lock/": lambda store, **more: store.lock("x", ttl=TTL, **more),
@@ -31,17 +29,6 @@ def patient(monkeypatch):
     """Keep a slow machine from looking like a cluster that does not respond."""
     monkeypatch.setattr("clusterconsensus.store.recipes.waiting.REQUEST_SECONDS", PATIENCE)
     monkeypatch.setattr("clusterconsensus.store.caller.base.CLOSE_SECONDS", PATIENCE)
-
-
-def on(*kinds):
-    def decorate(test):
-        @pytest.mark.parametrize("kind", kinds)
-        def wrapper(kind, tmp_path):
-            contract.run(kind, tmp_path, test)
-
-        return wrapper
-
-    return decorate
 
 
 async def queued(setup, prefix, work):
@@ -281,15 +268,6 @@ async def test_closed_store_refuses_locks_while_its_participant_runs(setup):
     await StoreOnParticipant.aclose(setup.store)
     with pytest.raises(ParticipantClosedError):
         await setup.store.lock("x", ttl=TTL).acquire()
-
-
-async def at_every_point(setup, scenario):
-    for point in itertools.count():
-        was_cancelled = await scenario(point)
-        await setup.assert_nothing_left()
-        if not was_cancelled:
-            assert point >= 2
-            return
 
 
 @on(*contract.ASYNCHRONOUS)

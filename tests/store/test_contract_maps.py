@@ -6,9 +6,9 @@ import pydantic
 import pytest
 
 from clusterconsensus import ParticipantClosedError
-from tests.participant.helpers import until
+from tests.patience import until
 from tests.store import contract
-from tests.store.test_contract import at_every_point, on
+from tests.store.contract import at_every_point, on
 from tests.store.virtual import hold
 
 

@@ -6,9 +6,9 @@ import contextlib
 import pytest
 
 from clusterconsensus.store import LeaseLostError, WaitTimeoutError
-from tests.participant.helpers import until
+from tests.patience import until
 from tests.store import contract
-from tests.store.test_contract import TTL, at_every_point, on
+from tests.store.contract import TTL, at_every_point, on
 from tests.store.virtual import hold
 
 

@@ -6,28 +6,13 @@ import re
 import sys
 import textwrap
 from asyncio.subprocess import PIPE
-from pathlib import Path
 
 import pytest
 
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
+from tests.store.documented import DOCS, RECIPES
 from tests.store.virtual import at_levels
-
-DOCS = Path(__file__).parents[2] / "docs"
-PAGE = (DOCS / "store.md").read_text()
-SECTION = PAGE.partition("## Recipes")[2].partition("## Other ways")[0]
-
-
-def title(source):
-    return re.search(r"store\.(\w+)\(", source)[1]
-
-
-RECIPES = {
-    title(each): each
-    for each in re.findall(r"```python\n(.*?)```", SECTION, re.DOTALL)
-    if "retry" not in each
-}
 
 
 @pytest.fixture

@@ -13,7 +13,8 @@ from clusterconsensus.store import Put, Store
 from clusterconsensus.store.model import errors, limits
 from clusterconsensus.store.model.operations import SetQuota
 from tests.monitoring.alerts import Alerts
-from tests.participant.helpers import Ports, run, until
+from tests.participant.helpers import Ports, run
+from tests.patience import until
 from tests.transport.certificates import names_of, write
 
 

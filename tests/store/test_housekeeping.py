@@ -17,7 +17,7 @@ from clusterconsensus.store.model.operations import (
     RenewLease,
     SetQuota,
 )
-from tests.store.test_state import Store
+from tests.store.states import Store
 
 
 class Master:

@@ -13,7 +13,7 @@ from clusterconsensus.store.model.operations import (
     RenewLease,
     RevokeLease,
 )
-from tests.store.test_legacy import reloaded
+from tests.store.states import reloaded
 
 
 class Cluster:

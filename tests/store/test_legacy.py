@@ -1,6 +1,5 @@
 """Log entries below feature level 4 keep the results that release 911e203 gave them."""
 
-import io
 import tracemalloc
 from contextlib import suppress
 
@@ -12,15 +11,10 @@ from clusterconsensus.store import Delete, Put, Range, StoreState, Transaction
 from clusterconsensus.store.model.errors import InvalidOperationError, UnsupportedOperationError
 from clusterconsensus.store.model.operations import CheckpointLeases, GrantLease, SetQuota
 from tests.store.random_changes import legacy_digest
+from tests.store.states import reloaded
 
 OLD, NEW = Context(1, 0, 0.0, 1, level=3), Context(2, 0, 0.0, 1)
 HALF_APPLIED = Transaction((), (Put(b"a"), Range(b"a", limit=2**63 - 1), Put(b"b")))
-
-
-def reloaded(state):
-    copy = StoreState()
-    copy.install(io.BytesIO(whole(state.snapshot())))
-    return copy
 
 
 def snapshot_format(state):

@@ -25,8 +25,7 @@ from clusterconsensus.store.model.operations import (
     Transaction,
 )
 from clusterconsensus.store.model.permissions import required_permissions
-from tests.store.test_properties import contents
-from tests.store.test_state import ALL, Store
+from tests.store.states import ALL, Store, contents
 
 LARGEST = bytes(limits.MAX_VALUE_BYTES)
 ALL_DELETED = Compare(b"k", CompareTarget.VERSION, CompareResult.EQUAL, range_end=b"l")

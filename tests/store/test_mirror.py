@@ -10,25 +10,7 @@ from clusterconsensus.store import CostLimitError, StaleWatchError, StoreState
 from clusterconsensus.store.model.operations import Range, SortOrder, SortTarget
 from clusterconsensus.store.recipes import map_replica
 from clusterconsensus.store.replicated import queries
-from tests.store.virtual import at_levels
-
-
-def lagging(cluster, seconds):
-    """Return a store whose watches deliver each revision late."""
-    store = cluster.process()
-    open_watch = store.watch_range
-
-    async def watch(question):
-        source = open_watch(question)
-        try:
-            async for revision in source:
-                await asyncio.sleep(seconds)
-                yield revision
-        finally:
-            await source.aclose()
-
-    store.watch_range = watch
-    return store
+from tests.store.virtual import at_levels, lagging
 
 
 @at_levels(3, 4)

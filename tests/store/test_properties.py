@@ -3,7 +3,6 @@
 import io
 import sys
 import typing
-from copy import deepcopy
 from itertools import count
 
 import msgspec
@@ -14,8 +13,7 @@ from clusterconsensus.store import StoreCodec, StoreError, StoreState
 from clusterconsensus.store.model import operations as ops
 from tests.searches import how_many
 from tests.store.random_changes import KEYS, RELEASED_KINDS, Generator
-from tests.store.test_legacy import reloaded
-from tests.store.test_state import Store
+from tests.store.states import Store, contents, reloaded
 
 KINDS = [*RELEASED_KINDS, *typing.get_args(ops.Change)]
 SEEDS = range(how_many(12, 300))
@@ -28,15 +26,6 @@ def small_structures(monkeypatch):
     monkeypatch.setattr("clusterconsensus.store.replicated.history.SEGMENT_EVENTS", 6)
     monkeypatch.setattr("clusterconsensus.store.replicated.history.SCANNED_EVENTS", 2)
     monkeypatch.setattr("clusterconsensus.store.replicated.keyspace.BULK_DELETE_KEYS", 3)
-
-
-def contents(state):
-    space = state.space
-    return (
-        (space.revision, space.current, space.compacted, state.size_bytes, space.history_bytes),
-        (len(space.keys), list(space.keys.values()), list(space.history)),
-        (deepcopy(state.leases), dict(state.addresses), state.quota_bytes),
-    )
 
 
 def outcome(state, change, sequence):

@@ -12,8 +12,7 @@ from clusterconsensus.store.recipes.breaking import break_lock
 from clusterconsensus.store.recipes.lease_guard import LeaseGuard
 from clusterconsensus.store.recipes.map_replica import MapReplica
 from clusterconsensus.store.recipes.waiting import Deadline
-from tests.store.test_mirror import lagging
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import at_levels, hold, lagging, started, stop
 
 
 def failing_watches(cluster, kind=CompactedError):

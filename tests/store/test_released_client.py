@@ -13,7 +13,7 @@ from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.store import StoreClient
 from tests.participant.helpers import Ports, run
 from tests.processes.children import SOURCE
-from tests.processes.test_versions import unpacked
+from tests.processes.releases import unpacked
 from tests.searches import how_many
 from tests.store import sharing
 from tests.store.sharing import ROUNDS

@@ -1,7 +1,6 @@
 """The store's state machine: operations, validation and snapshots."""
 
 import io
-from itertools import count
 
 import pytest
 
@@ -34,22 +33,7 @@ from clusterconsensus.store.model.operations import (
     SetQuota,
 )
 from clusterconsensus.store.model.validation import MAX_KEY_BYTES, MAX_OPERATIONS, MAX_VALUE_BYTES
-
-ALL = Range(b"\0", b"\0")
-
-
-class Store:
-    """A state with the contexts that a participant would bring."""
-
-    def __init__(self):
-        self.state = StoreState()
-        self._sequence = count(1)
-
-    def __call__(self, change):
-        return self.state.apply(change, Context(next(self._sequence), 0, 0.0, 1))
-
-    def values(self):
-        return {kv.key: kv.value for kv in self.state.query(ALL).kvs}
+from tests.store.states import ALL, Store
 
 
 @pytest.fixture

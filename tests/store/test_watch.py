@@ -19,7 +19,7 @@ from clusterconsensus.store.replicated.history import events_in
 from tests.patience import PATIENCE
 from tests.searches import how_many
 from tests.store.random_changes import KEYS
-from tests.store.test_state import Store
+from tests.store.states import Store
 
 
 def test_watch_from_a_past_revision_continues_with_new_events():

@@ -148,3 +148,21 @@ async def started(work):
     task = asyncio.create_task(work)
     await asyncio.sleep(0.1)
     return task
+
+
+def lagging(cluster, seconds):
+    """Return a store whose watches deliver each revision late."""
+    store = cluster.process()
+    open_watch = store.watch_range
+
+    async def watch(question):
+        source = open_watch(question)
+        try:
+            async for revision in source:
+                await asyncio.sleep(seconds)
+                yield revision
+        finally:
+            await source.aclose()
+
+    store.watch_range = watch
+    return store

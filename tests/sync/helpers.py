@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -11,7 +12,8 @@ from typing import Any
 
 from clusterconsensus import TcpTransport
 from clusterconsensus.sync import Participant, Store, beside
-from tests.participant.helpers import PATIENCE, STEADY, Book, Ports
+from tests.participant.helpers import STEADY, Book, Ports
+from tests.patience import PATIENCE
 
 
 def make(base: Path, ports: Ports, name: str = "a", **options: Any) -> Participant[Book]:
@@ -85,3 +87,15 @@ class Background(threading.Thread):
         self.join(PATIENCE)
         assert not self.is_alive(), "the call never ended"
         return self._outcome
+
+
+def public(described: type) -> dict[str, Any]:
+    """Return a class's public members, including inherited ones."""
+    parts = (vars(part) for part in reversed(described.__mro__) if part is not object)
+    return {
+        name: found for part in parts for name, found in part.items() if not name.startswith("_")
+    }
+
+
+def parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
+    return list(inspect.signature(function).parameters.values())

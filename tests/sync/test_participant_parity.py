@@ -14,24 +14,11 @@ import clusterconsensus
 from clusterconsensus import sync
 from clusterconsensus.sync.bridge import ASYNC_NAMES
 from tests.participant.helpers import Ports
-from tests.sync.helpers import make
-
-
-def public(described: type) -> dict[str, Any]:
-    """Return a class's public members, including inherited ones."""
-    parts = (vars(part) for part in reversed(described.__mro__) if part is not object)
-    return {
-        name: found for part in parts for name, found in part.items() if not name.startswith("_")
-    }
-
+from tests.sync.helpers import make, parameters, public
 
 ASYNCHRONOUS = public(clusterconsensus.Participant)
 BLOCKING = public(sync.Participant)
 METHODS = sorted(name for name, found in BLOCKING.items() if inspect.isfunction(found))
-
-
-def parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
-    return list(inspect.signature(function).parameters.values())
 
 
 def test_blocking_and_async_participants_have_same_public_names() -> None:

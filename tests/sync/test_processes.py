@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.participant.helpers import PATIENCE, Ports
+from tests.participant.helpers import Ports
+from tests.patience import PATIENCE
 from tests.sync.child import make
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -10,7 +10,7 @@ from clusterconsensus import store, sync
 from clusterconsensus.client import Client
 from clusterconsensus.sync import recipes
 from clusterconsensus.sync.bridge import ASYNC_NAMES
-from tests.sync.test_participant_parity import parameters, public
+from tests.sync.helpers import parameters, public
 
 PAIRS = [(sync.Client, Client), (sync.BaseStore, store.BaseStore), (sync.Lock, store.BaseLock)] + [
     (getattr(recipes, name), getattr(store, name))

@@ -13,7 +13,7 @@ from clusterconsensus.settings import MIB
 from clusterconsensus.simulation import Network, SimulatedTransport, World
 from clusterconsensus.testing import TransportSuite
 from clusterconsensus.testing.peer_process import Answering
-from tests.simulation.test_network import Watched
+from tests.simulation.helpers import Watched
 
 GARBLED = 20
 

@@ -10,8 +10,8 @@ import pytest
 
 from clusterconsensus.store import LeaseLostError
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
+from tests.documents import DOCS, FENCE, read
 from tests.patience import PATIENCE
-from tests.test_docs import DOCS, FENCE, read
 
 
 def test_stores_are_separate_open_no_port_and_leave_no_files(tmp_path, monkeypatch):

@@ -8,21 +8,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from clusterconsensus import Settings, TcpTransport, Tls, Transport
+from clusterconsensus import TcpTransport, Tls, Transport
 from clusterconsensus.cli import main
-from clusterconsensus.settings import KIB, MIB
+from clusterconsensus.settings import MIB
 from clusterconsensus.testing import TransportSuite, examine
 from clusterconsensus.testing.harness import THREAD
 from clusterconsensus.transport import frames, peer
 from tests.testing import wrong_transports as wrong
-
-SMALL = Settings(
-    max_change_bytes=256 * KIB,
-    max_batch_bytes=256 * KIB,
-    max_message_bytes=MIB + 5,
-    window_bytes=MIB + 5,
-    peer_queue_bytes=4 * MIB,
-)
+from tests.testing.helpers import SMALL
 
 
 class TestTcp(TransportSuite):

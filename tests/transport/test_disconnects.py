@@ -12,15 +12,8 @@ import pytest
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.transport.tcp import TcpTransport, incoming, outgoing
 from clusterconsensus.transport.tcp.incoming import TcpServer
-from tests.transport.helpers import (
-    Recorder,
-    attached,
-    member,
-    raw_peer,
-    run,
-    source_path,
-    until,
-)
+from tests.patience import until
+from tests.transport.helpers import Recorder, attached, member, raw_peer, run, source_path
 
 CHILD = """
 import asyncio, sys

@@ -19,10 +19,10 @@ from clusterconsensus.transport.asgi.connection import respond_at_once
 from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.frames import Hello, encode_control, preamble
 from tests.http.helpers import listening, raw
-from tests.patience import PATIENCE
+from tests.patience import PATIENCE, until
 from tests.resources import open_sockets
 from tests.transport.certificates import names_of, write
-from tests.transport.helpers import attached, member, run, until
+from tests.transport.helpers import attached, member, run
 
 pytestmark = pytest.mark.usefixtures("each_loop")
 

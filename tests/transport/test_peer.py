@@ -11,7 +11,8 @@ from clusterconsensus import Member, Settings
 from clusterconsensus.transport import peer as peer_module
 from clusterconsensus.transport.endpoint import Attachment, Counters, Endpoint
 from clusterconsensus.transport.peer import Channel, Connection, Peer
-from tests.transport.helpers import Recorder, run, until
+from tests.patience import until
+from tests.transport.helpers import Recorder, run
 
 B = Member("b", "10.0.0.2:1")
 A = Member("a", "10.0.0.1:1")

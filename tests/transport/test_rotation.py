@@ -9,9 +9,10 @@ import pytest
 from clusterconsensus import TcpTransport
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http.transport import HttpTransport
-from tests.grpc.test_members import sealed
+from tests.grpc.helpers import sealed
+from tests.patience import until
 from tests.transport.certificates import names_of, write
-from tests.transport.helpers import Recorder, member, run, until
+from tests.transport.helpers import Recorder, member, run
 
 
 @pytest.mark.parametrize("transport", [TcpTransport, HttpTransport, GrpcTransport])

@@ -20,17 +20,9 @@ from clusterconsensus.transport import endpoint
 from clusterconsensus.transport.frames import Accepted, Open, Welcome, encode_control, preamble
 from clusterconsensus.transport.tcp import TcpTransport, incoming, outgoing
 from clusterconsensus.transport.tls import CLIENT_NAME, Tls
+from tests.patience import until
 from tests.transport.certificates import names_of, write
-from tests.transport.helpers import (
-    RawPeer,
-    Recorder,
-    attached,
-    member,
-    raw_peer,
-    run,
-    source_path,
-    until,
-)
+from tests.transport.helpers import RawPeer, Recorder, attached, member, raw_peer, run, source_path
 
 
 @asynccontextmanager

@@ -1,0 +1,19 @@
+"""The recipe examples in the manual."""
+
+import re
+
+from tests.documents import DOCS
+
+PAGE = (DOCS / "store.md").read_text()
+SECTION = PAGE.partition("## Recipes")[2].partition("## Other ways")[0]
+
+
+def title(source):
+    return re.search(r"store\.(\w+)\(", source)[1]
+
+
+RECIPES = {
+    title(each): each
+    for each in re.findall(r"```python\n(.*?)```", SECTION, re.DOTALL)
+    if "retry" not in each
+}

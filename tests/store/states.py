@@ -1,0 +1,39 @@
+"""Drives, reloads and inspects a store's state machine without a cluster."""
+
+import io
+from copy import deepcopy
+from itertools import count
+
+from clusterconsensus.state import Context, whole
+from clusterconsensus.store import Range, StoreState
+
+ALL = Range(b"\0", b"\0")
+
+
+class Store:
+    """A state with the contexts that a participant would bring."""
+
+    def __init__(self):
+        self.state = StoreState()
+        self._sequence = count(1)
+
+    def __call__(self, change):
+        return self.state.apply(change, Context(next(self._sequence), 0, 0.0, 1))
+
+    def values(self):
+        return {kv.key: kv.value for kv in self.state.query(ALL).kvs}
+
+
+def reloaded(state):
+    copy = StoreState()
+    copy.install(io.BytesIO(whole(state.snapshot())))
+    return copy
+
+
+def contents(state):
+    space = state.space
+    return (
+        (space.revision, space.current, space.compacted, state.size_bytes, space.history_bytes),
+        (len(space.keys), list(space.keys.values()), list(space.history)),
+        (deepcopy(state.leases), dict(state.addresses), state.quota_bytes),
+    )
