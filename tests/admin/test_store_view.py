@@ -74,7 +74,7 @@ def test_commands_list_break_and_requeue(tmp_path, capsys, shared):
             assert await command(address, "locks", "--cursor", "nonsense") == 2
 
             assert await command(address, "break-lock", MARKUP) == 0
-            assert f"{ESCAPED}', which {store._owner_name()} held" in capsys.readouterr().out
+            assert f"{ESCAPED}', which {store.internals.owner_name} held" in capsys.readouterr().out
             with pytest.raises(LeaseLostError):
                 async with lock.holding():
                     await asyncio.Event().wait()

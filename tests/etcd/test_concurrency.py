@@ -77,7 +77,7 @@ def test_cancelled_call_keeps_the_key_of_its_repetition(tmp_path):
             second = asyncio.create_task(locks.lock(request))
             await until(lambda: len(setup.state.watches) == 2)
             await stop(first)
-            await until(lambda: not store._spawned)
+            await until(lambda: not store.internals.tasks)
             await store.delete("x/holder")
             granted = await second
             assert await store.entry(granted.key)
@@ -98,7 +98,7 @@ def test_lock_call_can_be_cancelled_anywhere(tmp_path):
                 await store.delete("x/holder")
                 if not await call:
                     break
-                await until(lambda: not store._spawned)
+                await until(lambda: not store.internals.tasks)
                 assert not setup.keys()
             assert point >= 4
 
@@ -124,7 +124,7 @@ def test_call_whose_outcome_was_unknown_leaves_the_queue(tmp_path, monkeypatch):
             monkeypatch.setattr(store, "retry", retry)
             with pytest.raises(EtcdError):
                 await locks.lock(messages.LockRequest(name=b"x", lease=lease.id))
-            await until(lambda: not store._spawned)
+            await until(lambda: not store.internals.tasks)
             assert not setup.keys()
 
     contract.run("embedded", tmp_path, test)
@@ -150,7 +150,7 @@ def test_abandoned_call_that_arrives_late_keeps_the_key_of_its_repetition(tmp_pa
             second = asyncio.create_task(locks.lock(request))
             await until(lambda: len(setup.state.watches))
             may_arrive.set()
-            await until(lambda: not store._spawned)
+            await until(lambda: not store.internals.tasks)
             await store.delete("x/holder")
             assert await store.entry((await second).key)
 

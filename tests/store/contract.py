@@ -76,7 +76,7 @@ class Setup:
             "leases": list(self.state.leases),
             "watches": len(self.state.watches),
             "tasks": [task for task, file in files.items() if any(each in file for each in ours)],
-            "renewals": self.kind != "blocking" and list(self.store._keeper.registered),
+            "renewals": self.kind != "blocking" and list(self.store.internals.keeper.registered),
         }
         return {what: left for what, left in found.items() if left}
 

@@ -25,7 +25,7 @@ QUEUE = QueueKeys(b"q")
 
 
 def do(store, change):
-    return store._atomic(change, RESULT_TYPES[type(change)])
+    return store.internals.atomic(change, RESULT_TYPES[type(change)])
 
 
 @at_levels(3, 4)

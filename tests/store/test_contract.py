@@ -27,7 +27,7 @@ EXCLUSIVE = {
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
     """Keep a slow machine from looking like a cluster that does not respond."""
-    monkeypatch.setattr("clusterconsensus.store.recipes.waiting.REQUEST_SECONDS", PATIENCE)
+    monkeypatch.setattr("clusterconsensus.store.recipes.waiting.ATTEMPT_SECONDS", PATIENCE)
     monkeypatch.setattr("clusterconsensus.store.caller.base.CLOSE_SECONDS", PATIENCE)
 
 
@@ -347,7 +347,7 @@ async def test_cancelled_take_counts_only_delivered_tries(setup):
         task = await blocked(setup, point, consume())
         await queue.put("entry")
         was_cancelled = await task
-        await until(lambda: not setup.store._spawned)
+        await until(lambda: not setup.store.internals.tasks)
         if await queue.size():
             await consume()
         assert tries in ([1], [1, 2])

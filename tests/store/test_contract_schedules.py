@@ -76,7 +76,7 @@ async def test_runner_can_be_cancelled_anywhere(setup):
         was_cancelled = await contract.cancel_at(
             point, hold(schedule(setup.store, 0.01).claim(), 0)
         )
-        await until(lambda: not setup.store._spawned)
+        await until(lambda: not setup.store.internals.tasks)
         await setup.other.delete(".schedules/x")
         return was_cancelled
 

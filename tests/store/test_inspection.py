@@ -60,7 +60,7 @@ async def test_holders_are_distinguished_from_waiters(cluster):
         ("semaphore", "pool", 12, 1),
     ]
     [holder] = rows[0].holders
-    assert (holder.owner, holder.value) == (store._owner_name(), "a")
+    assert (holder.owner, holder.value) == (store.internals.owner_name, "a")
     assert 60 < holder.age_seconds < 65
     assert [waiter.value for waiter in rows[0].waiters] == ["b", "c"]
     [election] = await listed(cluster, "leaders")

@@ -97,7 +97,7 @@ async def test_close_ends_during_an_outage(cluster):
     await store.lock("x", ttl=600).acquire()
     store.is_partitioned = True
     await asyncio.wait_for(store.aclose(), 3)
-    assert not store._spawned
+    assert not store.internals.tasks
 
 
 @at_levels(4)
@@ -190,7 +190,7 @@ async def test_addition_by_transactions_times_out_behind_a_slow_one(cluster):
 async def test_early_renewals_keep_a_grace_period_free_during_an_outage(cluster):
     store, reserve = cluster.process(), 2.75  # the defaults of the lock command
     async with store.lease(10) as lease:
-        store._keeper.renew_earlier(reserve / lease.ttl)
+        store.internals.keeper.renew_earlier(reserve / lease.ttl)
         for phase in range(25):
             for step in range(70 + phase):
                 store.is_partitioned = step < 60

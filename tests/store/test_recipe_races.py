@@ -106,7 +106,7 @@ async def test_block_does_not_begin_after_its_lease_has_run_out_or_ended(cluster
     store = cluster.process()
     lock, lease = store.lock("x"), await store.lease(10).start()
     await lease.end()
-    with pytest.raises(LeaseLostError), LeaseGuard(lease, "the lease"):
+    with pytest.raises(LeaseLostError), LeaseGuard(lease.internals, "the lease"):
         pytest.fail("the block began")
     await lock.acquire()
     suspend(store, 20)
@@ -217,9 +217,9 @@ async def test_runner_does_not_claim_a_tick_whose_record_has_changed(cluster):
     await hold(schedule.claim(), 0)
 
     async def claim_first():
-        record, _, _ = await schedule._claimer._read(None)
+        record, _, _ = await schedule.internals._read(None)
         taken.append(record.next)
-        await schedule._claimer._write(replace(record, tick=record.next))
+        await schedule.internals._write(replace(record, tick=record.next))
 
     before_next_transaction(store, claim_first)
     async with schedule.claim() as tick:

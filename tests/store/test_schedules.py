@@ -198,7 +198,7 @@ async def test_closing_does_not_release_a_running_job(cluster):
 async def test_callers_with_skewed_clocks_share_a_period(cluster):
     async def call(time, seconds=0, wait=0):
         await at(time)
-        claimer = cluster.process().schedule("x", every=60)._claimer
+        claimer = cluster.process().schedule("x", every=60).internals
         if tick := await claimer.claim_current(Deadline(wait)):
             await asyncio.sleep(seconds)
             await claimer.finish(tick, "done")

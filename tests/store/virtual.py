@@ -48,6 +48,7 @@ class Process(BaseStore):
 
     def __init__(self, cluster, seed):
         super().__init__()
+        self.internals.wall_clock = lambda: EPOCH + self.now()
         self.cluster = cluster
         self.chance = random.Random(seed)
         self.is_partitioned = False
@@ -61,9 +62,6 @@ class Process(BaseStore):
 
     def now(self):
         return asyncio.get_running_loop().time()
-
-    def _wall_clock(self):
-        return EPOCH + self.now()
 
     async def change(self, change, *, timeout=None):
         check(change)

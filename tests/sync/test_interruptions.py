@@ -58,7 +58,7 @@ def interrupt_everywhere(action):
 
 def wait_until_idle(store):
     state = store.participant.state
-    until(lambda: not (store._bridge._running or store._async._spawned))
+    until(lambda: not (store._bridge._running or store._async.internals.tasks))
     until(lambda: not (state.leases or len(state.watches)))
 
 
@@ -144,7 +144,7 @@ def test_client_works_after_an_interrupted_first_call(tmp_path):
 
 @pytest.mark.parametrize("kind", ["lock", "take", "barrier", "double_barrier"])
 def test_interrupted_wait_leaves_nothing(kind, monkeypatch):
-    monkeypatch.setattr("clusterconsensus.store.recipes.waiting.REQUEST_SECONDS", PATIENCE)
+    monkeypatch.setattr("clusterconsensus.store.recipes.waiting.ATTEMPT_SECONDS", PATIENCE)
     with BlockingTemporaryStore() as store:
         store.put("lock/x/holder", "")
         store.barrier("x").raise_()

@@ -30,6 +30,6 @@ def test_lock_without_a_block_is_not_held_once_its_lease_has_run_out(tmp_path):
     with served(tmp_path) as (store, _):
         lock = store.lock("x", ttl=600)
         assert lock.acquire()
-        lock.lease._renewed_at -= 600
+        lock.lease.internals.renewed_at -= 600
         assert not lock.held
         lock.release()

@@ -17,7 +17,17 @@ PAIRS = [(sync.Client, Client), (sync.BaseStore, store.BaseStore), (sync.Lock, s
     for name in ("Barrier", "Counter", "Election", "Group", "Map", "Queue")
 ]
 ASYNC_ONLY = {
-    sync.BaseStore: {"ask", "ask_all", "change", "watch_range", "now", "spawn", "settle", "chance"},
+    sync.BaseStore: {
+        "leases",
+        "ask",
+        "ask_all",
+        "change",
+        "watch_range",
+        "now",
+        "spawn",
+        "settle",
+        "chance",
+    },
     sync.Lock: {"holding", "end"},
     recipes.Group: {"all_of_it"},
 }

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from clusterconsensus.cli import supervisor
-from clusterconsensus.store.caller.lease import Lease
+from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.model.errors import LeaseLostError
 
 MAX_DEFAULT_GRACE_SECONDS = 5.0
@@ -19,7 +19,10 @@ UPDATE_SECONDS = 0.1
 
 
 async def run_supervised(
-    program: Sequence[str], environment: Mapping[str, str], lease: Lease, grace: float | None = None
+    program: Sequence[str],
+    environment: Mapping[str, str],
+    lease: Acquisition,
+    grace: float | None = None,
 ) -> int:
     """Run a command and return its exit status, as a shell reports it.
 
@@ -37,7 +40,7 @@ async def run_supervised(
     if grace is None:
         grace = min(MAX_DEFAULT_GRACE_SECONDS, lease.ttl / 4)
     margin = min(0.25, lease.ttl / 20)  # for SIGKILL to take effect
-    lease._keeper.renew_earlier((grace + margin) / lease.ttl)
+    lease.renew_earlier((grace + margin) / lease.ttl)
     channel, other_end = socket.socketpair()
     channel.setblocking(False)
 

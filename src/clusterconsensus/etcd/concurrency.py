@@ -98,7 +98,7 @@ class _Waiter:
     async def _join(self) -> Position:
         while True:
             try:
-                position = await self._store._atomic(self._enqueue, Position)
+                position = await self._store.internals.atomic(self._enqueue, Position)
             except OutcomeUnknownError as error:
                 self._unknown = error
                 raise

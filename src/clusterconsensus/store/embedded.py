@@ -28,6 +28,7 @@ from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.status import EventHandler
 from clusterconsensus.settings import Settings
 from clusterconsensus.store.api import BaseStore, Consistency, WatchStream
+from clusterconsensus.store.caller.arguments import request_timeout
 from clusterconsensus.store.member.housekeeping import HistoryRetention, Housekeeping
 from clusterconsensus.store.member.inspector import Inspector
 from clusterconsensus.store.member.pacing import ReadPacer, wait_for_reader
@@ -93,7 +94,7 @@ class StoreOnParticipant(BaseStore):
         self.participant = participant
         self.state = state
         self._reads = ReadPacer(participant, state)
-        inspector = Inspector(state, self.lease_seconds_left, self._wall_clock)
+        inspector = Inspector(state, self.lease_seconds_left, self.internals.wall_clock)
         participant.client_access.service = StoreService(participant, state, self._reads, inspector)
         self._clock = clock
         self._housekeeping = Housekeeping(
@@ -121,7 +122,7 @@ class StoreOnParticipant(BaseStore):
             f"the store of member {self.participant.member.id!r}",
             "clusterconsensus.sync.Store, whose calls may come from any thread",
         )
-        self._keeper.is_closing = False
+        self.internals.reopen()
         self._running = [
             asyncio.create_task(self._housekeeping.run(), name="store housekeeping"),
             asyncio.create_task(self._follow_member(), name="store member events"),
@@ -138,7 +139,7 @@ class StoreOnParticipant(BaseStore):
         try:
             await self.settle()
         finally:
-            self._keeper.is_closing = True
+            self.internals.keeper.is_closing = True
             for task in self._running:
                 task.cancel()
             self.state.watches.close(ParticipantClosedError("the store is closed"))
@@ -225,6 +226,7 @@ class StoreOnParticipant(BaseStore):
 
     async def change(self, change: Change, *, timeout: float | None = None) -> Result:
         check(change)
+        timeout = request_timeout(timeout)
         if not self._has_formed and timeout is None:
             await self._until_formed()
         started = self._clock()
@@ -250,7 +252,7 @@ class StoreOnParticipant(BaseStore):
     async def _resubmit(self, change: Change, started: float, timeout: float | None) -> Result:
         """Submit a change again that was refused without effect, for a reason that passes."""
         if timeout is None:
-            timeout = self.participant._settings.submit_timeout_seconds
+            timeout = self.participant.settings.submit_timeout_seconds
         while True:
             if (wait := wait_for_reader.get()) is not None:
                 await wait(change)
@@ -270,6 +272,7 @@ class StoreOnParticipant(BaseStore):
             SessionExpiredError: the outcome can no longer be determined.
             OutcomeUnknownError: the request timed out again.
         """
+        timeout = request_timeout(timeout)
         try:
             return self._acknowledged(await self.participant.retry(error, timeout=timeout))
         except ApplyError as failure:
@@ -279,8 +282,8 @@ class StoreOnParticipant(BaseStore):
         applied = self.state.space.revision
         if result.revision > self._acknowledged_revision:
             self._acknowledged_revision = result.revision
-        if self._acknowledged_revision > applied or self._lag.is_lagging:
-            self._lag.observe(self._acknowledged_revision, applied, self._clock())
+        if self._acknowledged_revision > applied or self.internals.lag.is_lagging:
+            self.internals.lag.observe(self._acknowledged_revision, applied, self._clock())
         return result
 
     async def ask_all(
@@ -292,6 +295,7 @@ class StoreOnParticipant(BaseStore):
     ) -> list[RangeResult]:
         for query in questions:
             check_question(query)
+        timeout = request_timeout(timeout)
         if not self._has_formed and timeout is None:
             await self._until_formed()
         return await self._reads.read(

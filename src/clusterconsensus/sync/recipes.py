@@ -43,8 +43,8 @@ class Election(BlockingWrapper[election.Election]):
             self._bridge, lambda: self._async.lead(value, timeout=timeout), "election", self._name
         )
 
-    def leader(self) -> bytes | None:
-        return self._call(self._async.leader)
+    def leader(self, *, timeout: float | None = None) -> bytes | None:
+        return self._call(lambda: self._async.leader(timeout=timeout))
 
     def observe(self) -> Stream[bytes | None]:
         return Stream(self._bridge, lambda: self._async.observe())
@@ -65,23 +65,29 @@ class Counter(BlockingWrapper[counter.Counter]):
 class Map(BlockingWrapper["map.Map[ValueT]"], Generic[ValueT]):
     """A dict with typed values."""
 
-    def get(self, key: str, default: ValueT | None = None) -> ValueT | None:
-        return self._call(lambda: self._async.get(key, default))
+    def get(
+        self, key: str, default: ValueT | None = None, *, timeout: float | None = None
+    ) -> ValueT | None:
+        return self._call(lambda: self._async.get(key, default, timeout=timeout))
 
-    def get_with_revision(self, key: str) -> tuple[ValueT | None, int]:
-        return self._call(lambda: self._async.get_with_revision(key))
+    def get_with_revision(
+        self, key: str, *, timeout: float | None = None
+    ) -> tuple[ValueT | None, int]:
+        return self._call(lambda: self._async.get_with_revision(key, timeout=timeout))
 
-    def set(self, key: str, value: ValueT) -> int:
-        return self._call(lambda: self._async.set(key, value))
+    def set(self, key: str, value: ValueT, *, timeout: float | None = None) -> int:
+        return self._call(lambda: self._async.set(key, value, timeout=timeout))
 
-    def replace(self, key: str, value: ValueT, revision: int) -> bool:
-        return self._call(lambda: self._async.replace(key, value, revision))
+    def replace(
+        self, key: str, value: ValueT, revision: int, *, timeout: float | None = None
+    ) -> bool:
+        return self._call(lambda: self._async.replace(key, value, revision, timeout=timeout))
 
-    def delete(self, key: str) -> bool:
-        return self._call(lambda: self._async.delete(key))
+    def delete(self, key: str, *, timeout: float | None = None) -> bool:
+        return self._call(lambda: self._async.delete(key, timeout=timeout))
 
-    def items(self) -> dict[str, ValueT]:
-        return self._call(self._async.items)
+    def items(self, *, timeout: float | None = None) -> dict[str, ValueT]:
+        return self._call(lambda: self._async.items(timeout=timeout))
 
     def mirror(self, *, max_staleness_seconds: float | None = None) -> Mirror[ValueT]:
         return Mirror(
@@ -139,27 +145,29 @@ class Queue(BlockingWrapper[queue.Queue]):
                     call_job(job, entry)
             except Exception as error:
                 if not bridge.is_closing:
-                    time.sleep(pause := self._async._on_run_error(error, entry, pause))
+                    time.sleep(pause := queue.on_run_error(self._async, error, entry, pause))
 
-    def size(self) -> int:
-        return self._call(self._async.size)
+    def size(self, *, timeout: float | None = None) -> int:
+        return self._call(lambda: self._async.size(timeout=timeout))
 
-    def dead(self) -> list[bytes]:
-        return self._call(self._async.dead)
+    def dead(self, *, timeout: float | None = None) -> list[bytes]:
+        return self._call(lambda: self._async.dead(timeout=timeout))
 
-    def revive(self) -> int:
-        return self._call(self._async.revive)
+    def revive(self, *, timeout: float | None = None) -> int:
+        return self._call(lambda: self._async.revive(timeout=timeout))
 
 
 @described_by(group.Group)
 class Group(BlockingWrapper[group.Group]):
     """The live processes of a group."""
 
-    def join(self, name: str, data: Text = b"") -> AbstractContextManager[group.Presence]:
-        return self._block(lambda: self._async.join(name, data))
+    def join(
+        self, name: str, data: Text = b"", *, timeout: float | None = None
+    ) -> AbstractContextManager[group.Presence]:
+        return self._block(lambda: self._async.join(name, data, timeout=timeout))
 
-    def members(self) -> dict[str, bytes]:
-        return self._call(self._async.members)
+    def members(self, *, timeout: float | None = None) -> dict[str, bytes]:
+        return self._call(lambda: self._async.members(timeout=timeout))
 
     def watch(self) -> Stream[dict[str, bytes]]:
         return Stream(self._bridge, lambda: self._async.watch())
@@ -169,11 +177,11 @@ class Group(BlockingWrapper[group.Group]):
 class Barrier(BlockingWrapper[barrier.Barrier]):
     """A barrier that blocks its waiters until it is lowered."""
 
-    def raise_(self) -> None:
-        self._call(self._async.raise_)
+    def raise_(self, *, timeout: float | None = None) -> None:
+        self._call(lambda: self._async.raise_(timeout=timeout))
 
-    def lower(self) -> None:
-        self._call(self._async.lower)
+    def lower(self, *, timeout: float | None = None) -> None:
+        self._call(lambda: self._async.lower(timeout=timeout))
 
     def wait(self, *, timeout: float | None = None) -> None:
         self._bridge.current().wait_for(lambda: self._async.wait(timeout=timeout))

@@ -45,7 +45,7 @@ class Schedule(BlockingWrapper[schedule.Schedule]):
                 try:
                     call_job(job, hold.value)
                 except Exception as error:
-                    self._async._report_failure(hold.value)
+                    self._async.internals.report_failure(hold.value)
                     with contextlib.suppress(ParticipantClosedError):
                         hold.leave(error)
 
@@ -65,7 +65,7 @@ class Schedule(BlockingWrapper[schedule.Schedule]):
                 bridge.begin(hold.call)
                 hold.wait_entered()
                 yield hold
-                source._report_loss(hold.value)
+                source.internals.report_loss(hold.value)
                 hold.leave(None)
             except LeaseLostError:
                 continue

@@ -118,8 +118,8 @@ class TemporaryStore(Store):
                 await self.change(RevokeLease(id))
 
         async def expire() -> None:
-            for lease in filter(None, [self.leases.get(id) for id in ids]):
-                lease._lose("the test ended it")  # as on a real expiry, the holder learns first
+            for lease in filter(None, [self.internals.keeper.granted.get(id) for id in ids]):
+                lease.lose("the test ended it")  # as on a real expiry, the holder learns first
             for id in ids:
                 await revoke(id)
 

@@ -56,7 +56,7 @@ async def _hold(store: StoreClient, options: argparse.Namespace) -> int:
     try:
         async with lock.holding():
             environment = {**os.environ, "CLUSTERCONSENSUS_TOKEN": str(lock.token)}
-            lease = lock.lease
+            lease = lock.lease.internals
             return await run_supervised(options.program, environment, lease, options.grace)
     except LeaseLostError:
         report(f"lock {name!r} was lost; the command was stopped")

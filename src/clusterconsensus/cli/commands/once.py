@@ -47,7 +47,7 @@ async def _claim_and_run(store: StoreClient, options: argparse.Namespace) -> int
         cron=options.cron,
         timezone=options.timezone,
         ttl=options.ttl,
-    )._claimer
+    ).internals
     task, loop = asyncio.current_task(), asyncio.get_running_loop()
     assert task is not None
     loop.add_signal_handler(signal.SIGTERM, task.cancel)
@@ -68,9 +68,10 @@ async def _claim_and_run(store: StoreClient, options: argparse.Namespace) -> int
         "CLUSTERCONSENSUS_TOKEN": str(tick.token),
         "CLUSTERCONSENSUS_TICK": tick.time.isoformat(),
     }
+    lease = claimer.lease(tick)
     try:
-        with LeaseGuard(tick._lease, claimer.label):
-            status = await run_supervised(options.program, environment, tick._lease, options.grace)
+        with LeaseGuard(lease, claimer.label):
+            status = await run_supervised(options.program, environment, lease, options.grace)
     except LeaseLostError:
         report(f"the lease of {claimer.label} was lost; the command was stopped")
         return LOST

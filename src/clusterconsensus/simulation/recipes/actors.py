@@ -19,7 +19,7 @@ from clusterconsensus.simulation.recipes.processes import (
     Process,
 )
 from clusterconsensus.simulation.recipes.reference import Reference
-from clusterconsensus.store.caller.keeper import LeaseState
+from clusterconsensus.store.caller.lease import Lease
 
 CLIENT_HOSTS = ("r1", "r2", "r3")
 PROGRAMS = 2
@@ -214,7 +214,7 @@ class RecipeActors(ABC):
                     f"{lease.seconds_left:.3f} s",
                 )
 
-    def _on_lease_lost(self, process: Process, lease: LeaseState, granted_at: float) -> None:
+    def _on_lease_lost(self, process: Process, lease: Lease, granted_at: float) -> None:
         """Check that a lost lease had a cause: an operator, a close or a long outage (T6)."""
         self.count(process, "lease lost")
         if not self.clocks_agree or process.is_closing or lease.id in self.revoked:

@@ -57,7 +57,7 @@ class ExpiryActors(RecipeActors):
                     if draw < 0.5 and entry.tries == 1:
                         raise _WorkError
             # Only a failure that the store has confirmed is certain to have started a backoff.
-            if await entry._lease._end() is True:
+            if await entry._lease.end() is True:
                 self._delayed_at[entry.value] = failed_at
         elif draw < 0.4:
             await store.put(KEYS + b"%d" % rng.randrange(8), b"", ttl=TTL_SECONDS)

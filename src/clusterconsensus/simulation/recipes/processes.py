@@ -38,9 +38,9 @@ class Process(ABC):
     def __init__(
         self, name: str, loop: SimulatedLoop, store: BaseStore, rng: Random, addresses: int
     ) -> None:
-        self.name = store._owner = name
+        self.name = store.internals.owner = name
         self.rng = store.chance = rng
-        store._wall_clock = lambda: WALL_START + loop.world.now
+        store.internals.wall_clock = lambda: WALL_START + loop.world.now
         self.loop = loop
         self.store = store
         self.availability = Availability(addresses)

@@ -9,6 +9,9 @@ from clusterconsensus.store.model.atomic_validation import MAX_COUNT
 from clusterconsensus.store.model.errors import InvalidOperationError
 from clusterconsensus.store.model.limits import MAX_TTL_SECONDS
 
+ATTEMPT_SECONDS = 1.0
+"""The timeout of a request whose caller wants one attempt."""
+
 Duration = float | timedelta
 """A number of seconds, or a ``timedelta``."""
 
@@ -49,6 +52,17 @@ def wait_timeout(timeout: float | None) -> float | None:
         return None
     is_number = isinstance(timeout, (int, float))
     return seconds("timeout", min(max(timeout, 0), MAX_TTL_SECONDS) if is_number else timeout)
+
+
+def request_timeout(timeout: float | None) -> float | None:
+    """Return the timeout of a request: None for the default. 0 or less means one attempt."""
+    if timeout is None:
+        return None
+    if not hasattr(timeout, "__float__"):
+        raise TypeError(f"the timeout must be a number of seconds, got {timeout!r:.80}")
+    if math.isnan(timeout):
+        raise ValueError("the timeout is not a number")
+    return float(timeout) if timeout > 0 else ATTEMPT_SECONDS
 
 
 def positive_count(what: str, value: int) -> int:

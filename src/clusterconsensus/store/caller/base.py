@@ -6,14 +6,15 @@ The recipes depend on this class alone, so they work on members and on external 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
+from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.caller.arguments import Duration, key_ttl
 from clusterconsensus.store.caller.connection import Connection, Consistency, WatchStream
 from clusterconsensus.store.caller.keeper import CLOSED, NotGranted
-from clusterconsensus.store.caller.lease import Lease
+from clusterconsensus.store.caller.lease import BaseLease, Lease, lease_of
 from clusterconsensus.store.model.atomic_operations import Applied, PutExpiring
 from clusterconsensus.store.model.errors import LeaseNotFoundError
 from clusterconsensus.store.model.keys import Text, encoded, in_bytes, prefix_range
@@ -59,34 +60,32 @@ class KeyStore(Connection):
         The lease of a block that is slow to end is left to expire: releasing it would let the next
         holder start while that block still runs.
         """
-        leases = [each for each in self._keeper.registered if isinstance(each, Lease)]
+        keeper, tasks = self.internals.keeper, self.internals.tasks
+        leases = [each for each in keeper.registered if isinstance(each, Acquisition)]
         closer = asyncio.current_task()
-
-        def running(lease: Lease) -> list[asyncio.Future[None]]:
-            bodies = lease._bodies.items()
-            return [end for end, task in bodies if task is not closer and not task.done()]
-
-        self._keeper.is_closing = True
+        keeper.is_closing = True
         try:
             for lease in leases:
-                lease._lose(CLOSED)
-            if ends := [end for lease in leases for end in running(lease)]:
+                lease.lose(CLOSED)
+            if ends := [end for lease in leases for end in lease.running_blocks(closer)]:
                 await asyncio.wait(ends, timeout=CLOSE_SECONDS)
             for lease in leases:
-                if lease._proposed and not running(lease):
-                    lease._finish()
-            while self._spawned:
-                done, stuck = await asyncio.wait(self._spawned, timeout=CLOSE_SECONDS)
+                if lease.requested_id and not lease.running_blocks(closer):
+                    lease.end_soon()
+            while tasks:
+                done, stuck = await asyncio.wait(tasks, timeout=CLOSE_SECONDS)
                 if not done:
-                    self._cancel_spawned()
+                    _cancel_all(tasks)
                     await asyncio.wait(stuck)
         finally:
-            self._keeper.is_closing = False
-            self._cancel_spawned()
+            keeper.is_closing = False
+            _cancel_all(tasks)
 
-    def _cancel_spawned(self) -> None:
-        for task in self._spawned:
-            task.cancel()
+    @property
+    def leases(self) -> dict[int, Lease]:
+        """The leases that this object keeps alive, by id."""
+        granted = self.internals.keeper.granted.copy().items()
+        return {id: lease_of(self, each) for id, each in granted if isinstance(each, Acquisition)}
 
     # -- reading
 
@@ -136,7 +135,7 @@ class KeyStore(Connection):
         key: Text,
         value: Text,
         *,
-        lease: Lease | int | None = None,
+        lease: BaseLease | int | None = None,
         ttl: Duration | None = None,
         timeout: float | None = None,
     ) -> int:
@@ -154,7 +153,7 @@ class KeyStore(Connection):
                 raise ValueError("'lease' and 'ttl' cannot be given together")
             id = expiry_lease(name, self.chance.getrandbits(64))
             expiring = PutExpiring(name, data, id, key_ttl(ttl))
-            return (await self._atomic(expiring, Applied, timeout)).revision
+            return (await self.internals.atomic(expiring, Applied, timeout)).revision
         result = await self.change(Put(name, data, _lease_id(lease)), timeout=timeout)
         assert isinstance(result, PutResult)
         return result.revision
@@ -214,10 +213,15 @@ class KeyStore(Connection):
         return self.watch_range(Range(keys.key, keys.range_end, revision=revision))
 
 
-def _lease_id(lease: Lease | int | None) -> int:
+def _cancel_all(tasks: Iterable[asyncio.Task[Any]]) -> None:
+    for task in tasks:
+        task.cancel()
+
+
+def _lease_id(lease: BaseLease | int | None) -> int:
     if lease is None:
         return 0
-    id = lease.id if isinstance(lease, Lease) else lease
+    id = lease.id if isinstance(lease, BaseLease) else lease
     if not isinstance(id, int):
         raise TypeError(f"lease must be a started lease or its id, got {lease!r:.80}")
     _check_granted(id)

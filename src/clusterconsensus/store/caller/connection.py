@@ -1,4 +1,4 @@
-"""The base of every store object: its connection to the cluster and its lease keeper."""
+"""The base of every store object: its connection to the cluster, and its internals."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ import socket
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Literal, Protocol, TypeVar
+from contextvars import Context
+from typing import Any, Literal, Protocol, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from clusterconsensus.errors import OutcomeUnknownError
+from clusterconsensus.store.caller.arguments import request_timeout
 from clusterconsensus.store.caller.background import background_context
 from clusterconsensus.store.caller.fallback import Fallback, Mutexes
 from clusterconsensus.store.caller.keeper import LeaseKeeper
@@ -51,34 +53,13 @@ class WatchStream(Protocol):
 
 
 class Connection(ABC):
-    """The primitives that differ between a member and an external client.
-
-    Names with a leading underscore are shared with leases and recipes, but not with programs.
-    """
+    """The primitives that differ between a member and an external client."""
 
     chance: random.Random = random.SystemRandom()
     """The source of lease ids."""
 
-    _is_remote = False
-    """Whether starting a watch takes a request."""
-
-    _owner: str | None = None
-    """Identifies this process to operators; by default its host name and process id."""
-
-    _wall_clock: Callable[[], float] = staticmethod(time.time)
-    """Returns Unix time, for clusters that are too old to report the replicated clock."""
-
     def __init__(self) -> None:
-        self._keeper = LeaseKeeper(
-            lambda renewal, timeout: self._atomic(renewal, RenewResult, timeout), lambda: self.now()
-        )
-        self.leases = self._keeper.granted
-        """The leases that this object keeps alive, by id."""
-        self._lag = LagDetector()
-        self._spawned: dict[asyncio.Task[Any], None] = {}
-        self._fallback_mutexes: Mutexes = WeakValueDictionary()
-        self._recipe_state: WeakValueDictionary[object, Any] = WeakValueDictionary()
-        """State that recipe objects of the same name share while one of them refers to it."""
+        self.internals = Internals(self)
 
     @abstractmethod
     async def start(self) -> None:
@@ -134,41 +115,97 @@ class Connection(ABC):
         return ATOMIC_LEVEL
 
     def _is_first_waiter(self, key: bytes, token: int) -> bool:
-        """Return whether a key is known, without a request, to be the first of its wait queue."""
+        """See ``Internals.is_first_waiter``."""
+        return False
+
+    def _has_remote_watches(self) -> bool:
+        """See ``Internals.has_remote_watches``."""
         return False
 
     def spawn(self, work: Coroutine[Any, Any, ValueT]) -> asyncio.Task[ValueT]:
         """Run work that must outlive its caller, such as the cleanup after a cancelled call."""
-        task = asyncio.create_task(work, context=background_context())
-        self._spawned[task] = None
-        task.add_done_callback(self._spawned.pop)
+        return self.internals.start_task(work, background_context())
+
+
+class Internals:
+    """The part of a store object that leases and recipes use. It is not public.
+
+    A forked child of a client gets a new one.
+    """
+
+    def __init__(self, store: Connection) -> None:
+        self.keeper = LeaseKeeper(
+            lambda renewal, timeout: self.atomic(renewal, RenewResult, timeout), lambda: store.now()
+        )
+        self.lag = LagDetector()
+        self.tasks: dict[asyncio.Task[Any], None] = {}
+        """The work that a closing store waits for."""
+        self.owner: str | None = None
+        """Replaces ``owner_name`` in simulations."""
+        self.wall_clock: Callable[[], float] = time.time
+        """Returns Unix time, for clusters that are too old to report the replicated clock."""
+        self._store = store
+        self._mutexes: Mutexes = WeakValueDictionary()
+        self._singletons: dict[type, object] = {}
+
+    def reopen(self) -> None:
+        """Accept leases again after a close, perhaps in another event loop."""
+        if self.keeper.is_closing:
+            self.keeper.is_closing = False
+            self._singletons.clear()
+
+    def singleton(self, kind: type[ValueT]) -> ValueT:
+        """Return this store's instance of a class, in which recipe objects share local state."""
+        if kind not in self._singletons:
+            self._singletons[kind] = kind()
+        return cast(ValueT, self._singletons[kind])
+
+    def start_task(
+        self, work: Coroutine[Any, Any, ValueT], context: Context
+    ) -> asyncio.Task[ValueT]:
+        """Start a task that a closing store waits for."""
+        task = asyncio.create_task(work, context=context)
+        self.tasks[task] = None
+        task.add_done_callback(self.tasks.pop)
         return task
 
-    def _owner_name(self) -> str:
-        return f"{socket.gethostname()}:{os.getpid()}" if self._owner is None else self._owner
+    @property
+    def owner_name(self) -> str:
+        """Identifies this process to operators: its host name and process id."""
+        return f"{socket.gethostname()}:{os.getpid()}" if self.owner is None else self.owner
 
-    async def _atomic(
+    @property
+    def has_remote_watches(self) -> bool:
+        """Whether starting a watch takes a request."""
+        return self._store._has_remote_watches()
+
+    def is_first_waiter(self, key: bytes, token: int) -> bool:
+        """Return whether a key is known, without a request, to be the first of its wait queue."""
+        return self._store._is_first_waiter(key, token)
+
+    async def atomic(
         self, change: AtomicChange, kind: type[ResultT], timeout: float | None = None
     ) -> ResultT:
         """Perform an atomic operation, with transactions if the cluster does not support it yet."""
-        began = self.now()
+        store = self._store
+        began, timeout = store.now(), request_timeout(timeout)
 
         def remaining() -> float | None:
-            return timeout and max(0.001, began + timeout - self.now())
+            return timeout and max(0.001, began + timeout - store.now())
 
         result: Result | None = None
-        if await self._feature_level(timeout) >= ATOMIC_LEVEL:
+        if await store._feature_level(timeout) >= ATOMIC_LEVEL:
             try:
-                result = await self.change(change, timeout=remaining())
+                result = await store.change(change, timeout=remaining())
             except UnsupportedOperationError:
                 result = None
         if result is None:
             check_atomic(change)
             result = await Fallback(
-                lambda step: self.change(step, timeout=remaining()),
-                lambda ranges: self.ask_all(ranges, timeout=remaining()),
-                self.chance,
-                self._fallback_mutexes,
+                lambda step: store.change(step, timeout=remaining()),
+                lambda ranges: store.ask_all(ranges, timeout=remaining()),
+                store.chance,
+                self._mutexes,
                 remaining() or None,
             ).perform(change)
         assert isinstance(result, kind)

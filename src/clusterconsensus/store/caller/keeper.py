@@ -44,26 +44,33 @@ class NotGranted(int):
 
 
 class LeaseState:
-    """The holder's local view of its lease."""
+    """The holder's local view of its lease. Any thread may read its attributes."""
 
     def __init__(self, keeper: LeaseKeeper, ttl: int) -> None:
         self.id: int = NotGranted()
         """The lease's id; 0 until it is granted."""
         self.ttl = ttl
-        """Seconds that the lease outlives its last renewal."""
-        self._keeper = keeper
-        self._pid = 0
-        """The process that requested the lease. A forked child does not hold it."""
-        self._renewed_at = -math.inf
-        self._loss = ""
+        self.pid = 0
+        """The process that requested the lease; 0 before the request."""
+        self.renewed_at = -math.inf
+        """When the grant or the latest successful renewal was sent."""
+        self.loss = ""
         """Why the lease was lost, if it was."""
-        self._is_stopped = False
+        self.is_stopped = False
+        """Whether the lease was ended, or its loss was reported."""
+        self._keeper = keeper
         self._on_lost: list[Callable[[], None]] = []
         self._on_stop: list[Callable[[], object]] = []
 
     @property
-    def _deadline(self) -> float:
-        return self._renewed_at + self.ttl * (1 - CLOCK_DRIFT)
+    def deadline(self) -> float:
+        """The time until which the holder can rely on the lease."""
+        return self.renewed_at + self.ttl * (1 - CLOCK_DRIFT)
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the lease belongs to the parent of this forked process."""
+        return self.pid not in (0, os.getpid())
 
     @property
     def alive(self) -> bool:
@@ -73,58 +80,61 @@ class LeaseState:
     @property
     def was_lost(self) -> bool:
         """Whether the lease may have ended before its holder ended it."""
-        return bool(self._loss) or (self.id != 0 and not self._is_stopped and not self.alive)
+        return bool(self.loss) or (self.id != 0 and not self.is_stopped and not self.alive)
 
     @property
     def seconds_left(self) -> float:
         """Seconds for which the lease stays alive without another renewal."""
-        if self._is_stopped or self._pid != os.getpid():
+        if self.is_stopped or self.pid != os.getpid():
             return 0.0
-        return max(0.0, self._deadline - self._keeper.now())
+        return max(0.0, self.deadline - self._keeper.now())
 
-    def check(self) -> None:
-        """Raise ``LeaseLostError`` unless the lease is alive."""
-        if not self.alive:
-            raise self._error(f"lease {self.id:x}")
+    def error(self, subject: str) -> LeaseLostError:
+        """Return the error that says why ``subject``, which depends on the lease, is not held."""
+        if self.was_lost:
+            return LeaseLostError(f"{subject} was lost: {self.loss or EXPIRED}")
+        return LeaseLostError(f"{subject} is not held")
 
     def on_lost(self, call: Callable[[], None]) -> None:
-        """Call a function when the lease is lost; at once if it is lost or ended already."""
-        if self._is_stopped:
+        """Call a function when the lease is lost; at once if it is stopped or inherited."""
+        if self.is_stopped or self.is_inherited:
             call()
         else:
             self._on_lost.append(call)
 
-    async def wait_lost(self) -> None:
-        """Wait until the lease is lost."""
-        lost = asyncio.Event()
-        self.on_lost(lost.set)
-        try:
-            await lost.wait()
-        finally:
+    def on_stop(self, call: Callable[[], object]) -> None:
+        """Like ``on_lost``, but also call the function when the holder ends the lease."""
+        if self.is_stopped or self.is_inherited:
+            call()
+        else:
+            self._on_stop.append(call)
+
+    def remove_callback(self, call: Callable[[], None]) -> None:
+        """Undo ``on_lost`` or ``on_stop``."""
+        for calls in (self._on_lost, self._on_stop):
             with contextlib.suppress(ValueError):
-                self._on_lost.remove(lost.set)
+                calls.remove(call)
 
-    def _error(self, subject: str) -> LeaseLostError:
-        if self.was_lost:
-            return LeaseLostError(f"{subject} was lost: {self._loss or EXPIRED}")
-        return LeaseLostError(f"{subject} is not held")
+    def renew_earlier(self, fraction: float) -> None:
+        """See ``LeaseKeeper.renew_earlier``."""
+        self._keeper.renew_earlier(fraction)
 
-    def _stop(self) -> None:
-        """Stop renewing the lease and relying on it."""
+    def stop(self) -> None:
+        """Stop renewing the lease and relying on it. Idempotent."""
         if self.was_lost:
-            self._loss = self._loss or EXPIRED
-        self._is_stopped = True
+            self.loss = self.loss or EXPIRED
+        self.is_stopped = True
         self._keeper.remove(self)
         self._on_lost = []
         while self._on_stop:
             self._on_stop.pop()()
 
-    def _lose(self, reason: str) -> None:
-        """Stop relying on the lease, and notify its holder."""
-        if self._is_stopped:
+    def lose(self, reason: str) -> None:
+        """Stop the lease, and notify its holder."""
+        if self.is_stopped:
             return
-        self._loss, calls = reason, self._on_lost
-        self._stop()
+        self.loss, calls = reason, self._on_lost
+        self.stop()
         for call in calls:
             try:
                 with background(False):
@@ -173,7 +183,7 @@ class LeaseKeeper:
         if self.is_closing:
             raise ParticipantClosedError(CLOSED)
         self.registered[lease] = None
-        lease._pid = os.getpid()
+        lease.pid = os.getpid()
 
     def keep(self, lease: LeaseState) -> None:
         """Renew a granted lease from now on."""
@@ -181,7 +191,7 @@ class LeaseKeeper:
         if cohort is None:
             cohort = self._cohorts[lease.ttl] = _Cohort(lease.ttl)
         self.granted[lease.id] = cohort.leases[lease.id] = lease
-        self._check_by(cohort, lease._renewed_at + lease.ttl * self._renew_after)
+        self._check_by(cohort, lease.renewed_at + lease.ttl * self._renew_after)
 
     def renew_earlier(self, fraction: float) -> None:
         """Renew earlier, for a holder that must stop this fraction of the TTL before expiry."""
@@ -215,12 +225,12 @@ class LeaseKeeper:
     def _check(self, cohort: _Cohort) -> None:
         """Report expired leases, and send a renewal if one is due."""
         now, cohort.check_at = self.now(), math.inf
-        for lease in [each for each in cohort.leases.values() if each._deadline <= now]:
-            lease._lose(EXPIRED)
+        for lease in [each for each in cohort.leases.values() if each.deadline <= now]:
+            lease.lose(EXPIRED)
         if not cohort.leases:
             return
-        oldest = min(cohort.leases.values(), key=lambda lease: lease._renewed_at)
-        due = max(oldest._renewed_at + cohort.ttl * self._renew_after, cohort.retry_at)
+        oldest = min(cohort.leases.values(), key=lambda lease: lease.renewed_at)
+        due = max(oldest.renewed_at + cohort.ttl * self._renew_after, cohort.retry_at)
         if due <= now:
             # Earlier attempts stay in flight: on a slow cluster they are the first to succeed.
             due = cohort.retry_at = now + cohort.ttl * RETRY_AFTER
@@ -230,7 +240,7 @@ class LeaseKeeper:
                 task = asyncio.create_task(self._renew_batch(batch), name="lease renewal")
                 cohort.renewals[task] = None
                 task.add_done_callback(cohort.renewals.pop)
-        self._check_by(cohort, min(due, oldest._deadline))
+        self._check_by(cohort, min(due, oldest.deadline))
 
     async def _renew_batch(self, leases: list[LeaseState]) -> None:
         sent = self.now()
@@ -243,6 +253,6 @@ class LeaseKeeper:
             return
         for lease in leases:
             if lease.id in missing:
-                lease._lose(REVOKED)
+                lease.lose(REVOKED)
             elif lease.alive:  # once a holder may have seen it expire, a lease stays lost
-                lease._renewed_at = max(lease._renewed_at, sent)
+                lease.renewed_at = max(lease.renewed_at, sent)

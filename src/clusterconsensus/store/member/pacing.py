@@ -47,7 +47,7 @@ class ReadPacer:
         )
         if results:
             return results[0]
-        seconds = participant._settings.read_timeout_seconds if timeout is None else timeout
+        seconds = participant.settings.read_timeout_seconds if timeout is None else timeout
         try:
             async with asyncio.timeout_at(started + seconds), self._queue:
                 if state.read_steps >= SLICE_STEPS:

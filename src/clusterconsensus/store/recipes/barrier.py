@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from types import TracebackType
-from typing import Any, Self
+from typing import Self
 
 from clusterconsensus.errors import ConsensusError
+from clusterconsensus.store.caller.acquisition import BRIEF_SECONDS, Acquisition
 from clusterconsensus.store.caller.arguments import (
     Duration,
     lease_ttl,
@@ -16,7 +17,6 @@ from clusterconsensus.store.caller.arguments import (
     wait_timeout,
 )
 from clusterconsensus.store.caller.base import KeyStore
-from clusterconsensus.store.caller.lease import BRIEF_SECONDS
 from clusterconsensus.store.model.errors import WaitTimeoutError
 from clusterconsensus.store.model.keys import Text, encoded
 from clusterconsensus.store.model.layout import end_of_directory, is_child
@@ -29,7 +29,7 @@ from clusterconsensus.store.model.operations import (
     Put,
     Range,
 )
-from clusterconsensus.store.recipes.group import Presence
+from clusterconsensus.store.recipes.registration import Registration
 from clusterconsensus.store.recipes.waiting import (
     Deadline,
     any_deletion,
@@ -48,13 +48,13 @@ class Barrier:
         self._key = b"barrier/" + encoded(name)
         self._label = _label(name)
 
-    async def raise_(self) -> None:
+    async def raise_(self, *, timeout: float | None = None) -> None:
         """Make later calls of ``wait`` block."""
-        await self._store.put(self._key, b"")
+        await self._store.put(self._key, b"", timeout=timeout)
 
-    async def lower(self) -> None:
+    async def lower(self, *, timeout: float | None = None) -> None:
         """Let all waiters continue."""
-        await self._store.delete(self._key)
+        await self._store.delete(self._key, timeout=timeout)
 
     async def wait(self, *, timeout: float | None = None) -> None:
         """Wait until the barrier is down, or has been down for a moment.
@@ -110,12 +110,12 @@ class DoubleBarrier:
         self._key = self._prefix + text_key("a party's name", name)
         # If the name contains a slash, only the value shows which barrier the key belongs to.
         value = self._prefix if "/" in name else b""
-        self._presence = Presence(verbs, self._key, value, lease_ttl(ttl))
+        self._registration = Registration(verbs, self._key, value, lease_ttl(ttl))
         self._round = 0
 
     async def __aenter__(self) -> Self:
         deadline = Deadline(self._timeout)
-        await self._presence._enter(deadline.request_timeout)
+        await self._registration.enter(deadline.request_timeout)
         try:
             self._round = await self._wait_for_round(deadline)
         except TimeoutError:
@@ -135,15 +135,19 @@ class DoubleBarrier:
         if error is not None and not isinstance(error, Exception):
             self._abandon()
             return
-        deadline, own_round, lease = Deadline(self._timeout), self._round, self._presence._leave()
+        deadline, own_round, lease = (
+            Deadline(self._timeout),
+            self._round,
+            self._registration.leave(),
+        )
         try:
-            await lease._end(deadline.request_timeout)
+            await lease.end(deadline.request_timeout)
             await self._wait_for_end(own_round, deadline)
         except TimeoutError:
             if error is None:
                 raise self._timed_out("leave") from None
         except asyncio.CancelledError:
-            self._store.spawn(self._tidy_after(lease._finish().task))
+            self._store.spawn(self._tidy_after(lease))
             raise
 
     def _timed_out(self, action: str) -> WaitTimeoutError:
@@ -152,10 +156,10 @@ class DoubleBarrier:
         )
 
     def _abandon(self) -> asyncio.Task[None]:
-        return self._store.spawn(self._tidy_after(self._presence._leave()._finish().task))
+        return self._store.spawn(self._tidy_after(self._registration.leave()))
 
-    async def _tidy_after(self, leaving: asyncio.Task[Any]) -> None:
-        await asyncio.wait([leaving])
+    async def _tidy_after(self, lease: Acquisition) -> None:
+        await asyncio.wait([lease.end_soon()])
         with contextlib.suppress(ConsensusError):  # the next party will do it
             await self._read(None)
 

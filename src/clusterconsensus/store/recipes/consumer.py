@@ -14,18 +14,17 @@ import asyncio
 import contextlib
 import math
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
+from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.caller.base import KeyStore
-from clusterconsensus.store.caller.lease import Lease
 from clusterconsensus.store.model.atomic_operations import (
     Claim,
     ClaimResult,
     Enqueue,
     Position,
-    Settle,
-    Verdict,
 )
 from clusterconsensus.store.model.layout import QueueKeys, end_of_directory, waiter_name
 from clusterconsensus.store.model.operations import Event, Range, RangeResult, SortOrder
@@ -59,6 +58,10 @@ class _LocalConsumers:
         """Whether the latest claim left no entry available."""
 
 
+class _LocalQueues(WeakValueDictionary[bytes, _LocalConsumers]):
+    """The queues that have consumers in one store object, by name."""
+
+
 class _View(NamedTuple):
     revision: int
     unclaimed: int
@@ -75,18 +78,15 @@ class Consumer:
         self._keys = QueueKeys(name)
         self._max_tries = max_tries
         self._deadline = deadline
-        self._local: _LocalConsumers = store._recipe_state.setdefault(
-            ("consumers", name), _LocalConsumers()
-        )
+        self._local = store.internals.singleton(_LocalQueues).setdefault(name, _LocalConsumers())
         self._clock_offset = math.inf
         """The replicated clock minus the local one. While unknown, every timer looks due."""
 
-    async def attempt(self, lease: Lease, id: int) -> tuple[Lease, ClaimResult]:
+    async def attempt(self, lease: Acquisition) -> tuple[Acquisition, ClaimResult]:
         """Claim an entry under a lease, or raise ``TimeoutError`` at the deadline."""
-        lease._undo = Settle(self._name, b"", id, Verdict.UNSEEN)
         local, has_tried = self._local, False
         if local.front.locked() and not local.is_drained:
-            result, has_tried = await self._claim(lease, id, wait=False), True
+            result, has_tried = await self._claim(lease, wait=False), True
             if result.name:
                 return lease, result
         try:
@@ -94,31 +94,29 @@ class Consumer:
                 await local.front.acquire()
         except TimeoutError:
             # However short the timeout, an entry that was available all along must be delivered.
-            if not has_tried and (result := await self._claim(lease, id, wait=False)).name:
+            if not has_tried and (result := await self._claim(lease, wait=False)).name:
                 return lease, result
             raise
         try:
-            while not (result := await self._claim(lease, id, wait=True)).name:
+            while not (result := await self._claim(lease, wait=True)).name:
                 assert result.position is not None
                 async with self._deadline.limit():
-                    await self._idle(id, result, result.position)
+                    await self._idle(lease.id, result, result.position)
             return lease, result
         finally:
             local.front.release()
 
-    async def _claim(self, lease: Lease, id: int, *, wait: bool) -> ClaimResult:
-        claim = Claim(self._name, self._max_tries, id, 0 if lease.id else lease.ttl, wait)
+    async def _claim(self, lease: Acquisition, *, wait: bool) -> ClaimResult:
         timeout = self._deadline.request_timeout
         while True:
-            result = await lease._request(lambda: self._store._atomic(claim, ClaimResult, timeout))
+            ttl = 0 if lease.id else lease.ttl
+            claim = Claim(self._name, self._max_tries, lease.requested_id, ttl, wait)
+            result = await lease.request(
+                claim, ClaimResult, timeout, grants=lambda found: found.name or found.position
+            )
             self._local.is_drained = not result.more
             if result.name or not result.more:
-                break
-        if claim.ttl and (result.name or result.position):
-            await lease._granted(timeout)
-        elif claim.ttl:
-            lease._in_flight = None
-        return result
+                return result
 
     async def _idle(self, id: int, result: ClaimResult, position: Position) -> None:
         """Wait until another claim is likely to succeed."""

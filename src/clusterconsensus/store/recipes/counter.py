@@ -43,4 +43,4 @@ class Counter:
             raise InvalidOperationError(f"the amount exceeds the limit of {MAX_DIGITS} digits")
         lease = expiry_lease(self._key, self._store.chance.getrandbits(64)) if self._ttl else 0
         add = Add(self._key, f"{amount:d}", lease, self._ttl)
-        return (await self._store._atomic(add, AddResult, timeout)).value
+        return (await self._store.internals.atomic(add, AddResult, timeout)).value

@@ -45,9 +45,9 @@ class Election:
         """
         return Term(self._store, self._name, self._ttl, value, timeout=timeout)
 
-    async def leader(self) -> bytes | None:
+    async def leader(self, *, timeout: float | None = None) -> bytes | None:
         """Return the value of the current leader, or None if there is no leader."""
-        first, _ = await read_queue(self._store, self._prefix, 1)
+        first, _ = await read_queue(self._store, self._prefix, 1, timeout)
         return first[0].value if first else None
 
     def observe(self) -> Resumable[bytes | None]:

@@ -2,26 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from collections.abc import AsyncGenerator
-from functools import partial
 from types import TracebackType
 from typing import Self
 
-from clusterconsensus.errors import ConsensusError, ParticipantClosedError
-from clusterconsensus.store.caller.arguments import Duration, lease_ttl, text_key
+from clusterconsensus.store.caller.acquisition import patience_after
+from clusterconsensus.store.caller.arguments import Duration, lease_ttl, text_key, wait_timeout
 from clusterconsensus.store.caller.base import KeyStore
-from clusterconsensus.store.caller.keeper import CLOSED
-from clusterconsensus.store.caller.lease import Lease, patience_after
-from clusterconsensus.store.model.atomic_operations import Applied, PutExpiring
 from clusterconsensus.store.model.errors import CompactedError
 from clusterconsensus.store.model.keys import Text, encoded, prefix_range
 from clusterconsensus.store.model.operations import Range
-from clusterconsensus.store.recipes.lease_guard import monitor_key, obtain
+from clusterconsensus.store.recipes.registration import Registration
 from clusterconsensus.store.recipes.resumable import Resumable
-
-logger = logging.getLogger("clusterconsensus.store")
+from clusterconsensus.store.recipes.waiting import Deadline
 
 
 class Group:
@@ -45,17 +38,20 @@ class Group:
         """The range of the group's keys."""
         return prefix_range(self._prefix)
 
-    def join(self, name: str, data: Text = b"") -> Presence:
-        """Belong to the group for the duration of the block."""
+    def join(self, name: str, data: Text = b"", *, timeout: float | None = None) -> Presence:
+        """Belong to the group for the duration of the block.
+
+        ``timeout`` limits the wait for the cluster's response, on entering and on leaving.
+        """
         key = self._prefix + text_key("a member's name", name)
-        return Presence(self._store, key, encoded(data), self._ttl)
+        return Presence(self._store, key, encoded(data), self._ttl, timeout=timeout)
 
     def _name(self, key: bytes) -> str:
         return key[len(self._prefix) :].decode(errors="backslashreplace")
 
-    async def members(self) -> dict[str, bytes]:
+    async def members(self, *, timeout: float | None = None) -> dict[str, bytes]:
         """Return the data of each member, by name."""
-        found = await self._store.range(self._prefix)
+        found = await self._store.range(self._prefix, timeout=timeout)
         return {self._name(kv.key): kv.value for kv in found.kvs}
 
     def watch(self) -> Resumable[dict[str, bytes]]:
@@ -100,18 +96,14 @@ class Presence:
     joins again as soon as it can. The object can be entered again after its block has ended.
     """
 
-    _lease: Lease
-
-    def __init__(self, store: KeyStore, key: bytes, data: bytes, ttl: float) -> None:
-        self._store = store
-        self._key = key
-        self._data = data
-        self._ttl = ttl
-        self._is_in_use = False
-        self._rejoining: asyncio.Task[None] | None = None
+    def __init__(
+        self, store: KeyStore, key: bytes, data: bytes, ttl: float, *, timeout: float | None = None
+    ) -> None:
+        self._registration = Registration(store, key, data, lease_ttl(ttl))
+        self._timeout = wait_timeout(timeout)
 
     async def __aenter__(self) -> Self:
-        await self._enter(None)
+        await self._registration.enter(Deadline(self._timeout).request_timeout)
         return self
 
     async def __aexit__(
@@ -120,48 +112,4 @@ class Presence:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        await self._leave()._end(patience_after(error))
-
-    async def _enter(self, timeout: float | None) -> None:
-        if self._is_in_use:
-            raise RuntimeError("this object is already in use; create one for each member")
-        self._is_in_use = True
-        try:
-            await self._join(timeout)
-        except BaseException:
-            self._is_in_use = False
-            raise
-
-    def _leave(self) -> Lease:
-        """Stop rejoining, and return the lease, which the caller must end."""
-        self._is_in_use = False
-        if self._rejoining is not None:
-            self._rejoining.cancel()
-        return self._lease
-
-    async def _join(self, timeout: float | None) -> None:
-        self._lease = await obtain(self._store, self._ttl, partial(self._attempt, timeout))
-        self._lease.on_lost(self._on_lost)
-
-    async def _attempt(self, timeout: float | None, lease: Lease, id: int) -> Lease:
-        put = PutExpiring(self._key, self._data, id, lease.ttl)
-        result = await lease._request(lambda: self._store._atomic(put, Applied, timeout))
-        await lease._granted(timeout)
-        monitor_key(self._store, lease, self._key, result.revision)
-        return lease
-
-    def _on_lost(self) -> None:
-        if self._lease._loss != CLOSED:
-            self._rejoining = self._store.spawn(self._rejoin())
-
-    async def _rejoin(self) -> None:
-        self._lease._finish()
-        while True:
-            try:
-                return await self._join(None)
-            except ParticipantClosedError:
-                if self._store._keeper.is_closing:
-                    return None
-            except ConsensusError as error:
-                logger.debug("failed to rejoin as %r: %s", self._key, error)
-            await asyncio.sleep(min(1.0, self._ttl / 10))
+        await self._registration.leave().end(patience_after(error) or self._timeout)

@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from typing import Any
 from weakref import WeakSet
 
-from clusterconsensus.store.caller.lease import Lease
+from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.recipes.awaiting import awaiting
 
 MAX_INHERITED = 64
@@ -36,7 +36,7 @@ def current_task() -> asyncio.Task[Any] | None:
 class Hold:
     """One call of ``acquire``. It has a lease, a key and a token once it has succeeded."""
 
-    lease: Lease
+    lease: Acquisition
     key: bytes
     token: int
 
@@ -90,7 +90,8 @@ class Holders:
         for task in hold.owners:
             self._failed.update([task, *awaiting(task)])
             # A hold with a block ends with that block, so it is never adopted.
-            if task not in self._suspects and not all(each.lease._bodies for each in self._holds):
+            has_blocks = (each.lease.running_blocks() for each in self._holds)
+            if task not in self._suspects and not all(has_blocks):
                 self._suspects.update(asyncio.all_tasks(task.get_loop()))
         self._outsiders.update(hold.owners)
         hold.is_over, hold.owners = True, []

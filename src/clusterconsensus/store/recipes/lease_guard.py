@@ -9,9 +9,9 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
+from clusterconsensus.store.caller.acquisition import BRIEF_SECONDS, Acquisition
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.keeper import CLOSED
-from clusterconsensus.store.caller.lease import BRIEF_SECONDS, Lease
 from clusterconsensus.store.model.errors import KeyNotFoundError, LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.model.operations import Range
 from clusterconsensus.store.recipes.waiting import (
@@ -35,21 +35,21 @@ class LeaseGuard:
     ``subject`` names what was lost.
     """
 
-    def __init__(self, lease: Lease, subject: str) -> None:
+    def __init__(self, lease: Acquisition, subject: str) -> None:
         self._lease = lease
         self._subject = subject
         self._task: asyncio.Task[Any] | None = None
+        self._in_use = lease.in_use()
         self._cancelling = 0
         self._has_cancelled = False
 
     def __enter__(self) -> Self:
-        if self._lease._is_stopped or self._lease.was_lost:
-            raise self._lease._error(self._subject)
+        if self._lease.is_stopped or self._lease.was_lost:
+            raise self._lease.error(self._subject)
         task = self._task = asyncio.current_task()
         assert task is not None
         self._cancelling = task.cancelling()
-        self._ended: asyncio.Future[None] = task.get_loop().create_future()
-        self._lease._bodies[self._ended] = task
+        self._in_use.__enter__()
         self._lease.on_lost(self._cancel)
         return self
 
@@ -67,57 +67,56 @@ class LeaseGuard:
         task, self._task = self._task, None
         if task is None:
             return
-        del self._lease._bodies[self._ended]
-        self._ended.set_result(None)
+        self._in_use.__exit__(None, None, None)
         is_ours = self._has_cancelled and task.uncancel() <= self._cancelling
         # A block that stalls the event loop can end before the keeper notices the loss.
         if self._lease.was_lost and (
             error is None or (is_ours and isinstance(error, asyncio.CancelledError))
         ):
-            raise self._lease._error(self._subject) from error
+            raise self._lease.error(self._subject) from error
 
 
 async def obtain(
-    store: KeyStore, ttl: float, attempt: Callable[[Lease, int], Awaitable[ValueT]]
+    store: KeyStore, ttl: int, attempt: Callable[[Acquisition], Awaitable[ValueT]]
 ) -> ValueT:
-    """Call ``attempt`` with a new lease and its id, and return its result with the lease alive.
+    """Call ``attempt`` with a new acquisition, and return its result with the lease alive.
 
     If the lease is lost meanwhile, because the process was frozen or partitioned, the attempt
     starts over with another lease. If it fails or is cancelled, the lease is ended.
     """
     while True:
-        lease = Lease(store, ttl)
-        id = await lease._prepare()
+        lease = Acquisition(store, ttl)
+        await lease.begin()
         try:
             with LeaseGuard(lease, "the lease"):
-                return await attempt(lease, id)
+                return await attempt(lease)
         except (LeaseLostError, LeaseNotFoundError, KeyNotFoundError) as error:
-            lease._finish()
-            if lease._loss == CLOSED:
+            lease.end_soon()
+            if lease.loss == CLOSED:
                 raise ParticipantClosedError(CLOSED) from None
             if isinstance(error, LeaseLostError) and not lease.id:
                 raise  # the cluster is too slow for this TTL
         except TimeoutError:
-            await lease._end(BRIEF_SECONDS)
+            await lease.end(BRIEF_SECONDS)
             raise
         except GeneratorExit:
             raise  # the event loop is gone
         except BaseException:
-            lease._finish()
+            lease.end_soon()
             raise
 
 
-def close_notice(store: KeyStore) -> Lease:
+def close_notice(store: KeyStore) -> Acquisition:
     """Return a lease that is never granted, and is therefore lost only when the store closes.
 
-    The caller must ``_stop`` it.
+    The caller must ``stop`` it.
     """
-    lease = Lease(store, 1)
-    store._keeper.register(lease)
+    lease = Acquisition(store, 1)
+    store.internals.keeper.register(lease)
     return lease
 
 
-def monitor_key(store: KeyStore, lease: Lease, key: bytes, written: int) -> None:
+def monitor_key(store: KeyStore, lease: Acquisition, key: bytes, written: int) -> None:
     """Treat a lease as lost as soon as a key that was put in revision ``written`` is deleted."""
 
     async def monitor() -> None:
@@ -131,6 +130,6 @@ def monitor_key(store: KeyStore, lease: Lease, key: bytes, written: int) -> None
         except ConsensusError as error:  # for example without the permission to read
             logger.debug("failed to watch %r; only renewals will detect a loss: %s", key, error)
         else:
-            lease._lose(DELETED)
+            lease.lose(DELETED)
 
-    lease._while_alive(watch_delay(), monitor)
+    lease.while_alive(watch_delay(), monitor)

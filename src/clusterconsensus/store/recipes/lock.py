@@ -15,6 +15,7 @@ import msgspec
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.printable import printable
+from clusterconsensus.store.caller.acquisition import Acquisition, patience_after
 from clusterconsensus.store.caller.arguments import (
     Duration,
     lease_ttl,
@@ -22,8 +23,8 @@ from clusterconsensus.store.caller.arguments import (
     wait_timeout,
 )
 from clusterconsensus.store.caller.base import KeyStore
-from clusterconsensus.store.caller.lease import Lease, patience_after
-from clusterconsensus.store.model.atomic_operations import Enqueue, Position, Release
+from clusterconsensus.store.caller.lease import Lease, lease_of
+from clusterconsensus.store.model.atomic_operations import Enqueue, Position
 from clusterconsensus.store.model.errors import LeaseLostError, WaitTimeoutError
 from clusterconsensus.store.model.keys import Text, encoded
 from clusterconsensus.store.model.layout import READER, OwnerRecord, owner_key, waiter_name
@@ -43,6 +44,17 @@ MAX_JOINING = 512
 
 AGE_PRECISION_SECONDS = 2.0
 """A holder corrects its owner record only if it has both waited and held for this long."""
+
+
+class _LocalLocks:
+    """The state that all lock objects of one store share."""
+
+    def __init__(self) -> None:
+        self.held: set[tuple[bytes | Holders, asyncio.Task[Any] | None]] = set()
+        """Each held lock with its task, to detect reentrant acquisition."""
+        self.joining = asyncio.Semaphore(MAX_JOINING)
+        self.reported: set[bytes] = set()
+        """The locks whose holder a waiter has logged."""
 
 
 class BaseLock:
@@ -99,9 +111,9 @@ class BaseLock:
         return self._acquire(hold, self._timeout if timeout is None else timeout)
 
     async def _acquire(self, hold: Hold, timeout: float | None) -> bool:
-        task, state = current_task(), self._store._recipe_state
-        identity = ("holder", self._prefix if self._excludes_itself else self, task)
-        if identity in state:
+        task, held = current_task(), self._store.internals.singleton(_LocalLocks).held
+        identity = (self._prefix if self._excludes_itself else self._holders, task)
+        if identity in held:
             raise RuntimeError(
                 f"{self._label} is already held by this task; locks are not reentrant"
             )
@@ -113,15 +125,15 @@ class BaseLock:
             if isinstance(error, TimeoutError):
                 return False
             raise
-        for stale in [each for each in self._holders.owned(task) if each.lease._is_stopped]:
+        for stale in [each for each in self._holders.owned(task) if each.lease.is_stopped]:
             self._holders.remove(stale)
         self._holders.add(hold)
-        state[identity] = hold.lease
-        hold.lease._on_stop.append(lambda: state.pop(identity, None))
+        held.add(identity)
+        hold.lease.on_stop(partial(held.discard, identity))
         return True
 
-    async def _attempt(self, hold: Hold, deadline: Deadline, lease: Lease, id: int) -> None:
-        store = self._store
+    async def _attempt(self, hold: Hold, deadline: Deadline, lease: Acquisition) -> None:
+        store, id = self._store, lease.requested_id
         waiter = Enqueue(
             self._prefix,
             waiter_name(id),
@@ -130,21 +142,19 @@ class BaseLock:
             lease.ttl,
             self._limit,
             self._is_shared,
-            owner=store._owner_name(),
+            owner=store.internals.owner_name,
         )
         key, timeout = waiter.prefix + waiter.name, deadline.request_timeout
-        lease._undo = Release(key, id)
-        slots = store._recipe_state.setdefault("joining", asyncio.Semaphore(MAX_JOINING))
+        slots = store.internals.singleton(_LocalLocks).joining
         async with slots if timeout is None else contextlib.nullcontext():
-            position = await lease._request(lambda: store._atomic(waiter, Position, timeout))
-        await lease._granted(timeout)
+            position = await lease.request(waiter, Position, timeout)
         monitor_key(store, lease, key, position.token)
         if position.blockers:
             async with deadline.limit():
                 await self._wait(lease, waiter, position)
         hold.lease, hold.key, hold.token = lease, key, position.token
 
-    async def _wait(self, lease: Lease, waiter: Enqueue, position: Position) -> None:
+    async def _wait(self, lease: Acquisition, waiter: Enqueue, position: Position) -> None:
         store, began = self._store, self._store.now()
         timer = asyncio.get_running_loop().call_later(LOG_WAIT_SECONDS, self._report_wait, lease)
         try:
@@ -158,14 +168,15 @@ class BaseLock:
                 OwnerRecord(waiter.owner, position.time + waited, waiter.limit)
             )
             with contextlib.suppress(ConsensusError):  # the record is only informative
-                await store.put(owner_key(lease.id), record, lease=lease)
+                await store.put(owner_key(lease.id), record, lease=lease.id)
 
         if position.time and waiter.owner and waited >= AGE_PRECISION_SECONDS:
-            lease._while_alive(AGE_PRECISION_SECONDS, record_acquisition)
+            lease.while_alive(AGE_PRECISION_SECONDS, record_acquisition)
 
-    def _report_wait(self, lease: Lease) -> None:
+    def _report_wait(self, lease: Acquisition) -> None:
         """Log who holds the lock, which helps to find a deadlock. Only one local waiter does."""
-        state, identity = self._store._recipe_state, ("reporter", self._prefix)
+        internals = self._store.internals
+        reported = internals.singleton(_LocalLocks).reported
 
         async def report() -> None:
             with contextlib.suppress(ConsensusError):
@@ -176,13 +187,13 @@ class BaseLock:
                         LOG_WAIT_SECONDS,
                         self._label,
                         printable(name) or "another client",
-                        " in this process" if holder.lease in self._store.leases else "",
+                        " in this process" if holder.lease in internals.keeper.granted else "",
                     )
 
-        if logger.isEnabledFor(logging.INFO) and identity not in state and lease.alive:
-            state[identity] = lease
-            lease._on_stop.append(lambda: state.pop(identity, None))
-            lease._while_alive(0, report)
+        if logger.isEnabledFor(logging.INFO) and self._prefix not in reported and lease.alive:
+            reported.add(self._prefix)
+            lease.on_stop(partial(reported.discard, self._prefix))
+            lease.while_alive(0, report)
 
     # -- releasing
 
@@ -208,9 +219,9 @@ class BaseLock:
         if place.is_over:
             return True
         self._holders.remove(place)
-        outcome = await place.lease._end(timeout)
+        outcome = await place.lease.end(timeout)
         # A release that was delayed beyond the TTL says nothing about the time before it.
-        return outcome is not False or self._store.now() >= place.lease._deadline
+        return outcome is not False or self._store.now() >= place.lease.deadline
 
     # -- inspecting
 
@@ -242,7 +253,7 @@ class BaseLock:
         Raises:
             LeaseLostError: the lock is not held.
         """
-        return self._hold().lease
+        return lease_of(self._store, self._hold().lease)
 
     @property
     def key(self) -> bytes:

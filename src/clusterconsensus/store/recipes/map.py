@@ -82,45 +82,51 @@ class Map(Generic[ValueT]):
             )
         return data
 
-    async def get(self, key: str, default: ValueT | None = None) -> ValueT | None:
+    async def get(
+        self, key: str, default: ValueT | None = None, *, timeout: float | None = None
+    ) -> ValueT | None:
         """Return the value of a key, or ``default``."""
-        entry = await self._store.entry(self._key(key))
+        entry = await self._store.entry(self._key(key), timeout=timeout)
         return default if entry is None else self._value(entry)
 
-    async def get_with_revision(self, key: str) -> tuple[ValueT | None, int]:
+    async def get_with_revision(
+        self, key: str, *, timeout: float | None = None
+    ) -> tuple[ValueT | None, int]:
         """Return the value of a key and the revision in which it was set, for ``replace``.
 
         The revision is 0 if there is no such key.
         """
-        entry = await self._store.entry(self._key(key))
+        entry = await self._store.entry(self._key(key), timeout=timeout)
         return (None, 0) if entry is None else (self._value(entry), entry.mod_revision)
 
-    async def set(self, key: str, value: ValueT) -> int:
+    async def set(self, key: str, value: ValueT, *, timeout: float | None = None) -> int:
         """Set a key, and return the revision of the change. An invalid value is not stored.
 
         Raises:
             ValueError: the value cannot be read back unchanged as ``value_type``.
             TypeError: the value cannot be encoded, or a field of a record would change.
         """
-        return await self._store.put(self._key(key), self._encode(value))
+        return await self._store.put(self._key(key), self._encode(value), timeout=timeout)
 
-    async def replace(self, key: str, value: ValueT, revision: int) -> bool:
+    async def replace(
+        self, key: str, value: ValueT, revision: int, *, timeout: float | None = None
+    ) -> bool:
         """Set a key if it was last set in ``revision``, and return whether it was.
 
         With revision 0, set the key only if it does not exist.
         """
         name = self._key(key)
         same = Compare(name, CompareTarget.MOD, CompareResult.EQUAL, revision)
-        result = await self._store.transaction([same], [Put(name, self._encode(value))])
-        return result.succeeded
+        put = Put(name, self._encode(value))
+        return (await self._store.transaction([same], [put], timeout=timeout)).succeeded
 
-    async def delete(self, key: str) -> bool:
+    async def delete(self, key: str, *, timeout: float | None = None) -> bool:
         """Delete a key, and return whether it existed."""
-        return await self._store.delete(self._key(key))
+        return await self._store.delete(self._key(key), timeout=timeout)
 
-    async def items(self) -> dict[str, ValueT]:
+    async def items(self, *, timeout: float | None = None) -> dict[str, ValueT]:
         """Return all keys and values at one revision."""
-        found = await self._store.range(self._prefix)
+        found = await self._store.range(self._prefix, timeout=timeout)
         return {self._name(kv.key): self._value(kv) for kv in found.kvs}
 
     def mirror(self, *, max_staleness_seconds: float | None = None) -> Mirror[ValueT]:

@@ -121,8 +121,8 @@ class Mirror(BaseMirror[ValueT]):
         if self._task is None:
             notice, mirror = close_notice(self._store), weakref.ref(self)
             task = self._store.spawn(self._replica.follow(lambda: mirror() is not None))
-            notice._on_stop.append(task.cancel)
-            task.add_done_callback(lambda _: notice._stop())
+            notice.on_stop(task.cancel)
+            task.add_done_callback(lambda _: notice.stop())
             self._task = task
         return self
 

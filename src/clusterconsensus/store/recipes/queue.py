@@ -12,6 +12,7 @@ from collections.abc import Callable
 from types import TracebackType
 
 from clusterconsensus.errors import ConsensusError
+from clusterconsensus.store.caller.acquisition import Acquisition, patience_after
 from clusterconsensus.store.caller.arguments import (
     Duration,
     duration,
@@ -21,7 +22,6 @@ from clusterconsensus.store.caller.arguments import (
 )
 from clusterconsensus.store.caller.background import background
 from clusterconsensus.store.caller.base import KeyStore
-from clusterconsensus.store.caller.lease import Lease, patience_after
 from clusterconsensus.store.model.atomic_operations import Applied, QueuePut, Settle, Verdict
 from clusterconsensus.store.model.errors import LeaseLostError, WaitTimeoutError
 from clusterconsensus.store.model.keys import Text, encoded
@@ -111,7 +111,7 @@ class Queue:
         if type(priority) is not int or not 0 <= priority <= 999:
             raise ValueError(f"priority must be an integer from 0 to 999, got {priority!r:.80}")
         put = QueuePut(self._name, encoded(value), priority, duration("delay", delay))
-        await self._store._atomic(put, Applied, timeout)
+        await self._store.internals.atomic(put, Applied, timeout)
 
     def take(self, *, timeout: float | None = None) -> QueueClaim:
         """Wait for an entry, and hold it for the duration of the block.
@@ -142,42 +142,39 @@ class Queue:
                                 await await_job(job, entry)
                 except Exception as error:
                     if not notice.was_lost:
-                        await asyncio.sleep(pause := self._on_run_error(error, entry, pause))
+                        await asyncio.sleep(pause := on_run_error(self, error, entry, pause))
         finally:
-            notice._stop()
+            notice.stop()
 
-    def _on_run_error(self, error: Exception, entry: Entry | None, last_pause: float) -> float:
-        """Log an error and return the pause before the next ``take``; raise it if it will last."""
-        if entry is not None:
-            logger.error(
-                "try %d of an entry of %s failed", entry.tries, self._label, exc_info=error
-            )
-            return 0.0
-        if not (isinstance(error, ConsensusError) and may_pass(error)):
-            raise error
-        if not last_pause:
-            logger.warning("%s is waiting for the store: %s", self._label, error)
-        return OUTAGE_RETRY_SECONDS
-
-    async def size(self) -> int:
+    async def size(self, *, timeout: float | None = None) -> int:
         """Return the number of entries that are not done, including taken and delayed ones."""
         entries = Range(self.entries, end_of_directory(self.entries), count_only=True)
-        return (await self._store.ask(entries)).count
+        return (await self._store.ask(entries, timeout=timeout)).count
 
-    async def dead(self) -> list[bytes]:
+    async def dead(self, *, timeout: float | None = None) -> list[bytes]:
         """Return the values of the dead letters: the entries that have used up their tries."""
-        return [kv.value for kv in (await self._store.range(self.graves)).kvs]
+        return [kv.value for kv in (await self._store.range(self.graves, timeout=timeout)).kvs]
 
-    async def revive(self) -> int:
-        """Put all dead letters back into the queue, and return their number."""
-        revived, start = 0, self.graves
+    async def revive(self, *, timeout: float | None = None) -> int:
+        """Put all dead letters back into the queue, and return their number.
+
+        Raises:
+            WaitTimeoutError: dead letters are left after ``timeout`` seconds. Call it again.
+        """
+        revived, start, deadline = 0, self.graves, Deadline(timeout)
         while True:
-            page = await self._store.ask(Range(start, end_of_directory(self.graves), REVIVE_PAGE))
+            keys = Range(start, end_of_directory(self.graves), REVIVE_PAGE)
+            page = await self._store.ask(keys, timeout=deadline.request_timeout)
             for kv in page.kvs:
+                if revived and deadline.has_passed:
+                    raise WaitTimeoutError(
+                        f"timed out after reviving {revived} dead letters of {self._label}"
+                    )
                 name, start = kv.key[len(self.graves) :], kv.key + b"\0"
                 result = await self._store.transaction(
                     [Compare(kv.key, CompareTarget.MOD, CompareResult.EQUAL, kv.mod_revision)],
                     [Delete(kv.key), Delete(self.tries + name), Put(self.entries + name, kv.value)],
+                    timeout=deadline.request_timeout,
                 )
                 revived += result.succeeded
             if not page.more:
@@ -194,7 +191,9 @@ class Entry:
 
     __slots__ = ("_lease", "name", "token", "tries", "value")
 
-    def __init__(self, name: bytes, value: bytes, tries: int, token: int, lease: Lease) -> None:
+    def __init__(
+        self, name: bytes, value: bytes, tries: int, token: int, lease: Acquisition
+    ) -> None:
         self.name = name
         """Identifies the entry within its queue; the same in each delivery."""
         self.value = value
@@ -247,7 +246,7 @@ class QueueClaim:
                 f"{queue._label} had no entry available within {self._timeout:g} s"
             ) from None
         self._guard = LeaseGuard(lease, f"the entry of {queue._label}").__enter__()
-        lease._undo = Settle(queue._name, claim.name, lease.id, Verdict.FAILED)
+        lease.undo = Settle(queue._name, claim.name, lease.id, Verdict.FAILED)
         monitor_key(store, lease, queue.claims + claim.name, claim.revision)
         return Entry(claim.name, claim.value, claim.tries, claim.revision, lease)
 
@@ -270,8 +269,8 @@ class QueueClaim:
         finally:
             self._is_in_use = False
             delay = queue._retry_delay(entry.tries)
-            lease._undo = Settle(queue._name, entry.name, lease.id, verdict, delay)
-            outcome = await lease._end(patience_after(error))
+            lease.undo = Settle(queue._name, entry.name, lease.id, verdict, delay)
+            outcome = await lease.end(patience_after(error))
         if verdict is Verdict.DONE and outcome is not True:
             if isinstance(outcome, ConsensusError):
                 raise outcome
@@ -279,3 +278,15 @@ class QueueClaim:
                 f"the entry of {queue._label} was lost before it was done; "
                 "it may be delivered again"
             )
+
+
+def on_run_error(queue: Queue, error: Exception, entry: Entry | None, last_pause: float) -> float:
+    """Log an error and return the pause before the next ``take``; raise it if it will last."""
+    if entry is not None:
+        logger.error("try %d of an entry of %s failed", entry.tries, queue._label, exc_info=error)
+        return 0.0
+    if not (isinstance(error, ConsensusError) and may_pass(error)):
+        raise error
+    if not last_pause:
+        logger.warning("%s is waiting for the store: %s", queue._label, error)
+    return OUTAGE_RETRY_SECONDS

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import logging
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
@@ -14,7 +12,6 @@ from zoneinfo import ZoneInfo
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store.caller.arguments import Duration, duration, lease_ttl, wait_timeout
 from clusterconsensus.store.caller.base import KeyStore
-from clusterconsensus.store.caller.keeper import CLOSED
 from clusterconsensus.store.model.errors import WaitTimeoutError
 from clusterconsensus.store.model.keys import Text, encoded
 from clusterconsensus.store.recipes.jobs import await_job, check_parameters
@@ -22,8 +19,6 @@ from clusterconsensus.store.recipes.lease_guard import LeaseGuard, close_notice
 from clusterconsensus.store.recipes.tick_claimer import Tick, TickClaimer
 from clusterconsensus.store.recipes.timetable import timetable
 from clusterconsensus.store.recipes.waiting import Deadline
-
-logger = logging.getLogger("clusterconsensus.store")
 
 
 class Schedule:
@@ -66,7 +61,7 @@ class Schedule:
         if not lateness:
             raise ValueError("max_lateness must be positive, because every claim takes some time")
         self._store = store
-        self._claimer = TickClaimer(
+        self.internals = TickClaimer(
             store, encoded(name), timetable(every, cron, timezone), lease_ttl(ttl), lateness
         )
 
@@ -74,24 +69,20 @@ class Schedule:
         notice = close_notice(self._store)
         try:
             while not notice.was_lost:
-                tick = await self._claimer.claim_next(Deadline(None))
-                lease, task, outcome = tick._lease, asyncio.current_task(), ""
-                assert task is not None
-                ended = task.get_loop().create_future()
-                lease._bodies[ended] = task  # a closing store must not release a running job
+                tick = await self.internals.claim_next(Deadline(None))
+                outcome = ""
                 try:
-                    yield tick
+                    with self.internals.lease(tick).in_use():
+                        yield tick
                     outcome = "done"
                 finally:
-                    del lease._bodies[ended]
-                    ended.set_result(None)
-                    self._report_loss(tick)
-                    await self._claimer.finish(tick, outcome)
+                    self.internals.report_loss(tick)
+                    await self.internals.finish(tick, outcome)
         except ParticipantClosedError:
             if not notice.was_lost:
                 raise
         finally:
-            notice._stop()
+            notice.stop()
 
     async def run(self, job: Callable[[Tick], Awaitable[object]]) -> None:
         """Await ``job(tick)`` for each tick that this process claims, until the store is closed.
@@ -107,7 +98,7 @@ class Schedule:
                     async with self._holding(tick):
                         await await_job(job, tick)
                 except Exception:
-                    self._report_failure(tick)
+                    self.internals.report_failure(tick)
 
     def claim(self, *, timeout: float | None = None) -> AbstractAsyncContextManager[Tick]:
         """Wait for one tick, and hold it for the duration of the block.
@@ -123,22 +114,14 @@ class Schedule:
     async def _holding(self, tick: Tick) -> AsyncIterator[Tick]:
         outcome = ""
         try:
-            with LeaseGuard(tick._lease, f"the tick of {self._claimer.label}"):
+            with LeaseGuard(self.internals.lease(tick), f"the tick of {self.internals.label}"):
                 yield tick
             outcome = "done"
         except Exception:
             outcome = "failed"
             raise
         finally:
-            await self._claimer.finish(tick, outcome)
-
-    def _report_loss(self, tick: Tick) -> None:
-        if tick._lease.was_lost and tick._lease._loss != CLOSED:
-            logger.warning("the job of %s for %s lost its lease", self._claimer.label, tick.time)
-
-    def _report_failure(self, tick: Tick) -> None:
-        if tick._lease._loss != CLOSED:
-            logger.exception("the job of %s for %s failed", self._claimer.label, tick.time)
+            await self.internals.finish(tick, outcome)
 
 
 class _TickClaim:
@@ -152,7 +135,7 @@ class _TickClaim:
     async def __aenter__(self) -> Tick:
         if self._is_in_use:
             raise RuntimeError("this claim() is already in use; call claim() once for each runner")
-        self._is_in_use, claimer = True, self._schedule._claimer
+        self._is_in_use, claimer = True, self._schedule.internals
         try:
             self._block = self._schedule._holding(await claimer.claim_next(Deadline(self._timeout)))
             return await self._block.__aenter__()

@@ -19,10 +19,11 @@ import msgspec
 from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError
+from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.caller.background import background
 from clusterconsensus.store.caller.base import KeyStore
-from clusterconsensus.store.caller.lease import Lease
-from clusterconsensus.store.model.atomic_operations import Enqueue, Position, Release
+from clusterconsensus.store.caller.keeper import CLOSED
+from clusterconsensus.store.model.atomic_operations import Enqueue, Position
 from clusterconsensus.store.model.errors import KeyNotFoundError
 from clusterconsensus.store.model.layout import waiter_name
 from clusterconsensus.store.model.operations import (
@@ -70,7 +71,7 @@ class Tick:
     __slots__ = ("_lease", "_record", "previous", "time", "token")
 
     def __init__(
-        self, time: datetime, previous: datetime | None, record: ScheduleRecord, lease: Lease
+        self, time: datetime, previous: datetime | None, record: ScheduleRecord, lease: Acquisition
     ) -> None:
         self.time = time
         """When the tick was due, in the schedule's time zone."""
@@ -111,13 +112,13 @@ class TickClaimer:
     async def claim_next(self, deadline: Deadline) -> Tick:
         """Wait for a tick, also through outages, or raise ``TimeoutError`` at the deadline."""
 
-        async def attempt(pause: float, lease: Lease, id: int) -> Tick | None:
+        async def attempt(pause: float, lease: Acquisition) -> Tick | None:
             # Waiting under a lease that is not granted yet lets a closing store end the wait.
             with contextlib.suppress(TimeoutError):
                 async with deadline.limit():
                     await asyncio.sleep(pause)
                     await self._idle()
-            return await self._attempt(deadline, False, lease, id)
+            return await self._attempt(deadline, False, lease)
 
         pause = 0.0
         while True:
@@ -139,6 +140,20 @@ class TickClaimer:
         """Claim the tick that began the current period; return None if it is claimed already."""
         return await obtain(self._store, self._ttl, partial(self._attempt, deadline, True))
 
+    def lease(self, tick: Tick) -> Acquisition:
+        """Return the lease under which a tick is held."""
+        return tick._lease
+
+    def report_loss(self, tick: Tick) -> None:
+        """Log it if a job has lost its lease."""
+        if tick._lease.was_lost and tick._lease.loss != CLOSED:
+            logger.warning("the job of %s for %s lost its lease", self.label, tick.time)
+
+    def report_failure(self, tick: Tick) -> None:
+        """Log the exception that is being handled as the failure of a job."""
+        if tick._lease.loss != CLOSED:
+            logger.exception("the job of %s for %s failed", self.label, tick.time)
+
     async def finish(self, tick: Tick, outcome: str) -> None:
         """Record how a job ended, and let the next one start."""
         lease = tick._lease
@@ -149,21 +164,22 @@ class TickClaimer:
                 ended = replace(tick._record, finished=self._now(), outcome=outcome)
                 with background(), contextlib.suppress(ConsensusError):  # only informative
                     await self._write(ended, same)
-                await lease._end()
+                await lease.end()
         finally:
-            lease._finish()
+            lease.end_soon()
 
     # -- time
 
     def _now(self) -> float:
         return self._store.now() + self._clock_offset
 
-    async def _enqueue(self, lease: Lease, waiter: Enqueue, timeout: float | None) -> Position:
+    async def _enqueue(
+        self, lease: Acquisition, waiter: Enqueue, timeout: float | None
+    ) -> Position:
         """Join the wait queue unless the waiter is in it, and read the replicated clock."""
         store = self._store
-        lease._undo = Release(waiter.prefix + waiter.name, waiter.lease)
-        position = await lease._request(lambda: store._atomic(waiter, Position, timeout))
-        self._clock_offset = (position.time or store._wall_clock()) - store.now()
+        position = await lease.request(waiter, Position, timeout)
+        self._clock_offset = (position.time or store.internals.wall_clock()) - store.now()
         self._clock_expiry = store.now() + CLOCK_SECONDS
         return position
 
@@ -214,18 +230,16 @@ class TickClaimer:
         tick = table.latest(record.tick if is_current else self._horizon(record), now)
         if tick is None:
             return None
-        owner = self._store._owner_name()
+        owner = self._store.internals.owner_name
         return ScheduleRecord(table.rule, record.since, table.after(tick), tick, token, owner, now)
 
     async def _attempt(
-        self, deadline: Deadline, is_current: bool, lease: Lease, id: int
+        self, deadline: Deadline, is_current: bool, lease: Acquisition
     ) -> Tick | None:
-        store, timeout = self._store, deadline.request_timeout
-        waiter = Enqueue(self._prefix, waiter_name(id), b"", id, owner=store._owner_name())
+        store, id, timeout = self._store, lease.requested_id, deadline.request_timeout
+        waiter = Enqueue(self._prefix, waiter_name(id), b"", id, owner=store.internals.owner_name)
         key = waiter.prefix + waiter.name
-        lease._undo = Release(key, id)
         position = await self._enqueue(lease, replace(waiter, ttl=lease.ttl), timeout)
-        await lease._granted(timeout)
         token = position.token
         monitor_key(store, lease, key, token)
         if is_current:
@@ -239,7 +253,7 @@ class TickClaimer:
                     return self._tick(record, previous, lease)
                 successor = self._successor(record, token, is_current)
                 if successor is None:
-                    lease._finish()
+                    lease.end_soon()
                     return None
                 if may_have_moved:
                     position = await self._enqueue(lease, waiter, self._ttl / 2)
@@ -271,6 +285,6 @@ class TickClaimer:
                 next_change_or_lag(self._store, self._key, b"", revision),
             )
 
-    def _tick(self, record: ScheduleRecord, previous: float, lease: Lease) -> Tick:
+    def _tick(self, record: ScheduleRecord, previous: float, lease: Acquisition) -> Tick:
         moment = partial(datetime.fromtimestamp, tz=self._timetable.zone)
         return Tick(moment(record.tick), moment(previous) if previous else None, record, lease)

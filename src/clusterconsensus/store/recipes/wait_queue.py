@@ -12,6 +12,7 @@ That waiter usually learns with the event that it is now first. Otherwise it rea
 from __future__ import annotations
 
 import asyncio
+from weakref import WeakValueDictionary
 
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.model import layout
@@ -45,6 +46,16 @@ class _LocalWaiter(asyncio.Event):
             timer.cancel()
 
 
+class _LocalWaiters:
+    """The waiters of one store object, while they wait."""
+
+    def __init__(self) -> None:
+        self.by_key: WeakValueDictionary[tuple[bytes, int], _LocalWaiter] = WeakValueDictionary()
+        """Those of semaphores, by key and limit."""
+        self.last: WeakValueDictionary[bytes, _LocalWaiter] = WeakValueDictionary()
+        """The latest of each other wait queue, by prefix."""
+
+
 async def read_queue(
     store: KeyStore, prefix: bytes, count: int = 0, timeout: float | None = None
 ) -> tuple[list[KeyValue], int]:
@@ -69,19 +80,20 @@ async def wait_until_admitted(store: KeyStore, waiter: Enqueue, position: Positi
     """
     if not position.blockers:
         return
-    state, own, previous = store._recipe_state, _LocalWaiter(position.token), None
+    local, key = store.internals.singleton(_LocalWaiters), waiter.prefix + waiter.name
+    own, previous = _LocalWaiter(position.token), None
     if waiter.limit > 1:
-        state["waiter", waiter.prefix + waiter.name, waiter.limit] = own
-    elif store._is_remote:
-        previous = state.get(("last waiter", waiter.prefix))
-        state["last waiter", waiter.prefix] = own
+        local.by_key[key, waiter.limit] = own
+    elif store.internals.has_remote_watches:
+        previous = local.last.get(waiter.prefix)
+        local.last[waiter.prefix] = own
     try:
         if previous is not None and previous.token <= position.horizon:
             # This waiter is not next, so its watch can share a request with others.
             await previous.wait_briefly()
         while position.blockers:
             revision = await _blocker_leaves(store, waiter, position)
-            if revision and store._is_first_waiter(waiter.prefix + waiter.name, position.token):
+            if revision and store.internals.is_first_waiter(key, position.token):
                 return
             position = await _locate(store, waiter, position, revision)
     finally:
@@ -92,7 +104,9 @@ async def _blocker_leaves(store: KeyStore, waiter: Enqueue, position: Position) 
     """Wait until the position may have improved; return a revision that shows it, or 0."""
     after = position.revision
     # A semaphore admits in order, so only the first of consecutive local waiters needs to watch.
-    local = store._recipe_state.get(("waiter", position.blockers[0], waiter.limit))
+    local = store.internals.singleton(_LocalWaiters).by_key.get(
+        (position.blockers[0], waiter.limit)
+    )
     if local is not None and not local.is_set():
         await local.wait()
         return after

@@ -14,15 +14,12 @@ from clusterconsensus.errors import (
     ReadFailedError,
     WrongClusterError,
 )
-from clusterconsensus.store.caller.arguments import wait_timeout
+from clusterconsensus.store.caller.arguments import ATTEMPT_SECONDS, wait_timeout
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.model.errors import CompactedError, LeaseLostError, QuotaExceededError
 from clusterconsensus.store.model.operations import Event, Range, RangeResult
 
 ValueT = TypeVar("ValueT")
-
-REQUEST_SECONDS = 1.0
-"""The least time that a request is given, so that a timeout of 0 still makes one attempt."""
 
 RETRY_SECONDS = 0.1
 
@@ -67,8 +64,8 @@ class Deadline:
 
     @property
     def request_timeout(self) -> float | None:
-        """The timeout for a request that is sent now."""
-        return None if self._when is None else max(self._when - self._loop.time(), REQUEST_SECONDS)
+        """The timeout for a request that is sent now. It always allows one attempt."""
+        return None if self._when is None else max(self._when - self._loop.time(), ATTEMPT_SECONDS)
 
     def limit(self) -> contextlib.AbstractAsyncContextManager[object]:
         """Return a block that raises ``TimeoutError`` at the deadline."""
@@ -126,7 +123,7 @@ async def next_change_or_lag(
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(None) as timeout:
-            with store._lag.expiring(timeout):
+            with store.internals.lag.expiring(timeout):
                 return await next_change(store, key, end, after, wanted)
     return 0
 
@@ -135,7 +132,7 @@ async def read_current(
     store: KeyStore, ranges: list[Range], timeout: float | None = None
 ) -> list[RangeResult]:
     """Read ranges linearizably. A lagging member has the master read them, in a transaction."""
-    if not store._lag.is_lagging:
+    if not store.internals.lag.is_lagging:
         return await store.ask_all(ranges, timeout=timeout)
     try:
         result = await store.transaction((), ranges, timeout=timeout)

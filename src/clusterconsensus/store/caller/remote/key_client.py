@@ -20,6 +20,7 @@ from clusterconsensus.errors import (
     ParticipantClosedError,
     WrongClusterError,
 )
+from clusterconsensus.store.caller.arguments import request_timeout
 from clusterconsensus.store.caller.background import is_background
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.connection import Consistency, WatchStream
@@ -44,8 +45,6 @@ _REVISION_ONLY = Range(b"\0", count_only=True)
 
 class KeyClient(KeyStore):
     """A ``StoreClient`` without the recipes, which short commands need not import."""
-
-    _is_remote = True
 
     def __init__(
         self,
@@ -96,13 +95,13 @@ class KeyClient(KeyStore):
         """Abandon the queued calls, watches and leases of the lost cluster."""
         self._requests.refuse_queued(error)
         self._feed.restart(error)
-        for lease in tuple(self._keeper.granted.values()):
-            lease._lose("the cluster was restored")
+        for lease in tuple(self.internals.keeper.granted.values()):
+            lease.lose("the cluster was restored")
 
     async def start(self) -> None:
         """Bind the client to the running event loop. It connects on first use."""
         self._channel.open()
-        self._keeper.is_closing = False
+        self.internals.reopen()
 
     async def aclose(self) -> None:
         """Release this client's locks and leases, end its watches, and close its connections."""
@@ -113,7 +112,7 @@ class KeyClient(KeyStore):
         try:
             await self.settle()
         finally:
-            self._keeper.is_closing = True
+            self.internals.keeper.is_closing = True
             try:
                 await self._channel.aclose()
             finally:
@@ -126,14 +125,14 @@ class KeyClient(KeyStore):
 
     async def change(self, change: Change, *, timeout: float | None = None) -> Result:
         check(change)
-        deadline = self._channel.deadline(timeout)
+        deadline = self._channel.deadline(request_timeout(timeout))
         with self._channel.restore_notice:
             if self._starts and not isinstance(change, RENEWALS):
                 await self._wait_for_watches(deadline)
             return await self._requests.change(change, deadline)
 
     async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> Result:
-        deadline = self._channel.deadline(timeout)
+        deadline = self._channel.deadline(request_timeout(timeout))
         return await self._requests.retry(error, deadline)
 
     async def ask_all(
@@ -145,7 +144,7 @@ class KeyClient(KeyStore):
     ) -> list[RangeResult]:
         for question in questions:
             check_question(question)
-        deadline = self._channel.deadline(timeout)
+        deadline = self._channel.deadline(request_timeout(timeout))
         with self._channel.restore_notice:
             if self._starts and consistency != "local":
                 await self._wait_for_watches(deadline)
@@ -153,7 +152,7 @@ class KeyClient(KeyStore):
 
     async def _feature_level(self, timeout: float | None = None) -> int:
         """Return the level in the latest response; 0 if that member is too old to report one."""
-        deadline = self._channel.deadline(timeout)
+        deadline = self._channel.deadline(request_timeout(timeout))
         failover = self._channel.failover
         moves = failover.moves
         with self._channel.restore_notice:
@@ -182,6 +181,9 @@ class KeyClient(KeyStore):
                 )
 
         return RemoteWatch(feed.subscriptions, question, self._find_start, check_usable)
+
+    def _has_remote_watches(self) -> bool:
+        return True
 
     def _is_first_waiter(self, key: bytes, token: int) -> bool:
         return (key, token) in self._feed.first_waiters

@@ -1,0 +1,287 @@
+"""One acquisition of a lease, from its request to its cleanup.
+
+Every key that a recipe holds or waits with is attached to a lease of its own, so one rule cleans up
+after all of them: ending the acquisition waits for the request in flight, and then undoes it. Both
+run in tasks of the store, where the caller's cancellation cannot interrupt them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Coroutine, Iterator
+from contextvars import copy_context
+from functools import partial
+from typing import Any, TypeVar
+
+from clusterconsensus.errors import (
+    ConsensusError,
+    Outcome,
+    OutcomeUnknownError,
+    ParticipantClosedError,
+    SessionExpiredError,
+    WrongLoopError,
+)
+from clusterconsensus.store.caller.background import is_background
+from clusterconsensus.store.caller.connection import Connection, ResultT
+from clusterconsensus.store.caller.keeper import CLOSED, RETRY_AFTER, LeaseState
+from clusterconsensus.store.model.atomic_operations import (
+    Applied,
+    Claim,
+    Enqueue,
+    PutExpiring,
+    Release,
+    RenewLeases,
+    RenewResult,
+    Settle,
+    Verdict,
+)
+from clusterconsensus.store.model.errors import LeaseLostError, LeaseNotFoundError
+from clusterconsensus.store.model.operations import GrantLease, RevokeLease
+
+ValueT = TypeVar("ValueT")
+
+Undo = Release | Settle | RevokeLease
+
+LATE_RENEWALS = 2
+"""How often a lease is renewed before its first use if the responses arrive too late."""
+
+REFUSAL_SECONDS = 0.01
+"""A closed store refuses after this pause, so that a retry loop cannot block the event loop."""
+
+BRIEF_SECONDS = 0.25
+"""How long a caller that has timed out or was cancelled waits for its cleanup."""
+
+
+class Acquisition(LeaseState):
+    """A lease and the requests that are made under it.
+
+    A recipe gets one from ``recipes.lease_guard.obtain``, makes any number of calls of ``request``,
+    and finally calls ``end`` or ``end_soon``. Ending is correct at any point, and idempotent.
+    """
+
+    def __init__(self, store: Connection, ttl: int) -> None:
+        super().__init__(store.internals.keeper, ttl)
+        self.requested_id = 0
+        """The id that requests must name. It becomes ``id`` with the grant."""
+        self.undo: Undo | None = None
+        """The change that ends the lease. ``request`` sets it, and a holder may replace it."""
+        self._store = store
+        self._in_flight: asyncio.Task[Any] | None = None
+        """The latest request, unless it is known that the lease was never granted."""
+        self._ending: asyncio.Task[bool | ConsensusError] | None = None
+        self._blocks: dict[asyncio.Future[None], asyncio.Task[Any]] = {}
+        """The blocks that rely on the lease: a future for the end of each, and its task."""
+
+    # -- requesting
+
+    async def begin(self) -> None:
+        """Choose the lease's id, and let a closing store reach the acquisition.
+
+        Raises:
+            ParticipantClosedError: the store is closing or closed.
+        """
+        keeper = self._store.internals.keeper
+        if keeper.is_closing:
+            await asyncio.sleep(REFUSAL_SECONDS)
+        keeper.register(self)
+        self.requested_id = self._store.chance.getrandbits(63) or 1
+
+    async def grant(self, timeout: float | None) -> None:
+        """Request the lease without a key, and keep it alive. Raises as ``request``."""
+        self.undo, sent = RevokeLease(self.requested_id), self._store.now()
+        grant = GrantLease(self.requested_id, self.ttl)
+        await self._send(self._store.change(grant, timeout=timeout))
+        await self._keep(sent, timeout)
+
+    async def request(
+        self,
+        change: Enqueue | Claim | PutExpiring,
+        kind: type[ResultT],
+        timeout: float | None,
+        *,
+        grants: Callable[[ResultT], object] = lambda result: True,
+    ) -> ResultT:
+        """Perform an operation that attaches a key to the lease, and return its result.
+
+        The first such operation must also grant the lease, which is kept alive from then on.
+
+        Arguments:
+            change: The operation. It names ``requested_id``.
+            kind: The type of its result.
+            timeout: The timeout of each request.
+            grants: Returns false for a result that shows that the operation used no lease.
+
+        Raises:
+            LeaseLostError, LeaseNotFoundError: the response took longer than the TTL.
+            ParticipantClosedError: the store was closed meanwhile.
+        """
+        self.undo, sent = _undo_of(change), self._store.now()
+        result = await self._send(self._store.internals.atomic(change, kind, timeout))
+        if not self.id:
+            if grants(result):
+                await self._keep(sent, timeout)
+            else:
+                self._in_flight = None
+        return result
+
+    async def _send(self, request: Coroutine[Any, Any, ValueT]) -> ValueT:
+        context = copy_context()
+        task = self._store.internals.start_task(request, context)
+        self._in_flight = task
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # may go unread
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError:
+            context.run(is_background.set, True)  # the request continues without its caller
+            raise
+        if task.cancelled():
+            raise ParticipantClosedError(CLOSED)
+        return task.result()
+
+    async def _keep(self, sent: float, timeout: float | None) -> None:
+        """Begin to rely on the lease, whose grant was sent at ``sent``."""
+        # A response can be late because the cluster was still forming, or electing a master.
+        for _ in range(LATE_RENEWALS):
+            if self._store.now() - sent < self.ttl / 2:
+                break
+            sent, renewal = self._store.now(), RenewLeases((self.requested_id,))
+            if (await self._store.internals.atomic(renewal, RenewResult, timeout)).missing:
+                raise LeaseNotFoundError(f"lease {self.requested_id:x} expired before it was used")
+        if self.loss == CLOSED:
+            raise ParticipantClosedError(CLOSED)
+        self.renewed_at = sent
+        if not self.alive:
+            raise LeaseLostError(f"the store took too long to grant a lease of {self.ttl} s")
+        self.id = self.requested_id
+        self._store.internals.keeper.keep(self)
+
+    # -- holding
+
+    def while_alive(self, delay: float, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Start work after a delay, and cancel it when the lease is lost or ended."""
+
+        def begin() -> None:
+            self.on_stop(partial(_cancel_soon, self._store.spawn(work())))
+
+        self.on_stop(asyncio.get_running_loop().call_later(delay, begin).cancel)
+
+    @contextlib.contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Mark a block of the running task. A closing store does not release the lease under it."""
+        task = asyncio.current_task()
+        assert task is not None
+        ended = task.get_loop().create_future()
+        self._blocks[ended] = task
+        try:
+            yield
+        finally:
+            del self._blocks[ended]
+            ended.set_result(None)
+
+    def running_blocks(
+        self, ignored: asyncio.Task[Any] | None = None
+    ) -> list[asyncio.Future[None]]:
+        """Return a future for the end of each marked block, except for those of one task."""
+        blocks = self._blocks.items()
+        return [end for end, task in blocks if task is not ignored and not task.done()]
+
+    # -- ending
+
+    def end_soon(self) -> asyncio.Task[bool | ConsensusError]:
+        """Stop relying on the lease, and clean up in a task, which returns what ``end`` does."""
+        if self._ending is None:
+            self._ending = self._store.spawn(self._clean_up(self._in_flight, self.undo))
+            self.stop()
+        return self._ending
+
+    async def end(self, timeout: float | None = None) -> bool | ConsensusError:
+        """Clean up, and wait for that until ``timeout``, or until the lease would expire anyway.
+
+        Returns whether the key was still held, or the error if that is not known.
+        """
+        if self.is_inherited:
+            return False
+        seconds = max(self.seconds_left, BRIEF_SECONDS)
+        task = self.end_soon()
+        await asyncio.wait([task], timeout=seconds if timeout is None else min(seconds, timeout))
+        if not task.done() or task.cancelled():
+            return OutcomeUnknownError(f"the release of lease {self.id:x} was not confirmed")
+        outcome = task.result()
+        if isinstance(outcome, WrongLoopError):
+            raise outcome
+        return outcome
+
+    async def _clean_up(
+        self, request: asyncio.Task[Any] | None, undo: Undo | None
+    ) -> bool | ConsensusError:
+        if request is None or undo is None:
+            return False
+        if not request.done():
+            await asyncio.wait([request])  # or the revocation could overtake the grant
+        outcome = await self._send_until_expiry(undo)
+        error = None if request.cancelled() else request.exception()
+        # A frozen member may still forward the request, which would then block others for a TTL.
+        if (
+            isinstance(error, OutcomeUnknownError)
+            and outcome is not True
+            and not isinstance(undo, RevokeLease)  # a late grant without a key blocks nothing
+        ):
+            await self._resolve(error)
+            return await self._send_until_expiry(undo)
+        return outcome
+
+    async def _resolve(self, unknown: OutcomeUnknownError) -> None:
+        """Repeat a request until it can no longer be applied later, but for at most a TTL."""
+        expiry = self._store.now() + self.ttl
+        while self._store.now() < expiry and not self._store.internals.keeper.is_closing:
+            try:
+                await self._store.retry(unknown, timeout=self.ttl / 2)
+                return
+            except ConsensusError as error:
+                if isinstance(error, SessionExpiredError) or error.outcome is not Outcome.UNKNOWN:
+                    return
+            await asyncio.sleep(min(1.0, self.ttl * RETRY_AFTER))
+
+    async def _send_until_expiry(self, undo: Undo) -> bool | ConsensusError:
+        store, unknown = self._store, None
+        expiry = store.now() + self.ttl
+        while True:
+            try:
+                # After an unknown outcome, "not held" may be the effect of the earlier attempt.
+                return await self._send_undo(undo) or unknown or False
+            except ConsensusError as error:
+                if error.outcome is Outcome.UNKNOWN:
+                    unknown = unknown or error
+                if not (error.retryable or error.outcome is Outcome.UNKNOWN) or (
+                    store.now() >= expiry or self._store.internals.keeper.is_closing
+                ):
+                    return unknown or error
+            await asyncio.sleep(min(1.0, self.ttl * RETRY_AFTER))
+
+    async def _send_undo(self, undo: Undo) -> bool:
+        if not isinstance(undo, RevokeLease):
+            return (await self._store.internals.atomic(undo, Applied, self.ttl / 2)).succeeded
+        try:
+            await self._store.change(undo, timeout=self.ttl / 2)
+        except LeaseNotFoundError:
+            return False
+        return True
+
+
+def _undo_of(change: Enqueue | Claim | PutExpiring) -> Undo:
+    if isinstance(change, Claim):
+        return Settle(change.queue, b"", change.lease, Verdict.UNSEEN)
+    key = change.prefix + change.name if isinstance(change, Enqueue) else change.key
+    return Release(key, change.lease)
+
+
+def _cancel_soon(task: asyncio.Task[None]) -> None:
+    """Cancel a task in the next loop iteration, so that its cleanup does not delay the release."""
+    if not task.done():
+        task.get_loop().call_soon(task.cancel)
+
+
+def patience_after(error: BaseException | None) -> float | None:
+    """Return how long a block that ended with an error waits for its release to be confirmed."""
+    return None if error is None or isinstance(error, Exception) else BRIEF_SECONDS
