@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
+from clusterconsensus.calls import Permission
 from clusterconsensus.errors import SettingsError
 
 
@@ -164,6 +165,46 @@ class Queryable(Protocol):
         An awaitable result is awaited after the read, so a query can wait for an event.
         """
         ...
+
+
+class Hooks(msgspec.Struct, frozen=True, kw_only=True):
+    """What the layers below a built-in state may ask of it. Not for applications.
+
+    Arguments:
+        admit: Receives each decoded change and the cluster's feature level before the change is
+            submitted. Raises if a cluster at that level cannot apply it.
+        permissions_for: Returns what a client needs to submit a change, which may be plain data.
+        shallow_changes: The types of changes whose nesting needs no check.
+        clock_interval: The maximum number of requests that the applier runs between two clock
+            readings; it runs fewer if they are slow.
+        max_legacy_result_bytes: Returns how many bytes of results the applier may cache below
+            feature level 4.
+        usage: Returns the figures of ``Status.store``.
+    """
+
+    admit: Callable[[Any, int], None] | None = None
+    permissions_for: Callable[[Any], frozenset[Permission]] | None = None
+    shallow_changes: Container[type] = ()
+    clock_interval: int = 32
+    max_legacy_result_bytes: Callable[[], int] | None = None
+    usage: Callable[[], dict[str, int]] = dict
+
+
+_HOOKS_ATTRIBUTE = "_clusterconsensus_hooks"
+
+
+def set_hooks(state: State, hooks: Hooks) -> None:
+    """Give a state its hooks before a participant uses it.
+
+    A wrapper must pass on those of the state that it wraps, unless it delegates all attributes.
+    """
+    setattr(state, _HOOKS_ATTRIBUTE, hooks)
+
+
+def hooks_of(state: State) -> Hooks:
+    """Return the hooks of a state, or the defaults if it has none."""
+    found = getattr(state, _HOOKS_ATTRIBUTE, None)
+    return found if isinstance(found, Hooks) else Hooks()
 
 
 def whole(snapshot: bytes | Iterable[bytes]) -> bytes:

@@ -1,12 +1,14 @@
 """Old log entries with many large results replay in bounded memory, with the same checksum."""
 
 import pytest
+from msgspec.structs import replace
 
 from clusterconsensus.consensus.sessions import encode_groups
 from clusterconsensus.consensus.types import Entry, EntryKind
 from clusterconsensus.errors import ApplyError
 from clusterconsensus.runtime import outcomes
 from clusterconsensus.runtime.dropped_results import MARKER
+from clusterconsensus.state import hooks_of, set_hooks
 from clusterconsensus.store import Put, Range, StoreState, Transaction
 from clusterconsensus.store.model.codec import StoreCodec
 from clusterconsensus.store.replicated import legacy
@@ -18,7 +20,9 @@ SMALL = CODEC.encode_change(Put(b"y", b"(5 %s 00000001)" % MARKER, want_previous
 
 
 class Unlimited(StoreState):
-    _max_legacy_result_bytes = None
+    def __init__(self):
+        super().__init__()
+        set_hooks(self, replace(hooks_of(self), max_legacy_result_bytes=None))
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 from clusterconsensus.runtime.applier import ResultTooLargeError
-from clusterconsensus.state import Context, whole
+from clusterconsensus.state import Context, hooks_of, whole
 from clusterconsensus.store import Delete, Put, Range, StoreState, Transaction
 from clusterconsensus.store.model.errors import InvalidOperationError, UnsupportedOperationError
 from clusterconsensus.store.model.operations import CheckpointLeases, GrantLease, SetQuota
@@ -60,9 +60,9 @@ def test_half_applied_transaction_is_not_undone_by_a_later_refusal():
     ],
 )
 def test_change_that_harms_older_members_is_not_admitted(change, error):
-    StoreState()._admit_at_level(change, 4)
+    hooks_of(StoreState()).admit(change, 4)
     with pytest.raises(error, match="feature level 4"):
-        StoreState()._admit_at_level(change, 3)
+        hooks_of(StoreState()).admit(change, 3)
 
 
 def test_store_above_the_default_quota_can_double_after_the_upgrade(monkeypatch):

@@ -7,7 +7,7 @@ import random
 
 from clusterconsensus import NoMasterError, ReadFailedError
 from clusterconsensus.simulation.world.loop import World
-from clusterconsensus.state import Context
+from clusterconsensus.state import Context, hooks_of
 from clusterconsensus.store import BaseStore, HistoryRetention, StoreState
 from clusterconsensus.store.member.housekeeping import Housekeeping
 from clusterconsensus.store.model.keys import end_of
@@ -30,7 +30,7 @@ class Cluster:
         self._sequence = 0
 
     async def apply(self, change):
-        self.state._admit_at_level(change, self.level)
+        hooks_of(self.state).admit(change, self.level)
         self._sequence += 1
         time = self.epoch + asyncio.get_running_loop().time()
         return self.state.apply(change, Context(self._sequence, 0, time, 1, level=self.level))
@@ -65,7 +65,7 @@ class Process(BaseStore):
 
     async def change(self, change, *, timeout=None):
         check(change)
-        self.cluster.state._admit_at_level(change, self.cluster.level)
+        hooks_of(self.cluster.state).admit(change, self.cluster.level)
         if self.is_partitioned:
             await asyncio.sleep(timeout or 10)
             raise NoMasterError("partitioned")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from clusterconsensus import machine
@@ -12,7 +12,7 @@ from clusterconsensus.consensus.sessions import Request
 from clusterconsensus.errors import (
     InvalidChangeError,
 )
-from clusterconsensus.state import Codec, State
+from clusterconsensus.state import Codec, State, hooks_of
 
 _repr = reprlib.Repr()
 """Produces a bounded ``repr`` of a change for error messages."""
@@ -40,11 +40,10 @@ class ChangeEncoder:
         self._codec = codec
         self._max_bytes = max_bytes
         self._feature_level = feature_level
-        self._admit: Callable[[Any, int], None] | None = getattr(state, "_admit_at_level", None)
-        """Lets the store refuse changes that members of an older version cannot apply."""
+        hooks = hooks_of(state)
+        self._admit, self._shallow_types = hooks.admit, hooks.shallow_changes
         # Each MessagePack container takes a byte, so short changes cannot be nested too deeply.
         self._shallow_bytes = MAX_NESTING if type(self._codec) is MsgpackCodec else 0
-        self._shallow_types: Container[type] = getattr(codec, "_shallow_changes", ())
 
     def encode(self, change: Any, what: str) -> bytes:
         """Validate and encode one change; ``what`` names it in error messages."""

@@ -12,6 +12,7 @@ from clusterconsensus import calls
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import ApplyError, ConsensusError, QueryError, SettingsError
 from clusterconsensus.participant.client_access import ClientAccess
+from clusterconsensus.state import hooks_of
 from clusterconsensus.transport.http.paths import ClusterInfo
 from clusterconsensus.transport.responder import ALL_PERMISSIONS, Body, Caller, Responder
 
@@ -138,7 +139,7 @@ class ParticipantClientHandler(Responder):
     async def _submit(self, call: calls.Submit, caller: Caller) -> list[calls.Result]:
         """Submit without a ``StateService``. A store's state still decides on the permissions."""
         _check_timeout(call)
-        if (needed := getattr(self._participant.state, "_permissions_for", None)) is not None:
+        if (needed := hooks_of(self._participant.state).permissions_for) is not None:
             self._access.check_batch(call)
             for change in call.changes:
                 calls.demand_all(needed(change), caller.permissions)

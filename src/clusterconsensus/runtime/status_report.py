@@ -10,6 +10,7 @@ from clusterconsensus.errors import OutOfFilesError
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.monitors.histograms import Distribution
 from clusterconsensus.runtime.status import Status
+from clusterconsensus.state import hooks_of
 from clusterconsensus.storage.identity import Identity
 
 
@@ -91,7 +92,7 @@ def report(driver: Driver, identity: Identity) -> Status:
         dropped=dict(parts.envelopes.dropped),
         transport=parts.transport.statistics(),
         journal=parts.journal.statistics(),
-        store=getattr(applier.state, "_store_usage", dict)(),
+        store=hooks_of(applier.state).usage(),
         snapshot_trouble=snapshots.snapshotter.trouble,
         rival=driver.quorum_monitor.rivals.trouble,
         obstacle="" if driver.error is not None else driver.quorum_monitor.obstacle(),

@@ -92,6 +92,7 @@ KEPT = frozenset(
         "Applier.applied_bytes",
         "Applier.result_bytes",
         "ApplyLoop._look_at_bytes",
+        "ResultLimiter._cached_bytes",
         "Snapshotter._newest_bytes",
         "Snapshotter._since_bytes",
         # completes when the member stops

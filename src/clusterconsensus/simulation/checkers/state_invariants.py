@@ -45,7 +45,7 @@ from clusterconsensus.simulation.checkers.invariants import (
     decode_configuration,
 )
 from clusterconsensus.simulation.checkers.member_view import plain
-from clusterconsensus.state import Codec, Context, Readable, State, whole
+from clusterconsensus.state import Codec, Context, Readable, State, hooks_of, set_hooks, whole
 
 if TYPE_CHECKING:
     from clusterconsensus.simulation.checkers.replay import Memory, Replay
@@ -366,6 +366,7 @@ class InstrumentedState:
         """The number of changes that the state contains."""
         self._data = b""
         self._place = -1
+        set_hooks(self, hooks_of(state))
 
     def call(self, operation: int) -> None:
         """Attribute the changes that the current task submits to this operation; 0 for none."""
@@ -419,6 +420,11 @@ class InstrumentedState:
     def query(self, question: Any) -> Any:
         """Serve an external client's query."""
         return self.state.query(question)  # type: ignore[attr-defined]  # only Queryable states
+
+    def on_cluster_restored(self, floor: int) -> None:
+        """Notify the state, if it has this optional method."""
+        if (notify := getattr(self.state, "on_cluster_restored", None)) is not None:
+            notify(floor)
 
     def snapshot(self) -> bytes | Iterable[bytes]:
         """Return the state's snapshot, prefixed with the number of changes that it contains."""

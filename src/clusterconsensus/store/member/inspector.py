@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Any
 
 from clusterconsensus.errors import SettingsError
+from clusterconsensus.state import hooks_of
 from clusterconsensus.store.member.scans import Scanner, Steps
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.layout import owner_key, parse_owner
@@ -69,7 +70,7 @@ class Inspector:
         if cursor and not (_LEASE_CURSOR if section == "leases" else _CURSOR).fullmatch(cursor):
             raise SettingsError(f"the cursor {cursor!r:.80} is not from a page of this listing")
         async with self._scanning:
-            now, usage = self._clock(), self._state._store_usage()
+            now, usage = self._clock(), hooks_of(self._state).usage()
             if section == "leases":
                 if prefix:
                     raise SettingsError("leases have no names, so prefix must not be given")

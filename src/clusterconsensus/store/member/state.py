@@ -10,8 +10,9 @@ import msgspec
 
 from clusterconsensus.calls import Permission
 from clusterconsensus.errors import BrokenInvariantError, InvalidChangeError
+from clusterconsensus.state import Hooks, set_hooks
 from clusterconsensus.store.member.watch import WatchHub
-from clusterconsensus.store.model.codec import to_change
+from clusterconsensus.store.model.codec import SHALLOW_CHANGES, to_change
 from clusterconsensus.store.model.errors import (
     InvalidOperationError,
     TooManyOperationsError,
@@ -44,14 +45,20 @@ MAX_FOLLOW_SECONDS = 60.0
 class StoreState(ReplicatedState):
     """The state of a store: keys, leases and recent history. It is an ordinary ``State``."""
 
-    _clock_interval = 1
-    """The applier checks its time slice after every request: any one can be expensive."""
-
     def __init__(self) -> None:
         super().__init__()
         self.watches = WatchHub(lambda: self.space)
         self.on_lease: Callable[[int], None] = lambda id: None
         """Called on this member after a lease was granted, renewed, checkpointed or revoked."""
+        hooks = Hooks(
+            admit=_admit,
+            permissions_for=_permissions_for,
+            shallow_changes=SHALLOW_CHANGES,
+            clock_interval=1,  # any request can be expensive
+            max_legacy_result_bytes=self._max_legacy_result_bytes,
+            usage=self._store_usage,
+        )
+        set_hooks(self, hooks)
 
     def on_committed(self, committed: Revision | None, draft: Draft | None = None) -> None:
         """Notify local observers. Their failure must not turn an applied change into an error."""
@@ -86,7 +93,6 @@ class StoreState(ReplicatedState):
     # -- hooks
 
     def _store_usage(self) -> dict[str, int]:
-        """Return the figures of ``Status.store``."""
         keys = self.space.keys
         locks = (b"lock", b"rwlock", b"semaphore")
         usage = {
@@ -105,24 +111,20 @@ class StoreState(ReplicatedState):
             )
         return usage
 
-    def _admit_at_level(self, change: Change, level: int) -> None:
-        """Keep a change out of the log if a cluster at this feature level cannot apply it.
-
-        The participant calls this for every change, from whichever port.
-        """
-        if level < LIMITS_LEVEL:
-            legacy.admit(change)
-
-    def _permissions_for(self, change: Any) -> frozenset[Permission]:
-        """Return what a client needs to submit a change, which may be plain data."""
-        try:
-            return required_permissions(to_change(change))
-        except (msgspec.ValidationError, RecursionError) as error:
-            raise InvalidChangeError(f"the change is not a store operation: {error}") from None
-
     def _max_legacy_result_bytes(self) -> int:
-        """Return how many bytes of results the applier may cache below feature level 4."""
         return self.size_bytes + self.space.history_bytes + legacy.MAX_SURPLUS_BYTES
+
+
+def _admit(change: Change, level: int) -> None:
+    if level < LIMITS_LEVEL:
+        legacy.admit(change)
+
+
+def _permissions_for(change: Any) -> frozenset[Permission]:
+    try:
+        return required_permissions(to_change(change))
+    except (msgspec.ValidationError, RecursionError) as error:
+        raise InvalidChangeError(f"the change is not a store operation: {error}") from None
 
 
 def _parse(query: Any, expected: Any) -> Any:

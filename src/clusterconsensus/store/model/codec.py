@@ -54,18 +54,19 @@ def to_change(change: Any) -> Change:
         return cast(Change, msgspec.convert(change, Change))  # raises with the change's own path
 
 
+SHALLOW_CHANGES = frozenset(get_args(Change)) - {Transaction}
+"""The changes whose type already limits their nesting."""
+
+
 class StoreCodec(MsgpackCodec):
     """The codec of a store. It accepts changes as structs or as plain data."""
-
-    _shallow_changes = frozenset(get_args(Change)) - {Transaction}
-    """The changes whose type already limits their nesting."""
 
     def __init__(self) -> None:
         super().__init__(Change, Result)
 
     def encode_change(self, change: Any) -> bytes:
         """Encode a change."""
-        if type(change) not in self._shallow_changes:
+        if type(change) not in SHALLOW_CHANGES:
             change = to_change(change)
         return _encode(change)
 

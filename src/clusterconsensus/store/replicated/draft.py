@@ -163,11 +163,6 @@ class Draft:
             raise LeaseNotFoundError(f"lease {id} does not exist; it may have expired")
         return lease
 
-    def lease_keys(self, id: int) -> set[bytes] | None:
-        """Return the keys of a lease for reading, or None if the lease does not exist."""
-        lease = self.leases.get(id)
-        return None if lease is None else lease.keys
-
     def grant(self, id: int, ttl: int) -> None:
         """Create a lease, or raise ``LeaseExistsError``."""
         if id in self.leases:
