@@ -43,7 +43,7 @@ def test_a_slice_ends_after_one_slow_change_that_follows_quick_ones():
         store, per_slice = await filled(rig), []
         await asyncio.gather(*(store.put("k", "") for _ in range(100)))
         applier, space = store.participant._serving().parts.applier, store.state.space
-        applier._clock, run = lambda: space.revision, applier.run  # a second per change
+        applier.clock, run = lambda: space.revision, applier.run  # a second per change
 
         def counted(*arguments):
             before, is_done = space.revision, run(*arguments)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from clusterconsensus.consensus.types import Configuration, Position
-from clusterconsensus.runtime.applier import Capture
+from clusterconsensus.runtime.replicated_data import Capture
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 from clusterconsensus.storage.snapshot_store import SnapshotStore

@@ -23,7 +23,7 @@ from clusterconsensus.errors import (
     SnapshotError,
 )
 from clusterconsensus.runtime import outcomes
-from clusterconsensus.runtime.applier import Capture
+from clusterconsensus.runtime.replicated_data import Capture
 from clusterconsensus.state import Context, Readable, whole
 from tests.runtime.helpers import (
     BALLOT,

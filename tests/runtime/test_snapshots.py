@@ -14,7 +14,7 @@ import pytest
 
 from clusterconsensus.consensus.types import SnapshotId
 from clusterconsensus.errors import ParticipantClosedError, SnapshotError
-from clusterconsensus.runtime.applier import Capture
+from clusterconsensus.runtime.replicated_data import Capture
 from clusterconsensus.runtime.snapshots import snapshotter
 from clusterconsensus.runtime.snapshots.snapshotter import (
     AbandonedError,
@@ -189,12 +189,12 @@ def test_snapshot_waits_for_entry_boundary(tmp_path: Path) -> None:
                 stand.member.clock.now += 0.6
                 return stand.member.clock.now
 
-        stand.applier._clock = Late()
+        stand.applier.clock = Late()
         assert not stand.applier.run(log.__getitem__, 4)
         assert not stand.applier.is_between_entries
         wanted = stand.snapshots.request()
         assert not stand.hand.jobs
-        stand.applier._clock = stand.member.clock
+        stand.applier.clock = stand.member.clock
         assert not stand.applier.run(log.__getitem__, 4), "the slice ends with the entry"
         stand.snapshots.take()
         stand.hand.step()

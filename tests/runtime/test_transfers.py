@@ -11,7 +11,7 @@ import pytest
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.types import NOWHERE, Incarnation, SnapshotId
 from clusterconsensus.errors import DamagedError, SnapshotError
-from clusterconsensus.runtime.applier import Capture
+from clusterconsensus.runtime.replicated_data import Capture
 from clusterconsensus.runtime.snapshots.snapshotter import Snapshotter
 from clusterconsensus.runtime.snapshots.transfers import SnapshotTransfers
 from clusterconsensus.storage.files import RealFiles, WritableFile

@@ -31,7 +31,7 @@ from clusterconsensus.errors import (
     ReplayError,
     StoragePoisonedError,
 )
-from clusterconsensus.runtime.applier import Applier, Installed, NullListener
+from clusterconsensus.runtime.applier import Applier, NullListener
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.envelope import EnvelopeValidator
 from clusterconsensus.runtime.environment import Environment
@@ -39,6 +39,7 @@ from clusterconsensus.runtime.host import MemberComponents
 from clusterconsensus.runtime.logger import MemberLog
 from clusterconsensus.runtime.membership.bootstrap import look_seconds, replacement_of
 from clusterconsensus.runtime.replay.verifier import Replay
+from clusterconsensus.runtime.replicated_data import Installed
 from clusterconsensus.runtime.snapshots.restore import Restored, restore
 from clusterconsensus.runtime.worker import Worker, call
 from clusterconsensus.settings import Settings

@@ -23,13 +23,16 @@ import contextlib
 import errno
 import logging
 import os
-import socket
 import time
 from typing import Protocol, Self
-from weakref import WeakSet
 
 from clusterconsensus.errors import DiskFullError, OutOfFilesError
-from clusterconsensus.storage import system
+from clusterconsensus.storage import locks, system
+from clusterconsensus.storage.forks import close_in_forked_children
+from clusterconsensus.storage.locks import UNKNOWN_HOLDER as UNKNOWN_HOLDER
+from clusterconsensus.storage.locks import LockHeldError as LockHeldError
+from clusterconsensus.storage.locks import describe_holder as describe_holder
+from clusterconsensus.storage.system import is_full as is_full
 
 logger = logging.getLogger("clusterconsensus.storage")
 
@@ -45,37 +48,8 @@ can take several times as long.
 """
 
 
-_PATIENCE_SECONDS = 0.25
-"""How long to retry a held lock, because ``lock_holder`` takes it briefly to test it."""
-_PAUSE_SECONDS = 0.01
 _FILES_PAUSE_SECONDS = 0.1
 """The delay between attempts to open a file while file descriptors are exhausted."""
-
-_HOLDER_BYTES = 64
-"""The size of the process id field in a lock file. The PID namespace and host name follow it."""
-
-UNKNOWN_HOLDER = "unknown"
-"""The holder reported for a lock that is held by an unidentified process."""
-
-
-class LockHeldError(Exception):
-    """The file lock is already held.
-
-    Arguments:
-        holder: The holder's process id, with its host name if it is in another container; empty if
-            unknown.
-        is_own: Whether the current process holds the lock.
-    """
-
-    def __init__(self, holder: str, *, is_own: bool = False) -> None:
-        super().__init__(f"held by {describe_holder(holder)}")
-        self.holder = holder
-        self.is_own = is_own
-
-
-def describe_holder(holder: str) -> str:
-    """Return a human-readable description of a lock's holder."""
-    return "another process" if holder in ("", UNKNOWN_HOLDER) else f"process {holder}"
 
 
 class WritableFile(Protocol):
@@ -198,11 +172,6 @@ def parent_of(path: str) -> str:
     return os.path.dirname(path.rstrip("/")) or ("/" if path.startswith("/") else ".")
 
 
-def is_full(error: OSError) -> bool:
-    """Return whether an error means that the disk is full or the user's quota is exceeded."""
-    return error.errno in (errno.ENOSPC, errno.EDQUOT)
-
-
 def is_out_of_files(error: OSError) -> bool:
     """Return whether an error means that the process or system is out of file descriptors."""
     return error.errno in (errno.EMFILE, errno.ENFILE)
@@ -278,7 +247,7 @@ class RealFile:
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
         self.has_links = os.fstat(descriptor).st_nlink > 0  # some file systems always report 0
-        _held.add(self)
+        close_in_forked_children(self)
 
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> None:
         written = 0
@@ -317,56 +286,6 @@ class RealFile:
             # Important data is already synced, and a failed close still frees the descriptor.
             with contextlib.suppress(OSError):
                 os.close(descriptor)
-
-
-class _RealLock:
-    """A held ``flock``, with an open descriptor of the lock file's directory."""
-
-    __slots__ = ("__weakref__", "_descriptor", "_directory", "_files", "_path")
-
-    def __init__(self, files: RealFiles, path: str, directory: int, descriptor: int) -> None:
-        self._files = files
-        self._path = path
-        self._directory = directory
-        self._descriptor = descriptor
-        _held.add(self)
-
-    def is_on(self, found: os.stat_result) -> bool:
-        """Return whether this lock is on the file that the stat result describes."""
-        with contextlib.suppress(OSError):  # the lock is being released concurrently
-            return os.path.samestat(os.fstat(self._descriptor), found)
-        return False
-
-    def release(self) -> None:
-        if self._descriptor >= 0:
-            with contextlib.suppress(OSError):
-                os.ftruncate(self._descriptor, 0)
-        self.close()
-
-    def close(self) -> None:
-        """Close the descriptors. The lock is released once all forked copies are closed too."""
-        descriptor, self._descriptor = self._descriptor, -1
-        if descriptor >= 0:
-            self._files.unsettle(self._path, self._directory)
-            for each in (descriptor, self._directory):
-                with contextlib.suppress(OSError):
-                    os.close(each)
-
-
-_held: WeakSet[RealFile | _RealLock] = WeakSet()
-
-
-def _on_forked() -> None:
-    """Close inherited files and locks in a forked child.
-
-    The child must not write to the parent's files, or keep a lock alive after the parent exits.
-    """
-    for each in list(_held):
-        each.close()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_on_forked)
 
 
 class RealFiles:
@@ -492,76 +411,21 @@ class RealFiles:
 
     def lock(self, path: str) -> FileLock:
         parent = parent_of(path)
-        with contextlib.ExitStack() as opened:
-            directory = os.open(parent, os.O_RDONLY | os.O_DIRECTORY)
-            opened.callback(os.close, directory)
-            flags = os.O_RDWR | os.O_CREAT
-            descriptor = os.open(os.path.basename(path), flags, 0o600, dir_fd=directory)
-            opened.callback(os.close, descriptor)
-            until = time.monotonic() + _PATIENCE_SECONDS
-            # Lock the directory too, so that deleting the lock file admits no second process.
-            while not (system.lock(descriptor) and _lock_directory(directory)):
-                if time.monotonic() >= until:
-                    raise _held_error(descriptor)
-                time.sleep(_PAUSE_SECONDS)
-            try:
-                os.ftruncate(descriptor, 0)
-                os.pwrite(descriptor, _signature(), 0)
-            except OSError as error:
-                if not is_full(error):  # on a full disk, hold the lock without recording the id
-                    raise
-            opened.pop_all()
-        self._settled.setdefault(parent, directory)
-        return _RealLock(self, parent, directory, descriptor)
 
-    def unsettle(self, path: str, directory: int) -> None:
-        """Forget a directory's open descriptor when its lock is released."""
-        if self._settled.get(path) == directory:
-            del self._settled[path]
+        def unsettle(directory: int) -> None:
+            if self._settled.get(parent) == directory:
+                del self._settled[parent]
+
+        lock = locks.DirectoryLock(parent, os.path.basename(path), unsettle)
+        self._settled.setdefault(parent, lock.directory)
+        return lock
 
     def lock_holder(self, path: str) -> str:
-        # Test the lock instead of trusting the recorded process id: ids are reused, and differ
-        # between containers.
         with contextlib.suppress(FileNotFoundError):
             descriptor = self._open_to_read(path)
             try:
-                if not system.lock(descriptor, shared=True):
-                    return _held_error(descriptor).holder or UNKNOWN_HOLDER
+                if holder := locks.file_holder(descriptor):
+                    return holder
             finally:
                 os.close(descriptor)
-        try:
-            directory = os.open(parent_of(path), os.O_RDONLY | os.O_DIRECTORY)
-        except (FileNotFoundError, PermissionError):
-            return ""
-        try:
-            return "" if _lock_directory(directory, shared=True) else UNKNOWN_HOLDER
-        finally:
-            os.close(directory)
-
-
-def _lock_directory(descriptor: int, *, shared: bool = False) -> bool:
-    """Lock a directory like ``system.lock``. Return True if directory locks are unsupported."""
-    try:
-        return system.lock(descriptor, shared=shared)
-    except OSError:
-        return True
-
-
-def _signature() -> bytes:
-    """Return the content of a lock file: the process id, PID namespace and host name."""
-    where = f"{system.process_namespace()} {socket.gethostname()}\n"
-    return f"{os.getpid()}\n".encode().ljust(_HOLDER_BYTES, b"\n") + where.encode()
-
-
-def _held_error(descriptor: int) -> LockHeldError:
-    """Return a ``LockHeldError`` that names the holder recorded in an open lock file."""
-    found = os.fstat(descriptor)
-    is_own = any(isinstance(lock, _RealLock) and lock.is_on(found) for lock in list(_held))
-    data = os.pread(descriptor, 4 * _HOLDER_BYTES, 0)
-    holder = data[:_HOLDER_BYTES].decode("ascii", "replace").strip()
-    if not holder.isdecimal():
-        return LockHeldError("", is_own=is_own)
-    namespace, _, host = data[_HOLDER_BYTES:].decode("utf-8", "replace").strip().partition(" ")
-    if not is_own and host and namespace != system.process_namespace():
-        holder = f"{holder} of another container or machine, whose host name is {host!r}"
-    return LockHeldError(holder, is_own=is_own)
+        return locks.directory_holder(parent_of(path))

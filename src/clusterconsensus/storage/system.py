@@ -136,3 +136,8 @@ def process_namespace() -> str:
         return os.readlink("/proc/self/ns/pid")
     except OSError:
         return ""
+
+
+def is_full(error: OSError) -> bool:
+    """Return whether an error means that the disk is full or the user's quota is exceeded."""
+    return error.errno in (errno.ENOSPC, errno.EDQUOT)

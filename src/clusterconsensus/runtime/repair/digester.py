@@ -19,8 +19,8 @@ from clusterconsensus.clock import duration_clock
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.digest import digest_steps
 from clusterconsensus.printable import LONGEST_ERROR, printable
-from clusterconsensus.runtime.applier import started
 from clusterconsensus.runtime.host import Host
+from clusterconsensus.runtime.replicated_data import started
 from clusterconsensus.runtime.sliced_steps import SlicedSteps
 from clusterconsensus.runtime.snapshots.snapshotter import Pacer
 from clusterconsensus.storage import snapshot_store

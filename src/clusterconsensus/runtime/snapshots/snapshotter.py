@@ -21,9 +21,9 @@ from clusterconsensus.consensus.sessions import encode_saved
 from clusterconsensus.consensus.types import SnapshotId
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError, SnapshotError
 from clusterconsensus.printable import LONGEST_ERROR, printable
-from clusterconsensus.runtime.applier import ENCODE, Capture
 from clusterconsensus.runtime.host import MemberComponents
 from clusterconsensus.runtime.monitors.histograms import Histogram
+from clusterconsensus.runtime.replicated_data import ENCODE, Capture
 from clusterconsensus.runtime.worker import call
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.types import SnapshotId
 from clusterconsensus.errors import ConsensusError, DiskFullError, ReplayError, SnapshotError
-from clusterconsensus.runtime.applier import Installed
 from clusterconsensus.runtime.host import Host
+from clusterconsensus.runtime.replicated_data import Installed
 from clusterconsensus.runtime.snapshots.snapshotter import SnapshotListener, Snapshotter
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 

@@ -1,0 +1,283 @@
+"""A member's replicated data, and how a snapshot captures and replaces it.
+
+The state, the sessions, the rolling checksum, the replicated time and the sequence are saved and
+installed together (S4, S5), and can be captured only between two entries. Capturing is quick.
+Installing may take long, runs on a worker, and becomes visible when it is complete.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Generator, Iterable
+from dataclasses import dataclass
+from inspect import isgeneratorfunction
+from itertools import chain, islice
+
+from clusterconsensus.consensus.sessions import (
+    SavedSession,
+    SessionTable,
+)
+from clusterconsensus.consensus.tokens import NO_TOKENS, Tokens
+from clusterconsensus.errors import BrokenInvariantError, ReplayError, SnapshotError, StorageError
+from clusterconsensus.machine import Machine
+from clusterconsensus.machine.base import snapshot_steps
+from clusterconsensus.machine.ownership import Ownership
+from clusterconsensus.runtime.sliced_steps import SlicedSteps
+from clusterconsensus.state import Readable, State
+
+CHECKSUMS_KEPT = 4_096
+"""The number of entries for which ``checksum_at`` knows the checksum."""
+
+ENCODE = "; convert a str with .encode()"
+
+
+def started(method: Callable[[], object]) -> object:
+    """Call a method like ``State.snapshot``, and run a generator function up to its first chunk.
+
+    It has then copied the state, and another thread may consume the rest.
+    """
+    content = method()
+    if isinstance(content, Generator) and isgeneratorfunction(method):
+        return chain(tuple(islice(content, 1)), content)
+    return content
+
+
+@dataclass(frozen=True)
+class Capture:
+    """The replicated data at ``seq``, not yet serialised (S5).
+
+    ``state`` is the return value of ``State.snapshot``: bytes, or an iterable that another thread
+    may consume while applying continues.
+    """
+
+    seq: int
+    checksum: int
+    time: float
+    sessions: list[SavedSession]
+    state: bytes | Iterable[bytes]
+    level: int = 0
+    tokens: Tokens = NO_TOKENS
+
+
+@dataclass(frozen=True)
+class Installed:
+    """The data that ``ReplicatedData.install`` read from a snapshot, other than the state."""
+
+    seq: int
+    checksum: int
+    time: float
+    sessions: SessionTable
+    level: int = 0
+    tokens: Tokens = NO_TOKENS
+
+
+class ReplicatedData:
+    """The replicated part of a member's memory. ``Applier`` adds the applying of entries.
+
+    Arguments:
+        state: The user's state machine.
+        clock: Returns seconds; used only for slices.
+        slice_seconds: The maximum duration of a slice.
+    """
+
+    def __init__(self, state: State, clock: Callable[[], float], slice_seconds: float) -> None:
+        self.state = state
+        self.sessions = SessionTable()
+        self.applied = 0
+        self.checksum = 0
+        self.failure = ""
+        """Why the state is undefined, until a snapshot is installed: see ``ReplayError``."""
+        self._checksums = [(0, 0)] * CHECKSUMS_KEPT
+        self.time = 0.0
+        self.level = 0
+        """The feature level of the most recently applied changes (R8)."""
+        self.tokens = NO_TOKENS
+        self.installing = False
+        """Whether a snapshot is being installed. If so, the state must not be changed or read."""
+        self.ownership: Ownership | None = None
+        """Keeps the application from changing a ``Machine``; see ``own``."""
+        self.writing: contextlib.AbstractContextManager[object] = contextlib.nullcontext()
+        """Allows the current thread to change the state."""
+        self._sliced: SlicedSteps[list[bytes]] | None = None
+        self.clock = clock
+        self.slice_seconds = slice_seconds
+
+    @property
+    def is_between_entries(self) -> bool:
+        """Whether the state reflects only complete entries."""
+        return not self.installing and not self.failure
+
+    def set_checksum(self, seq: int, checksum: int) -> None:
+        """Record the rolling checksum after an entry."""
+        self.checksum = checksum
+        self._checksums[seq % CHECKSUMS_KEPT] = (seq, checksum)
+
+    def checksum_at(self, seq: int) -> int | None:
+        """Return the rolling checksum after a recently applied entry, or None if it is unknown."""
+        known, checksum = self._checksums[seq % CHECKSUMS_KEPT]
+        return checksum if known == seq else None
+
+    def own(self) -> None:
+        """Refuse changes of a ``Machine`` that do not come from the log, until ``release``.
+
+        Raises:
+            SettingsError: another running member owns it.
+        """
+        if isinstance(self.state, Machine):
+            self.writing = self.ownership = Ownership(self.state)
+
+    def release(self) -> None:
+        """Return a ``Machine`` to the application."""
+        if self.ownership is not None:
+            self.ownership.release()
+
+    # -- snapshots
+
+    def prepare_capture(self) -> bool:
+        """Encode a ``Machine`` for one slice; return whether ``capture`` will now be quick.
+
+        Must be called between entries. Nothing is applied until the encoding has finished.
+        """
+        state = self.state
+        if not isinstance(state, Machine) or type(state).snapshot is not Machine.snapshot:
+            return True
+        if self._sliced is None:
+            self._sliced = SlicedSteps(snapshot_steps(state))
+        # Half a slice, because the apply loop and the snapshotter may both call in one iteration.
+        return self._sliced.advance(self.clock, self.slice_seconds / 2)
+
+    def continue_capture(self) -> bool:
+        """Advance an unfinished ``prepare_capture``; return False if the state may change."""
+        if self._sliced is not None and not self._sliced.finished:
+            self.prepare_capture()
+            return True
+        self._sliced = None
+        return False
+
+    def capture(self) -> Capture:
+        """Capture the replicated data without changing it. Runs in the event loop.
+
+        Raises:
+            SnapshotError: an entry is partly applied, a snapshot is being installed, or
+                ``State.snapshot`` raised or returned an invalid type.
+        """
+        if self.failure:
+            raise SnapshotError(f"no snapshot can be taken: {self.failure}")
+        if not self.is_between_entries:
+            raise SnapshotError(
+                f"no snapshot can be taken in the middle of entry {self.applied + 1}"
+                if not self.installing
+                else "no snapshot can be taken while another one is being installed"
+            )
+        sliced, self._sliced = self._sliced, None
+        try:
+            with self.writing:
+                if sliced is not None and sliced.finished:
+                    state: object = sliced.result()
+                else:
+                    state = started(self.state.snapshot)
+        except Exception as error:
+            raise SnapshotError(
+                f"State.snapshot raised {type(error).__name__}: {error}, after sequence "
+                f"{self.applied}"
+            ) from error
+        if not isinstance(state, bytes) and (
+            isinstance(state, str | bytearray | memoryview) or not isinstance(state, Iterable)
+        ):
+            raise SnapshotError(
+                f"State.snapshot returned a {type(state).__name__} and neither bytes nor an "
+                f"iterable of bytes{ENCODE if isinstance(state, str) else ''}"
+            )
+        return Capture(
+            self.applied,
+            self.checksum,
+            self.time,
+            self.sessions.save(),
+            state,
+            self.level,
+            self.tokens,
+        )
+
+    def begin_install(self) -> None:
+        """Suspend applying until ``end_install``. Runs in the event loop."""
+        self.installing = True
+        self._sliced = None
+
+    def install(
+        self,
+        seq: int,
+        checksum: int,
+        time: float,
+        sessions: Iterable[bytes],
+        state: Readable,
+        level: int = 0,
+        tokens: Tokens = NO_TOKENS,
+    ) -> Installed:
+        """Replace the state by that of a snapshot, between ``begin_install`` and ``end_install``.
+        On any thread; may take long.
+
+        Arguments:
+            seq: The last sequence in the snapshot.
+            checksum: The rolling checksum there (R9).
+            time: The replicated time there, in seconds since the Unix epoch (R10).
+            sessions: The sessions, encoded by ``encode_saved``.
+            state: The bytes from ``State.snapshot``.
+            level: The feature level of the cluster there.
+            tokens: The state of the fencing tokens there (R11).
+
+        Raises:
+            StorageError: the snapshot is corrupt or unreadable.
+            ReplayError: the state machine raised. The caller must call ``abandon_install``.
+            BrokenInvariantError: the sessions are inconsistent, or the snapshot is older than the
+                applied sequence (S5). The member must stop.
+        """
+        if not self.installing or seq < self.applied:
+            raise BrokenInvariantError(
+                f"a snapshot of sequence {seq} is older than the applied sequence {self.applied} "
+                "(S5)"
+                if self.installing
+                else "install was called without begin_install"
+            )
+        table, what = SessionTable(), f"the snapshot of sequence {seq}"
+        try:
+            table.restore(sessions, self.clock())
+        except SnapshotError as error:
+            raise BrokenInvariantError(f"{what} cannot be installed: {error}") from error
+        self.replace_state(state, what)
+        return Installed(seq, checksum, time, table, level, tokens)
+
+    def replace_state(self, content: Readable, what: str) -> None:
+        """Replace only the state; ``what`` names the content in errors. Raises like ``install``."""
+        try:
+            with self.writing:
+                self.state.install(content)
+        except StorageError:
+            raise
+        except (MemoryError, SystemExit, KeyboardInterrupt) as error:
+            # The last two would silently end the worker thread.
+            raise BrokenInvariantError(f"{what} cannot be installed: {error!r}") from error
+        except Exception as error:
+            if isinstance(self.state, Machine):
+                why = f"{error}. Start a version of the class that accepts the saved data"
+            else:
+                hint = "; State.install gets a file, whose read() gives the bytes"
+                why = f"{type(error).__name__}: {error}{hint * isinstance(error, TypeError)}"
+            raise ReplayError(f"{what} cannot be installed: {why}") from error
+
+    def end_install(self, installed: Installed) -> None:
+        """Switch sessions, checksum, time and sequence to the snapshot together (S4). Runs in the
+        event loop.
+        """
+        self.sessions = installed.sessions
+        self.checksum = installed.checksum
+        self.time = installed.time
+        self.level = installed.level
+        self.tokens = installed.tokens
+        self.applied = installed.seq
+        self.installing = False
+        self.failure = ""
+        self._checksums = [(0, 0)] * CHECKSUMS_KEPT
+
+    def abandon_install(self, seq: int, error: ReplayError) -> None:
+        """End a failed installation. The state is undefined until a later snapshot replaces it."""
+        self.applied, self.installing, self.failure = seq, False, str(error)
