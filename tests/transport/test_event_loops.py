@@ -110,6 +110,58 @@ def test_cancellation_during_a_fast_handshake_reports_the_lost_connection(steps,
     run(main())
 
 
+@pytest.mark.parametrize("steps", range(1, 7))
+def test_output_queued_while_accepting_is_cancelled_raises_no_error(steps):
+    errors = []
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(lambda _, details: errors.append(details))
+        near, far = socket.socketpair()
+        with far:
+            connection = http2.Connection(lambda *_: None)
+            opening = asyncio.create_task(
+                sockets.open_transport(loop.connect_accepted_socket, connection, near)
+            )
+            await iterate(steps)
+            if not opening.cancel():
+                opening.result().abort()
+            await asyncio.wait([opening])
+            if hasattr(connection, "transport"):
+                connection.write(b"late")
+            await iterate(10)
+        assert (near.fileno(), errors) == (-1, [])
+
+    run(main())
+
+
+def test_waiting_clients_are_accepted_in_few_iterations_and_none_is_evicted(tls):
+    clients = 100
+
+    async def main():
+        context = tls and tls.client_context()
+        async with listening(hello, tls=tls, lifespan=False) as server:
+            with ExitStack() as opened:
+                waiting = []
+                for _ in range(clients):
+                    sock = opened.enter_context(
+                        socket.create_connection(parse_address(server.address))
+                    )
+                    sock.setblocking(False)
+                    if context:
+                        context.check_hostname = False
+                        wrapped = context.wrap_socket(sock, do_handshake_on_connect=False)
+                        waiting.append(opened.enter_context(wrapped))
+                for _ in range(clients // 3):
+                    for sock in waiting:
+                        with suppress(ssl.SSLWantReadError):
+                            sock.do_handshake()
+                    await asyncio.sleep(0)
+                assert len(server.connections) == clients
+
+    run(main())
+
+
 def test_listeners_stop_at_each_step_of_accepting(tls):
     async def main():
         before = open_sockets()

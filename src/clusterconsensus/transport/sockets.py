@@ -24,7 +24,7 @@ class Acceptor:
     Arguments:
         on_accepted: Takes ownership of a new, non-blocking socket.
         on_error: Reports a failed accept.
-        batch: The maximum number of connections to accept per loop iteration.
+        batch: Returns how many connections to accept in this loop iteration. At least one is.
     """
 
     def __init__(
@@ -32,7 +32,7 @@ class Acceptor:
         sock: socket.socket,
         on_accepted: Callable[[socket.socket], None],
         on_error: Callable[[OSError], None],
-        batch: int = 1,
+        batch: Callable[[], int],
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._sock = sock
@@ -53,7 +53,7 @@ class Acceptor:
         self._loop.add_reader(self._sock.fileno(), self._accept)
 
     def _accept(self) -> None:
-        for _ in range(self._batch):
+        for _ in range(max(1, self._batch())):
             try:
                 accepted, _ = self._sock.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -76,34 +76,25 @@ async def open_transport(
 ) -> asyncio.Transport:
     """Run a protocol on a connected socket, which the loop then owns.
 
-    Even if this call is cancelled, ``connection_lost`` follows ``connection_made``. The protocol
-    must tolerate a second ``connection_lost``.
+    Even if this call is cancelled, ``connection_lost`` follows ``connection_made``.
 
     Arguments:
         opener: The loop's ``create_connection`` or ``connect_accepted_socket``.
     """
-    on_uvloop = is_uvloop(asyncio.get_running_loop())
     opening = opener(lambda: protocol, sock=sock, **tls_options)
-    if on_uvloop and tls_options:
-        return await _handshake_on_uvloop(asyncio.ensure_future(opening), sock)
-    try:
-        transport, _ = await opening
-    except asyncio.CancelledError:
-        if on_uvloop:
-            # uvloop closes the descriptor. Older versions leave its number in the socket object,
-            # which would later close an unrelated file.
-            sock.detach()
-            protocol.connection_lost(None)  # uvloop has only called connection_made
-        raise
+    if is_uvloop(asyncio.get_running_loop()):
+        return await _open_on_uvloop(asyncio.ensure_future(opening), sock)
+    transport, _ = await opening
     return transport
 
 
-async def _handshake_on_uvloop(
+async def _open_on_uvloop(
     opening: asyncio.Future[tuple[asyncio.Transport, object]], sock: socket.socket
 ) -> asyncio.Transport:
-    """Wait for a TLS handshake. If the wait is cancelled, make the handshake fail.
+    """Wait for a transport. If the wait is cancelled, make the connection fail.
 
-    uvloop itself must not be cancelled: after a fast handshake it would omit ``connection_lost``.
+    uvloop itself must not be cancelled. It would omit ``connection_lost``, and leave the protocol
+    with a transport that does not report ``is_closing`` but raises an error at every write.
     """
 
     def abort(_: object) -> None:

@@ -30,7 +30,7 @@ from clusterconsensus.transport.address import (
     reason_to_fail,
     within_file_limit,
 )
-from clusterconsensus.transport.asgi.admission import Admission
+from clusterconsensus.transport.asgi.admission import KEPT_PART, Admission
 from clusterconsensus.transport.asgi.connection import HttpConnection
 from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.forking import drop_at_fork
@@ -53,6 +53,8 @@ MAX_CONNECTIONS = 4096
 PART_OF_FILES = 4
 """A listener uses at most one in this many of the files that the process may open."""
 MAX_HANDSHAKES = 64
+ACCEPT_BATCH = 128
+"""The maximum number of connections accepted per loop iteration."""
 HANDSHAKE_SECONDS = 5.0
 IDLE_SECONDS = 75
 """A connection may wait this long for its next request."""
@@ -161,7 +163,9 @@ class Listener:
             raise
         self._listening = self._admission.address = address
         on_accepted = partial(self._on_accepted, context)
-        self._acceptors = [Acceptor(bound, on_accepted, self._on_accept_error) for bound in sockets]
+        self._acceptors = [
+            Acceptor(bound, on_accepted, self._on_accept_error, self._batch) for bound in sockets
+        ]
         self._tick()
 
     async def stop(self) -> None:
@@ -204,11 +208,18 @@ class Listener:
 
     # -- connections
 
+    def _batch(self) -> int:
+        """Return how many connections can be accepted at once without evicting each other."""
+        batch = min(ACCEPT_BATCH, self._max_connections // KEPT_PART)
+        if self._tls is None:
+            return batch
+        return min(batch, MAX_HANDSHAKES // 2 - len(self._handshakes))
+
     def _on_accept_error(self, error: OSError) -> None:
         self._admission.log.warn(self.address, "accept", f"cannot accept: {error}")
 
     def _on_accepted(self, context: ssl.SSLContext | None, accepted: socket.socket) -> None:
-        if len(self._handshakes) >= MAX_HANDSHAKES:
+        if context is not None and len(self._handshakes) >= MAX_HANDSHAKES:
             oldest = next((held for held in self._handshakes if not held.cancelling()), None)
             if oldest is not None:
                 oldest.cancel()

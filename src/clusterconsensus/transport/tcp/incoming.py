@@ -61,8 +61,8 @@ MAX_CONNECTIONS_PER_HOST = 256
 BACKLOG = 128
 """The length of the kernel's accept queue."""
 ACCEPT_BATCH = MAX_UNIDENTIFIED // 4
-"""Connections accepted per loop iteration without TLS. TLS connections are accepted one at a time:
-they stay unidentified for longer, so a batch would evict handshakes in progress."""
+"""Connections accepted per loop iteration. With TLS they stay unidentified for longer, so
+handshakes in progress count toward the batch, which would otherwise evict them."""
 HANDSHAKE_SECONDS = 3.0
 """The time allowed for a valid hello, and for a refused peer to close its connection."""
 LINGER_SECONDS = 3.0
@@ -98,11 +98,13 @@ class TcpServer:
         """
         address, loop = self.endpoint.address, self.endpoint.loop
         sockets = await listen(loop, address, BACKLOG)
-        batch = ACCEPT_BATCH if self.endpoint.accepting is None else 1
         self._acceptors = [
-            Acceptor(sock, self._on_accepted, self._on_error, batch) for sock in sockets
+            Acceptor(sock, self._on_accepted, self._on_error, self._batch) for sock in sockets
         ]
         return format_address(parse_address(address)[0], sockets[0].getsockname()[1])
+
+    def _batch(self) -> int:
+        return ACCEPT_BATCH - (0 if self.endpoint.accepting is None else len(self.unidentified))
 
     def _on_accepted(self, sock: socket.socket) -> None:
         task = self.endpoint.loop.create_task(IncomingConnection(self).accept(sock))
