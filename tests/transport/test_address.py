@@ -99,15 +99,9 @@ def resolver(monkeypatch: pytest.MonkeyPatch, name: str, *addresses: str) -> Non
     def answer(host: Any, port: Any, *rest: Any, **more: Any) -> Any:
         if host != name:
             return ask(host, port, *rest, **more)
-        if more.get("flags", 0) & socket.AI_NUMERICHOST:
-            raise socket.gaierror(socket.EAI_NONAME, "a name")
         return [found for each in addresses for found in ask(each, port, type=socket.SOCK_STREAM)]
 
-    async def answer_in_loop(*arguments: Any, **options: Any) -> Any:
-        return answer(*arguments, **options)
-
     monkeypatch.setattr(socket, "getaddrinfo", answer)
-    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", answer_in_loop)  # for uvloop
 
 
 @run

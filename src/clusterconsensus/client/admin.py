@@ -24,7 +24,7 @@ from clusterconsensus.client.connector import ConnectError, Response, ResponseLo
 from clusterconsensus.client.http import NOT_HTTP, HttpConnector
 from clusterconsensus.errors import DeniedError, NotAppliedError, SettingsError
 from clusterconsensus.runtime.logger import duration
-from clusterconsensus.transport.address import reason_to_fail
+from clusterconsensus.transport.address import lookup_note, reason_to_fail
 from clusterconsensus.transport.http.paths import JSON_TYPE, KEEP_ALIVE_SECONDS
 from clusterconsensus.transport.tls import Tls, reason_of
 
@@ -187,7 +187,7 @@ class AdminClient:
                 task.cancel()
             await asyncio.gather(*asked, return_exceptions=True)
         failures = self._describe_failures(
-            [f"{address}: {reason}" for address, reason in reasons.items()]
+            [f"{address}: {reason}{lookup_note(address)}" for address, reason in reasons.items()]
         )
         raise NotAppliedError(f"no admin listener responded: {failures}")
 

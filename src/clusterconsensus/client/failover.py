@@ -34,6 +34,7 @@ from clusterconsensus.errors import (
     WrongClusterError,
 )
 from clusterconsensus.printable import printable
+from clusterconsensus.transport.address import lookup_note
 from clusterconsensus.transport.http import paths
 from clusterconsensus.transport.http.paths import ClusterInfo
 
@@ -300,7 +301,7 @@ class Failover:
             return self.check(address, response, content)
         except TimeoutError:
             kind = ConnectError if response is None else ResponseLostError
-            raise kind(f"timed out after {seconds:.3g} s") from None
+            raise kind(f"timed out after {seconds:.3g} s{lookup_note(address)}") from None
         finally:
             if response is not None:
                 response.close()

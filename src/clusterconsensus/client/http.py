@@ -27,7 +27,6 @@ try:
 except ModuleNotFoundError as missing:
     raise needs_extra(__name__, missing) from None
 
-CONNECT_SECONDS = 2.0
 IDLE_SECONDS = 30.0
 """A connection that was idle for longer is not reused: the server may be about to close it."""
 NOT_HTTP = "the response is not HTTP"
@@ -92,8 +91,7 @@ class HttpConnector:
             if pool.path:
                 await loop.create_unix_connection(lambda: connection, pool.path, **options)
             else:
-                async with asyncio.timeout(CONNECT_SECONDS):
-                    sock = await connect(loop, host, port)
+                sock = await connect(loop, host, port)
                 with suppress(OSError):
                     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 await open_transport(loop.create_connection, connection, sock, **options)

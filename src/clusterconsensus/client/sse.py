@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
-import os
+import socket
 import ssl
 from collections.abc import AsyncIterator, Mapping
 from typing import Any
@@ -14,12 +15,15 @@ from clusterconsensus import calls
 from clusterconsensus.client.connector import ConnectError
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.transport import tls
+from clusterconsensus.transport.address import reason_to_fail
 from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.http.paths import KEEP_ALIVE_SECONDS
+from clusterconsensus.transport.resolver import RESOLVER
 from clusterconsensus.transport.tls import Tls, names_in
 
 try:
     import aiohttp
+    from aiohttp.abc import AbstractResolver, ResolveResult
     from aiohttp.http_exceptions import HttpProcessingError
 except ModuleNotFoundError as missing:
     raise needs_extra(__name__, missing) from None
@@ -30,12 +34,28 @@ MAX_EVENT_BYTES = 4 * 1024 * 1024
 """The size limit of one event."""
 
 
+class _SharedResolver(AbstractResolver):
+    """Gives aiohttp the library's name lookups."""
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
+    ) -> list[ResolveResult]:
+        found = await RESOLVER.resolve(asyncio.get_running_loop(), host, port)
+        return [
+            ResolveResult(hostname=host, host=at[0], port=at[1], family=kind, proto=0, flags=0)
+            for kind, at in found.addresses
+        ]
+
+    async def close(self) -> None:
+        """Do nothing: lookups belong to the process."""
+
+
 class _MemberConnector(aiohttp.TCPConnector):
     """A connector that accepts only members: clients have valid certificates too."""
 
     def __init__(self, tls: Tls, context: ssl.SSLContext) -> None:
         context.check_hostname = False  # a member's identity does not depend on its host (I5)
-        super().__init__(ssl=context)
+        super().__init__(ssl=context, resolver=_SharedResolver(), use_dns_cache=False)
         self._tls = tls
 
     async def connect(
@@ -58,7 +78,8 @@ def session_to_members(tls: Tls | None, context: ssl.SSLContext | None) -> aioht
         context: The result of an earlier ``tls.client_context()``.
     """
     if tls is None or context is None:
-        return aiohttp.ClientSession()
+        connector = aiohttp.TCPConnector(resolver=_SharedResolver(), use_dns_cache=False)
+        return aiohttp.ClientSession(connector=connector)
     return aiohttp.ClientSession(connector=_MemberConnector(tls, context))
 
 
@@ -130,5 +151,4 @@ def reason_of(error: Exception) -> str:
     cause = _cause_of(error)
     if isinstance(cause, ssl.SSLError):
         return f"the TLS handshake failed: {tls.reason_of(cause)}"
-    code = None if cause is None else cause.errno
-    return os.strerror(code) if code else str(error) or type(error).__name__
+    return reason_to_fail(cause or error)

@@ -21,20 +21,16 @@ import weakref
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any
 
 from clusterconsensus.sync.call_queue import CallQueue, NotStartedError
 from clusterconsensus.sync.threads import (
-    GreenletExecutor,
     Latch,
     start_thread,
     unlocks_on_error,
     uses_gevent,
 )
 from clusterconsensus.transport.forking import drop_inherited
-
-ArgumentsT = TypeVarTuple("ArgumentsT")
-ResultT = TypeVar("ResultT")
 
 PAUSE_SECONDS = 0.25
 """The longest that a fork waits for a loop to pause, and that the loop stays paused."""
@@ -47,13 +43,6 @@ class _Loop(asyncio.SelectorEventLoop):
         self._polled = selectors.DefaultSelector()
         self._is_inherited = False
         super().__init__(self._polled)
-
-    def run_in_executor(
-        self, executor: Any, func: Callable[[*ArgumentsT], ResultT], *args: *ArgumentsT
-    ) -> asyncio.Future[ResultT]:
-        if executor is None and uses_gevent():
-            executor = GreenletExecutor()
-        return super().run_in_executor(executor, func, *args)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if not self._is_inherited:  # the parent's open tasks and sessions are not leaks of a child

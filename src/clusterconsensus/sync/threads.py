@@ -7,14 +7,11 @@ which Django refuses database queries. Callers wait cooperatively, so other gree
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import math
 import sys
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Executor, Future
 from functools import partial, wraps
 from typing import Any, TypeVar, cast
 
@@ -97,31 +94,6 @@ class Latch:
                 event.wait(min(left, 3600))  # without a timer, an idle hub reports a deadlock
         finally:
             self._wakers.remove(wake)
-
-
-class GreenletExecutor(Executor):
-    """Runs name lookups under gevent.
-
-    The workers of a patched ``ThreadPoolExecutor`` would be greenlets of the loop's thread, and the
-    main thread can hang when it joins them at exit.
-    """
-
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        future: Future[Any] = Future()
-        loop = asyncio.get_running_loop()
-
-        def run() -> None:
-            if future.set_running_or_notify_cancel():
-                try:
-                    future.set_result(fn(*args, **kwargs))
-                except Exception as error:
-                    future.set_exception(error)
-            # Python 3.14 assumes that a loop is awake if a future completes in its thread.
-            with contextlib.suppress(RuntimeError):  # the loop has closed
-                loop.call_soon_threadsafe(lambda: None)
-
-        sys.modules["gevent"].spawn(run)
-        return future
 
 
 def check_timeout(timeout: float | None) -> None:

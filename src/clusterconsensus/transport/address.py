@@ -1,4 +1,4 @@
-"""Parsing, resolving, listening on and connecting to ``host:port`` addresses."""
+"""Parsing, listening on and connecting to ``host:port`` addresses."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ import errno
 import ipaddress
 import os
 import socket
-from typing import Any, cast
+from typing import Any
 
+from clusterconsensus.clock import is_uvloop
 from clusterconsensus.consensus.types import objection_to_address
 from clusterconsensus.errors import TransportError
 from clusterconsensus.transport.forking import drop_at_fork
+from clusterconsensus.transport.resolver import LOOKUP_SECONDS, RESOLVER, Addresses, SocketAddress
 
-SocketAddress = tuple[str, int] | tuple[str, int, int, int]
-
+CONNECT_SECONDS = 2.0
+"""The timeout for establishing a TCP connection, once the host's addresses are known."""
 SILENT_SECONDS = 0.25
 """How long to wait for one address before also trying a host's next address (RFC 8305)."""
 UNHEARD_SECONDS = 10.0
@@ -84,6 +86,15 @@ def format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def lookup_note(address: str) -> str:
+    """Return the text to append to a timeout if an address or URL waits for its lookup, or ""."""
+    with contextlib.suppress(TransportError):
+        host, port = parse_address(address.rpartition("://")[2].removesuffix("/"))
+        if RESOLVER.is_pending(host, port):
+            return f", waiting for the lookup of {host!r}"
+    return ""
+
+
 async def listen(
     loop: asyncio.AbstractEventLoop, address: str, backlog: int
 ) -> list[socket.socket]:
@@ -100,7 +111,7 @@ async def listen(
         sockets: list[socket.socket] = []
         missing: OSError | None = None
         try:
-            for family, sockaddr in dict.fromkeys(await _resolve(loop, host, port)):
+            for family, sockaddr in (await RESOLVER.resolve(loop, host, port)).addresses:
                 try:
                     sock = opened.enter_context(_bound(family, (sockaddr[0], port, *sockaddr[2:])))
                     sock.listen(backlog)
@@ -111,8 +122,8 @@ async def listen(
                     continue
                 sockets.append(sock)
                 port = sock.getsockname()[1]
-            if not sockets:
-                raise missing or OSError("the name has no address")
+            if missing and not sockets:
+                raise missing
         except (OSError, UnicodeError) as error:
             raise cannot_listen(address, error) from error
         opened.pop_all()
@@ -135,14 +146,16 @@ def _bound(family: socket.AddressFamily, sockaddr: tuple[Any, ...]) -> socket.so
     return sock
 
 
-async def check_free(loop: asyncio.AbstractEventLoop, address: str) -> None:
-    """Check that an address can be bound, for libraries that do not report why binding failed.
+async def free_hosts(loop: asyncio.AbstractEventLoop, address: str) -> list[str]:
+    """Return the numeric hosts of an address on which listening is possible, for libraries that
+    block during a lookup, or do not report why binding failed.
 
     Raises:
         TransportError: binding failed. The message includes the system's reason.
     """
-    for sock in await listen(loop, address, 1):
-        sock.close()
+    with contextlib.ExitStack() as opened:
+        sockets = [opened.enter_context(sock) for sock in await listen(loop, address, 1)]
+        return [sock.getsockname()[0] for sock in sockets]
 
 
 REMEDIES = {
@@ -166,23 +179,39 @@ def cannot_listen(address: str, error: OSError | UnicodeError) -> TransportError
 
 def reason_to_fail(error: BaseException) -> str:
     """Return a short description of a network error."""
-    if isinstance(error, OSError) and error.errno and not isinstance(error, socket.gaierror):
-        return os.strerror(error.errno)
-    if isinstance(error, TimeoutError):
-        return "timed out"
-    return str(error) or type(error).__name__
+    if isinstance(error, OSError) and error.errno:
+        reason = os.strerror(error.errno)
+    elif isinstance(error, TimeoutError):
+        reason = "timed out"
+    else:
+        reason = str(error) or type(error).__name__
+    return " ".join([reason, *getattr(error, "__notes__", ())])
 
 
-async def connect(loop: asyncio.AbstractEventLoop, host: str, port: int) -> socket.socket:
+async def connect(
+    loop: asyncio.AbstractEventLoop, host: str, port: int, lookup_seconds: float = LOOKUP_SECONDS
+) -> socket.socket:
     """Open a TCP connection to one of the addresses that ``host`` resolves to.
 
-    The next address is tried when an attempt fails, or in parallel after ``SILENT_SECONDS``.
+    Arguments:
+        lookup_seconds: How long to wait for the lookup of a name that has never been resolved.
 
     Raises:
         ConnectionError: every address refused or reset the connection.
-        OSError: anything else, such as an unknown name or a host that cannot be reached.
+        OSError: anything else, such as a timeout, an unknown name or an unreachable host.
     """
-    addresses = await _resolve(loop, host, port)
+    addresses, doubt = await RESOLVER.resolve(loop, host, port, lookup_seconds)
+    try:
+        async with asyncio.timeout(CONNECT_SECONDS):
+            return await _dial_any(loop, addresses)
+    except OSError as error:
+        if doubt:
+            error.add_note(f"(at the last known address; {doubt})")
+        raise
+
+
+async def _dial_any(loop: asyncio.AbstractEventLoop, addresses: Addresses) -> socket.socket:
+    """Try the next address when an attempt fails, or in parallel after ``SILENT_SECONDS``."""
     if len(addresses) == 1:
         return await _dial(loop, *addresses[0])
     refusal: BaseException | None = None
@@ -207,7 +236,7 @@ async def connect(loop: asyncio.AbstractEventLoop, host: str, port: int) -> sock
                         failure = error
                 if timeout is not None:
                     break
-        raise failure or refusal or OSError(f"the name {host!r} has no address")
+        raise failure or refusal or OSError("there is no address")
     finally:
         for dial in dials:
             dial.cancel()
@@ -229,7 +258,10 @@ async def _dial(
         sock.setblocking(False)
         if (option := getattr(socket, "TCP_USER_TIMEOUT", None)) is not None:
             sock.setsockopt(socket.IPPROTO_TCP, option, int(UNHEARD_SECONDS * 1000))
-        await loop.sock_connect(sock, address)
+        if is_uvloop(loop):
+            await _connect_on_uvloop(loop, sock, address)
+        else:
+            await loop.sock_connect(sock, address)
         if sock.getsockname() == sock.getpeername():
             # Connecting to a free ephemeral port can connect a socket to itself (TCP simultaneous
             # open). That means nothing is listening.
@@ -240,21 +272,23 @@ async def _dial(
     return sock
 
 
-async def _resolve(
-    loop: asyncio.AbstractEventLoop, host: str, port: int
-) -> list[tuple[socket.AddressFamily, SocketAddress]]:
-    try:
-        # A literal address needs no DNS lookup, and therefore no thread. As bytes it also
-        # needs no IDNA codec.
-        found = socket.getaddrinfo(
-            host.encode(),
-            port,
-            type=socket.SOCK_STREAM,
-            flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV,
-        )
-    except socket.gaierror:
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    return [(family, cast(SocketAddress, address)) for family, _, _, _, address in found]
+async def _connect_on_uvloop(
+    loop: asyncio.AbstractEventLoop, sock: socket.socket, address: SocketAddress
+) -> None:
+    """Replace uvloop's ``sock_connect``, which looks up even a numeric address in libuv's thread
+    pool, behind the application's own lookups.
+    """
+    code = sock.connect_ex(address)
+    if code == errno.EINPROGRESS:
+        writable = asyncio.Event()
+        loop.add_writer(sock.fileno(), writable.set)
+        try:
+            await writable.wait()
+        finally:
+            loop.remove_writer(sock.fileno())
+        code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    if code:
+        raise OSError(code, os.strerror(code))
 
 
 def within_file_limit(most: int, part: int = 2) -> int:

@@ -1,7 +1,7 @@
 """State shared by a transport's connections: counters, logging, TLS and attached clusters.
 
-There is one ``Endpoint`` for each transport and running loop. No state is global, so any number of
-transports live in one process.
+There is one ``Endpoint`` for each transport and running loop. Transports share only name lookups,
+so any number of them live in one process.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("clusterconsensus.transport")
 
-DIAL_SECONDS = 2.0
-"""The timeout for establishing a TCP connection."""
+LOOKUP_WAIT_SECONDS = 2.0
+"""How long one dial waits for a name's first lookup. A later dial uses a later result."""
 HANDSHAKE_SECONDS = 2.0
 """The timeout for a TLS handshake."""
 REPEAT_SECONDS = 60.0
@@ -231,8 +231,7 @@ class Endpoint:
             ConnectionError: the connection was refused or reset.
             OSError: anything else, such as an unknown name or a host that cannot be reached.
         """
-        async with asyncio.timeout(DIAL_SECONDS):
-            sock = await connect(self.loop, *parse_address(address))
+        sock = await connect(self.loop, *parse_address(address), LOOKUP_WAIT_SECONDS)
         if self.dialing is None:
             await open_transport(self.loop.create_connection, connection(), sock)
         else:

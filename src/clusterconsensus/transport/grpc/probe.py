@@ -21,7 +21,7 @@ from clusterconsensus.transport.sockets import open_transport
 from clusterconsensus.transport.tls import names_in
 
 PROBE_SECONDS = 2.0
-"""The timeout of a probe."""
+"""How long a probe waits for a name's first lookup, and for the TLS handshake."""
 DOUBT_SECONDS = (0.0, 0.02, 0.1, 0.5)
 """The delays before successive probes of a process that may have exited."""
 
@@ -49,9 +49,8 @@ async def probe(
         OSError: the probe timed out, or the host is unknown or unreachable.
         TransportError: the address is invalid.
     """
-    async with asyncio.timeout(PROBE_SECONDS):
-        sock = await connect(loop, *parse_address(address))
-        with sock:
+    with await connect(loop, *parse_address(address), PROBE_SECONDS) as sock:
+        async with asyncio.timeout(PROBE_SECONDS):
             host, port = sock.getpeername()[:2]
             target = f"{'ipv6' if ':' in host else 'ipv4'}:{format_address(host, port)}"
             if context is None:

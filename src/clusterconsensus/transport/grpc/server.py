@@ -8,8 +8,8 @@ import grpc
 
 from clusterconsensus.errors import TransportError
 from clusterconsensus.transport.address import (
-    check_free,
     format_address,
+    free_hosts,
     parse_address,
     within_file_limit,
 )
@@ -59,8 +59,8 @@ class GrpcServer:
             TransportError: listening failed.
         """
         address = self._endpoint.address
-        host, _ = parse_address(address)
-        await check_free(self._endpoint.loop, address)
+        host, port = parse_address(address)
+        hosts = await free_hosts(self._endpoint.loop, address)
         limit = GROWTH * self._endpoint.settings.max_message_bytes + WRITE_BYTES
         tls = self._endpoint.tls
         options = [
@@ -94,15 +94,17 @@ class GrpcServer:
             )
         )
         try:
-            if tls is None:
-                bound = server.add_insecure_port(address)
-            else:
-                bound = server.add_secure_port(address, server_credentials(tls))
+            for numeric in hosts:
+                target = format_address(numeric, port)
+                if tls is None:
+                    port = server.add_insecure_port(target)
+                else:
+                    port = server.add_secure_port(target, server_credentials(tls))
         except RuntimeError as error:
             raise TransportError(f"cannot listen on {address}: {error}") from None
         await server.start()
         self._server = server
-        return format_address(host, bound)
+        return format_address(host, port)
 
     async def stop(self) -> None:
         """End all calls and wait until the server has stopped."""
