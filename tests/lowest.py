@@ -18,6 +18,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 
 TOOLS = [
+    "aiohttp",
     "pytest",
     "h2",
     "hypothesis",
@@ -29,6 +30,7 @@ TOOLS = [
 ]
 
 TESTS = [
+    "tests/admin/test_event_streams.py",
     "tests/cli/test_certs.py",
     "tests/codec/test_msgpack.py",
     "tests/etcd/test_http2.py",

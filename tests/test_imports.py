@@ -18,7 +18,7 @@ MEMBER_ONLY = {
         *("transport.tcp", "store.member", "store.replicated", "simulation", "admin", "etcd"),
     )
 }
-SLOW_PACKAGES = {"aiohttp", "rich", "uvicorn", "starlette", "grpc", "pydantic", "cryptography"}
+SLOW_PACKAGES = {"rich", "uvicorn", "starlette", "grpc", "pydantic", "cryptography"}
 
 
 def modules_after(program, env=None):

@@ -6,7 +6,6 @@ from tests.processes.single_member import BEGINNING, run
 
 WINDOWS = """
 import asyncio.subprocess, logging, multiprocessing, os, signal, socket, subprocess, sys, time
-import aiohttp  # which knows Windows, but would see that this is none
 for name in ("fcntl", "grp", "pwd", "resource", "termios"):
     sys.modules[name] = None
 LACKING = {

@@ -110,7 +110,7 @@ for command in commands:
     ("packages", "extra", "commands"),
     [
         (
-            "aiohttp rich starlette uvicorn httptools",
+            "rich starlette uvicorn httptools",
             "cli",
             [
                 *("status", "top", "member list", "master elect", "kv get a", "lock a -- true"),

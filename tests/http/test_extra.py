@@ -11,7 +11,7 @@ PROGRAM = """
 import sys
 import clusterconsensus
 import clusterconsensus.transport.http
-extra = {"aiohttp", "httptools", "starlette", "uvicorn"}
+extra = {"httptools", "starlette", "uvicorn"}
 assert not extra & set(sys.modules), extra & set(sys.modules)
 for name in extra:
     sys.modules[name] = None
@@ -29,9 +29,9 @@ try:
     clusterconsensus.transport.http.HttpTransport
 except ModuleNotFoundError as error:
     print(error)
-for name in extra - {"aiohttp"}:
+for name in extra:
     del sys.modules[name]
-import clusterconsensus.admin  # it imports aiohttp, which is slow, on first access
+import clusterconsensus.admin
 """
 
 

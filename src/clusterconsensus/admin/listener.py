@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from importlib import resources
-from types import ModuleType, TracebackType
+from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
@@ -38,6 +38,7 @@ from clusterconsensus import calls
 from clusterconsensus.admin import probes
 from clusterconsensus.admin.event_stream import EventStreamResponse, Put
 from clusterconsensus.admin.history import History
+from clusterconsensus.admin.relay import relay_all
 from clusterconsensus.admin.store_view import listing_response
 from clusterconsensus.consensus.types import Member, Seat
 from clusterconsensus.errors import (
@@ -307,20 +308,18 @@ class Admin:
         async def relay(put: Put) -> None:
             if "alone" in query:
                 return
-            relaying = await asyncio.to_thread(_relaying)  # without blocking the member
-            others = partial(self._streams_of, history.participant)
-            await relaying.relay_all(history, others, self._tls, self._client_context, put)
+            others = partial(self._other_listeners, history.participant)
+            await relay_all(history, others, self._tls, self._client_context, put)
 
         return EventStreamResponse(history, relay, self._closing, self._watches)
 
-    def _streams_of(self, participant: Participant[Any]) -> dict[str, str]:
-        """Return the URLs of the other members' event streams."""
-        scheme = "http" if self._tls is None else "https"
+    def _other_listeners(self, participant: Participant[Any]) -> dict[str, str]:
+        """Return the addresses of the other members' admin listeners."""
         found = {}
         for seat in _members_of(participant):
             address = self._others.get(seat.id) or self._default_admin_address(seat.address)
             if seat.id != participant.member.id and address:
-                found[seat.id] = f"{scheme}://{address}/watch"
+                found[seat.id] = address
         return found
 
     def _default_admin_address(self, member_address: str) -> str:
@@ -332,13 +331,6 @@ class Admin:
         except TransportError:
             return ""  # its transport has addresses of another kind
         return format_address(host, parse_address(self.address)[1])
-
-
-def _relaying() -> ModuleType:
-    """Import the relay on first use, because that takes a fifth of a second."""
-    from clusterconsensus.admin import relay as relaying
-
-    return relaying
 
 
 def _members_of(participant: Participant[Any]) -> tuple[Seat | Member, ...]:

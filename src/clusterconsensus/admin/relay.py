@@ -1,7 +1,7 @@
 """Forwards the event streams of the other members' admin listeners.
 
 A browser thus needs only one host, and the other members are contacted only while a client is
-connected. Importing this module is slow, because it imports aiohttp.
+connected.
 """
 
 from __future__ import annotations
@@ -9,16 +9,15 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
-from collections.abc import Callable, Mapping
-from urllib.parse import urlsplit
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing
 
-import aiohttp
 import msgspec
 
 from clusterconsensus.admin.event_stream import Put, encode
 from clusterconsensus.admin.history import History
-from clusterconsensus.client.sse import ExpiredError, FollowError, follow, session_to_members
-from clusterconsensus.errors import ParticipantClosedError
+from clusterconsensus.client.admin import AdminClient, ExpiredError, NoResponseError
+from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.monitoring.health import Finding
 from clusterconsensus.transport.tls import Tls
 
@@ -41,9 +40,9 @@ async def relay_all(
 
     Arguments:
         history: The history of the local participant.
-        others: Returns the URLs of the other members' streams, by id. It is called repeatedly,
-            because the membership can change.
-        tls, context: See ``session_to_members``.
+        others: Returns the addresses of the other members' listeners, by id. It is called
+            repeatedly, because the membership can change.
+        tls, context: See ``AdminClient``.
     """
     cluster = history.participant.cluster
 
@@ -53,15 +52,25 @@ async def relay_all(
         except ParticipantClosedError:
             return ""
 
-    async with session_to_members(tls, context) as session, asyncio.TaskGroup() as group:
+    async def follow(address: str) -> AsyncGenerator[bytes]:
+        query = {"cluster": cluster, "alone": "1"}
+        async with (
+            AdminClient([address], cluster, tls, RETRY_SECONDS, context) as client,
+            aclosing(client.follow(address, query)) as events,
+        ):
+            async for event in events:
+                yield event
+
+    async with asyncio.TaskGroup() as group:
         relays: dict[tuple[str, str], asyncio.Task[None]] = {}
         while True:
             wanted = others().items()
             for gone in relays.keys() - wanted:
                 relays.pop(gone).cancel()
-            for member, url in wanted - relays.keys():
+            for member, address in wanted - relays.keys():
                 source = {"cluster": cluster, "member": member}
-                relays[member, url] = group.create_task(_relay(session, url, source, put, own_id))
+                relay = _relay(follow, address, source, put, own_id)
+                relays[member, address] = group.create_task(relay)
             await asyncio.sleep(RETRY_SECONDS)
 
 
@@ -75,8 +84,8 @@ def _other_cluster(state: bytes, own_id: str) -> str:
 
 
 async def _relay(
-    session: aiohttp.ClientSession,
-    url: str,
+    follow: Callable[[str], AsyncGenerator[bytes]],
+    address: str,
     source: Mapping[str, str],
     put: Put,
     own_id: Callable[[], str],
@@ -84,17 +93,18 @@ async def _relay(
     """Forward one member's events until cancelled, and reconnect after each failure.
 
     Arguments:
+        follow: Yields the events of the listener at an address.
         own_id: Returns the local cluster's id, to detect another cluster with the same name.
     """
     beginning = b"data: " + msgspec.json.encode(source).removesuffix(b"}")
-    address = urlsplit(url).netloc
     while True:
         reason, found = "the connection was closed", []
         early: list[bytes] | None = []
+        events = follow(address)
         try:
-            async for event in follow(session, url, {"cluster": source["cluster"], "alone": "1"}):
+            async for event in events:
                 if beginning not in event:
-                    raise FollowError(
+                    raise NoResponseError(
                         "a different member responded: specify the admin address of "
                         f"{source['member']} (others=, serve --others)"
                     )
@@ -111,10 +121,12 @@ async def _relay(
                 for held in early:
                     await put(held)
                 early = None
-        except FollowError as error:
+        except (NoResponseError, ConsensusError) as error:
             reason = str(error)
             if isinstance(error, ExpiredError):
                 text = f"{source['member']}: its certificate has expired: replace the files"
                 found = [Finding("error", text)]
+        finally:
+            await events.aclose()
         await put(encode("silent", source, reason=f"{address}: {reason}", findings=found))
         await asyncio.sleep(RETRY_SECONDS)

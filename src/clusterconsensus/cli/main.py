@@ -35,7 +35,6 @@ PARSERS = {
 
 EXTRAS = {
     "rich": "cli",
-    "aiohttp": "cli",
     "starlette": "http",
     "uvicorn": "http",
     "httptools": "cli",

@@ -1,4 +1,4 @@
-"""A client for admin listeners, used by the command line.
+"""A client for admin listeners, used by the command line and to relay event streams.
 
 A frozen member accepts connections but never responds. Requests are therefore staggered: the next
 address is tried while the earlier attempt is still pending.
@@ -9,9 +9,8 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
-from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Mapping
 from contextlib import AsyncExitStack, aclosing, closing
-from importlib import import_module
 from typing import Any, TypeVar
 from urllib.parse import urlencode
 
@@ -26,12 +25,17 @@ from clusterconsensus.errors import DeniedError, NotAppliedError, SettingsError
 from clusterconsensus.runtime.logger import duration
 from clusterconsensus.transport.address import lookup_note, reason_to_fail
 from clusterconsensus.transport.http.paths import JSON_TYPE, KEEP_ALIVE_SECONDS
-from clusterconsensus.transport.tls import Tls, reason_of
+from clusterconsensus.transport.tls import Tls, has_expired, reason_of
 
 NEXT_SECONDS = 1.0
 """Delay before the next address is tried in parallel."""
 SILENT_SECONDS = KEEP_ALIVE_SECONDS + 1.0
 """A member whose event stream is silent for this long is considered frozen."""
+STREAM_SECONDS = 3 * KEEP_ALIVE_SECONDS
+"""An event stream is given up after this long without data."""
+MAX_EVENT_BYTES = 4 * 1024 * 1024
+MAX_REFUSAL_BYTES = 4096
+"""Reading the body of an error response stops beyond this size."""
 SNAPSHOT_SECONDS = 600.0
 """Maximum time that a member may take to produce a snapshot."""
 
@@ -44,6 +48,10 @@ StreamEvent = tuple[str, dict[str, Any]]
 
 class NoResponseError(Exception):
     """A listener failed to give a valid response."""
+
+
+class ExpiredError(NoResponseError):
+    """The listener's certificate has expired."""
 
 
 class _Served(msgspec.Struct):
@@ -60,17 +68,23 @@ class AdminClient:
         cluster: The cluster's name; None selects the only cluster that the listener serves.
         tls: The client's TLS files, or None for plain HTTP.
         timeout: Seconds to wait for a response.
+        context: See ``HttpConnector``.
 
     Raises:
         TransportError: a TLS file is unusable.
     """
 
     def __init__(
-        self, addresses: list[str], cluster: str | None, tls: Tls | None, timeout: float
+        self,
+        addresses: list[str],
+        cluster: str | None,
+        tls: Tls | None,
+        timeout: float,
+        context: ssl.SSLContext | None = None,
     ) -> None:
         self.addresses = addresses
         self.tls = tls
-        self._connector = HttpConnector(addresses, "", tls)
+        self._connector = HttpConnector(addresses, "", tls, context)
         self._cluster = cluster
         self._timeout = timeout
 
@@ -87,7 +101,8 @@ class AdminClient:
         except ConnectError as error:
             cause = error.__cause__ or error
             if isinstance(cause, ssl.SSLError):
-                raise NoResponseError(f"the TLS handshake failed: {reason_of(cause)}") from error
+                kind = ExpiredError if has_expired(cause) else NoResponseError
+                raise kind(f"the TLS handshake failed: {reason_of(cause)}") from error
             raise NoResponseError(reason_to_fail(cause)) from error
 
     async def _fetch(self, address: str, target: str) -> tuple[Response, bytes]:
@@ -247,7 +262,6 @@ class AdminClient:
             NotAppliedError: no listener responded, or the stream timed out.
             ConsensusError: the listener rejected the request.
         """
-        import_module("clusterconsensus.client.sse")  # before the timeout starts
         cluster = await self.cluster()
         async with AsyncExitStack() as streams:
 
@@ -273,22 +287,67 @@ class AdminClient:
 
     async def _events(self, address: str, cluster: str) -> AsyncGenerator[StreamEvent]:
         """Yield the events of one listener."""
-        # Imported here because aiohttp takes longer to load than most commands take to run.
-        from clusterconsensus.client.sse import FollowError, follow, session_to_members
+        async with aclosing(self.follow(address, {"cluster": cluster})) as events:
+            async for event in events:
+                head, _, data = event.partition(b"\n")
+                name = head.removeprefix(b"event: ").decode(errors="replace")
+                yield name, _decode(data.removeprefix(b"data: "), dict[str, Any])
 
-        tls = self.tls
-        url = f"{'http' if tls is None else 'https'}://{address}/watch"
-        context = None if tls is None else tls.client_context()
+    async def follow(self, address: str, query: Mapping[str, str]) -> AsyncGenerator[bytes]:
+        """Yield the raw server-sent events of one listener, until its stream ends.
+
+        Raises:
+            NoResponseError: the stream could not be opened, broke or timed out.
+            ConsensusError: the listener rejected the request, and would do so again.
+        """
         try:
-            async with session_to_members(tls, context) as session:
-                async for event in follow(session, url, {"cluster": cluster}):
-                    head, _, data = event.partition(b"\n")
-                    name = head.removeprefix(b"event: ").decode()
-                    yield name, msgspec.json.decode(data.removeprefix(b"data: "))
-        except FollowError as error:
-            if error.refusal is not None and not error.refusal.retryable:
-                raise error.refusal from None
-            raise NoResponseError(str(error)) from error
+            async with asyncio.timeout(STREAM_SECONDS):
+                response = await self._send(address, f"watch?{urlencode(query)}")
+            with closing(response):
+                splitter = EventSplitter()
+                while True:
+                    async with asyncio.timeout(STREAM_SECONDS):
+                        chunk = await _read(response)
+                        if response.status != 200:
+                            raise await _refusal(response, chunk)
+                    if not chunk:
+                        return
+                    for event in splitter.feed(chunk):
+                        yield event
+        except TimeoutError:
+            raise NoResponseError("timed out") from None
+
+
+class EventSplitter:
+    """Splits a stream of server-sent events, each of which ends with an empty line."""
+
+    def __init__(self) -> None:
+        self._pending = bytearray()
+
+    def feed(self, chunk: bytes) -> Iterator[bytes]:
+        """Yield the events that a chunk completes, or raise ``NoResponseError``."""
+        pending = self._pending
+        start = max(0, len(pending) - 1)
+        pending += chunk
+        while (end := pending.find(b"\n\n", start, MAX_EVENT_BYTES)) >= 0:
+            event = bytes(pending[: end + 2])
+            del pending[: end + 2]
+            start = 0
+            yield event
+        if len(pending) >= MAX_EVENT_BYTES:
+            raise NoResponseError(f"an event exceeds the limit of {MAX_EVENT_BYTES} bytes")
+
+
+async def _refusal(response: Response, body: bytes) -> Exception:
+    """Return the error of an error response, whose body begins with ``body``."""
+    while len(body) <= MAX_REFUSAL_BYTES and (chunk := await _read(response)):
+        body += chunk
+    try:
+        refusal = calls.error(_decode(body, Failure))
+    except NoResponseError:
+        text = body[:200].decode(errors="replace").strip()
+        return NoResponseError(f"answered {response.status}: {text}")
+    return NoResponseError(str(refusal)) if refusal.retryable else refusal
 
 
 async def _read(response: Response) -> bytes:

@@ -38,18 +38,27 @@ BUFFER_BYTES = 1024 * 1024
 class HttpConnector:
     """Implements ``Connector``. It connects on first use.
 
+    Arguments:
+        context: The result of an earlier ``tls.client_context()``, to avoid reading the files.
+
     Raises:
         TransportError: an address or a file of ``tls`` cannot be used.
     """
 
-    def __init__(self, addresses: Sequence[str], cluster: str, tls: Tls | None) -> None:
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        cluster: str,
+        tls: Tls | None,
+        context: ssl.SSLContext | None = None,
+    ) -> None:
         self._pools = {address: _Pool(address, tls) for address in addresses}
         self._prefix = path_of(cluster, "")
         self._tls = tls
         self._options: dict[str, Any] = {}
         self._closings = 0
         if tls is not None:
-            context = tls.client_context()
+            context = context or tls.client_context()
             context.check_hostname = False  # a member's identity does not depend on its host (I5)
             self._options = {"ssl": context}
 

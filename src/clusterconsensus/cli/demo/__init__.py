@@ -51,7 +51,7 @@ def run(options: Options) -> int:
         0 if nothing was lost or done twice, 1 if something was, 3 if the demonstration could not
         run to its end, 130 if it was interrupted.
     """
-    if options.dashboard and not all(map(find_spec, ("aiohttp", "starlette", "uvicorn"))):
+    if options.dashboard and not all(map(find_spec, ("httptools", "starlette", "uvicorn"))):
         print(HTTP_MISSING, file=sys.stderr)
         return COULD_NOT_RUN
     if options.as_json:
