@@ -55,7 +55,7 @@ kubernetes: $(VENV)/installed-test $(if $(shell command -v kube-apiserver),,$(VE
 check: $(VENV)/installed-check ## Check lint rules, formatting, types, import layers and the documentation
 	$(RUN) -m ruff check .
 	$(RUN) -m ruff format --check .
-	$(RUN) -m mypy --strict src
+	$(RUN) -m mypy --strict src tests/interface/typed_program.py
 	$(BIN)/lint-imports
 	$(RUN) -m mkdocs build --strict --quiet
 

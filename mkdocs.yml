@@ -37,7 +37,7 @@ plugins:
               returns_named_value: false
               warn_missing_types: false
               warn_unknown_params: false
-            filters: ["!^_"]
+            filters: ["!^_", "!^internals$"]
             heading_level: 3
             inherited_members: true
             members_order: source

@@ -1,5 +1,6 @@
 """Clients and commands load only the modules that they need, and tests do not import tests."""
 
+import ast
 import re
 import subprocess
 import sys
@@ -87,3 +88,25 @@ def test_no_test_module_is_imported_by_another_file():
         for path in tests.rglob("*.py")
         for found in imports.findall(path.read_text(encoding="utf-8"))
     ]
+
+
+def private_names_of_other_modules(source):
+    """Return the private attributes that a module uses on other objects, but does not define."""
+    defined, used = set(), set()
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
+                defined.add(name)
+            case ast.Name(id=name, ctx=ast.Store()):
+                defined.add(name)
+            case ast.Attribute(value=ast.Name(id="self"), attr=name):
+                defined.add(name)
+            case ast.Attribute(attr=name) | ast.alias(name=name):
+                used.add(name)
+    return {name for name in used - defined if name[0] == "_" and not name.endswith("__")}
+
+
+def test_store_modules_use_no_private_names_of_other_modules():
+    assert private_names_of_other_modules("from a import _b; c._d; self._e; f._e") == {"_b", "_d"}
+    for path in Path(import_module("clusterconsensus.store").__path__[0]).rglob("*.py"):
+        assert not private_names_of_other_modules(path.read_text()), path

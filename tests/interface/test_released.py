@@ -11,6 +11,7 @@ from tests.interface.offered import RELEASED, offered, released_names
 
 FORWARDED_OPTIONS = {
     "Store": ["transport=...", "settings=...", "event_handler=...", "environment=..."],
+    "SharedStore": ["window=...", "quota_bytes=...", "tls=...", "event_handler=..."],
     "StoreClient": ["*", "tls=...", "timeout=...", "name=..."],
 }
 """The arguments that ``**options`` of these classes accepted in the release."""

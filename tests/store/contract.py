@@ -70,7 +70,10 @@ class Setup:
 
     def _leftovers(self):
         files = {task: task.get_coro().cr_code.co_filename for task in asyncio.all_tasks()}
-        ours = ("/store/recipes/", "/store/lease.py", "/store/keeper.py", "/store/connection.py")
+        ours = (
+            "/store/recipes/",
+            *(f"/store/caller/{name}.py" for name in ("acquisition", "keeper", "connection")),
+        )
         found = {
             "keys": [kv for kv in self.keys() if not kv.key.startswith(b".schedules/")],
             "leases": list(self.state.leases),

@@ -1,51 +1,117 @@
-"""The blocking store and recipes have every async call, with the same arguments."""
+"""The blocking store, and every object that it returns, has every async call."""
 
 import ast
 import inspect
 import textwrap
+import typing
 
 import pytest
 
 from clusterconsensus import store, sync
 from clusterconsensus.client import Client
-from clusterconsensus.sync import recipes
+from clusterconsensus.sync import mirror, recipes, schedule
 from clusterconsensus.sync.bridge import ASYNC_NAMES
 from tests.sync.helpers import parameters, public
 
-PAIRS = [(sync.Client, Client), (sync.BaseStore, store.BaseStore), (sync.Lock, store.BaseLock)] + [
-    (getattr(recipes, name), getattr(store, name))
-    for name in ("Barrier", "Counter", "Election", "Group", "Map", "Queue")
-]
+PAIRS = {
+    sync.Client: Client,
+    sync.BaseStore: store.BaseStore,
+    sync.Lock: store.BaseLock,
+    sync.Lease: store.Lease,
+    mirror.Mirror: store.Mirror,
+    schedule.Schedule: store.Schedule,
+} | {
+    getattr(recipes, name): getattr(store, name)
+    for name in ("Barrier", "Counter", "Election", "Group", "Map", "Queue", "QueueClaim")
+}
 ASYNC_ONLY = {
-    sync.BaseStore: {
-        "leases",
-        "ask",
-        "ask_all",
-        "change",
-        "watch_range",
-        "now",
-        "spawn",
-        "settle",
-        "chance",
-    },
-    sync.Lock: {"holding", "end"},
+    sync.BaseStore: {"ask", "ask_all", "change", "watch_range", "now", "spawn", "settle"}
+    | {"chance", "leases"},
+    sync.Lock: {"end"},
     recipes.Group: {"all_of_it"},
 }
+"""Internal names, which the manual does not list."""
+OWN_DESCRIPTION = {"holding", "wait_lost", "run", "claim"}
+"""These differ because a thread cannot be cancelled."""
+WITHOUT_TIMEOUT = {"start", "aclose", "settle", "run"}
+"""These manage the lifetime of an object."""
 
 
-@pytest.mark.parametrize(("blocking", "original"), PAIRS)
+def signature(function):
+    return [(each.name, each.kind, each.default) for each in parameters(function)]
+
+
+@pytest.mark.parametrize(("blocking", "original"), PAIRS.items())
 def test_wrapper_has_every_call_and_passes_on_every_argument(blocking, original):
     here = {ASYNC_NAMES.get(name, name): found for name, found in public(blocking).items()}
     there = public(original)
     assert {*here} == {*there} - ASYNC_ONLY.get(blocking, set())
     for name, found in here.items():
-        assert inspect.getdoc(found) == inspect.getdoc(there[name])
-        if inspect.isfunction(found):
-            assert parameters(found) == parameters(there[name]), name
+        if name not in OWN_DESCRIPTION | {"internals"}:
+            assert inspect.getdoc(found) == inspect.getdoc(there[name])
+        if inspect.isfunction(found) and found is not there[name]:
+            assert signature(found) == signature(there[name]), name
             tree = ast.parse(textwrap.dedent(inspect.getsource(found)))
             used = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
             assert {each.name for each in parameters(found)} <= used, name
 
 
-def test_client_takes_the_arguments_of_the_async_client():
-    assert parameters(sync.Client)[:-1] == parameters(Client)
+def returned_classes(root):
+    """Return the library's classes that the calls of a class can lead to."""
+    found, pending = {root}, [root]
+    while pending:
+        kind = pending.pop()
+        members = public(kind) | {"__enter__": getattr(kind, "__enter__", None)}
+        members.pop("internals", None)
+        functions = (getattr(each, "fget", each) for each in members.values())
+        hints = [
+            typing.get_type_hints(each).get("return")
+            for each in functions
+            if inspect.isfunction(each)
+        ]
+        for hint in hints:
+            hints += typing.get_args(hint)
+            origin = typing.get_origin(hint) or hint
+            is_ours = inspect.isclass(origin) and origin.__module__.startswith("clusterconsensus")
+            if is_ours and origin not in found:
+                found.add(origin)
+                pending.append(origin)
+    return found
+
+
+def test_no_object_of_a_blocking_store_has_a_call_that_must_be_awaited():
+    found = returned_classes(sync.BaseStore)
+    assert {*PAIRS} - found == {sync.Client}
+    assert {store.Tick, store.Presence, store.RangeResult} <= found
+    for kind in found:
+        assert not [name for name, each in public(kind).items() if is_awaited(each)], kind
+
+
+def is_awaited(member):
+    returns = str(getattr(member, "__annotations__", {}).get("return"))
+    return inspect.iscoroutinefunction(member) or returns.startswith("Coroutine")
+
+
+@pytest.mark.parametrize("kind", [*PAIRS.values()][1:])
+def test_every_call_that_waits_accepts_a_timeout(kind):
+    for name, member in public(kind).items():
+        if is_awaited(member) and name not in WITHOUT_TIMEOUT:
+            assert "timeout" in inspect.signature(member).parameters, name
+
+
+@pytest.mark.parametrize(
+    ("blocking", "original", "added"),
+    [
+        (sync.Client, Client, ["loop_thread"]),
+        (sync.StoreClient, store.StoreClient, ["loop_thread"]),
+        (sync.Store, store.Store, ["beside", "loop_thread"]),
+    ],
+)
+def test_constructor_takes_the_arguments_of_the_async_one(blocking, original, added):
+    here, there = signature(blocking), signature(original)
+    assert here[: len(there)] == there
+    assert [name for name, *_ in here[len(there) :]] == added
+
+
+def test_shared_store_takes_the_arguments_of_a_store():
+    assert signature(store.SharedStore)[:-1] == signature(store.Store)[:-1]

@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from os import PathLike
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
 from clusterconsensus.affinity import LoopAffinity
 from clusterconsensus.clock import boot_seconds
@@ -57,6 +58,9 @@ from clusterconsensus.store.model.validation import check, check_question
 from clusterconsensus.transport.base import Transport
 from clusterconsensus.transport.tcp import TcpTransport
 from clusterconsensus.transport.tls import Tls
+
+if TYPE_CHECKING:
+    from clusterconsensus.store.shared import SharedStore
 
 ANNOUNCE_RETRY_SECONDS = 1.0
 
@@ -344,36 +348,8 @@ class StoreOnParticipant(BaseStore):
         return BoundedStalenessWatch(watch, self.participant, max_staleness_seconds)
 
 
-class Store(StoreOnParticipant):
-    """One member of a replicated key-value store.
-
-    The same program runs on every host::
-
-        async with Store("a", members=MEMBERS, directory="var/a") as store:
-            await store.put("color", "red")
-
-    In a new cluster, calls without a ``timeout`` wait until all members have started.
-
-    Arguments:
-        member: This member's id.
-        members: The address of every member by its id, the same on every host.
-        directory: Where this member keeps its files.
-        cluster: The cluster's name.
-        window: How much history is kept for reading and watching earlier revisions.
-        quota_bytes: The size limit of the store. The master replicates its value, so use the same
-            on all members. None keeps the cluster's quota, which is 2 GiB initially.
-        tls: The certificates that authenticate and encrypt the connections between members.
-        transport: How members connect, instead of TCP at this member's address.
-        settings: Limits and timeouts.
-        event_handler: Is notified of masterships and commits.
-        environment: Replaces clocks, files and randomness, for simulators.
-        directory_timeout: Seconds that ``start`` waits for a directory that is in use.
-        shared: Whether several processes use this directory and share its member. The result is
-            then a ``SharedStore``.
-
-    Raises:
-        SettingsError: an argument is invalid, or both ``tls`` and ``transport`` are given.
-    """
+class _StoreWithOwnMember(StoreOnParticipant):
+    """The constructor of ``Store``. In one class, mypy would prefer it to ``__new__``."""
 
     def __init__(
         self,
@@ -419,9 +395,100 @@ class Store(StoreOnParticipant):
         super().__init__(participant, state, window, quota_bytes=quota_bytes)
         self._has_formed = False
 
-    if not TYPE_CHECKING:  # type checkers and ``help`` must see the arguments of ``__init__``
 
-        @functools.wraps(__init__, assigned=())
+class Store(_StoreWithOwnMember):
+    """One member of a replicated key-value store.
+
+    The same program runs on every host::
+
+        async with Store("a", members=MEMBERS, directory="var/a") as store:
+            await store.put("color", "red")
+
+    In a new cluster, calls without a ``timeout`` wait until all members have started.
+
+    Arguments:
+        member: This member's id.
+        members: The address of every member by its id, the same on every host.
+        directory: Where this member keeps its files.
+        cluster: The cluster's name.
+        window: How much history is kept for reading and watching earlier revisions.
+        quota_bytes: The size limit of the store. The master replicates its value, so use the same
+            on all members. None keeps the cluster's quota, which is 2 GiB initially.
+        tls: The certificates that authenticate and encrypt the connections between members.
+        transport: How members connect, instead of TCP at this member's address.
+        settings: Limits and timeouts.
+        event_handler: Is notified of masterships and commits.
+        environment: Replaces clocks, files and randomness, for simulators.
+        directory_timeout: Seconds that ``start`` waits for a directory that is in use.
+        shared: Whether several processes use this directory and share its member. The result is
+            then a ``SharedStore``, which also takes ``beside``, and a function as ``transport``.
+
+    Raises:
+        SettingsError: an argument is invalid, or both ``tls`` and ``transport`` are given.
+    """
+
+    if TYPE_CHECKING:
+
+        @overload
+        def __new__(
+            cls,
+            member: str,
+            *,
+            members: Mapping[str, str],
+            directory: str | PathLike[str],
+            cluster: str = "store",
+            window: HistoryRetention | None = None,
+            quota_bytes: int | None = None,
+            tls: Tls | None = None,
+            transport: Transport | None = None,
+            settings: Settings | None = None,
+            event_handler: EventHandler | None = None,
+            environment: Environment | None = None,
+            directory_timeout: float = 0.0,
+            shared: Literal[False] = False,
+        ) -> Self: ...
+
+        @overload
+        def __new__(  # type: ignore[misc]
+            cls,
+            member: str,
+            *,
+            members: Mapping[str, str],
+            directory: str | PathLike[str],
+            cluster: str = "store",
+            window: HistoryRetention | None = None,
+            quota_bytes: int | None = None,
+            tls: Tls | None = None,
+            transport: Callable[[], Transport] | None = None,
+            settings: Settings | None = None,
+            event_handler: EventHandler | None = None,
+            environment: Environment | None = None,
+            beside: Beside | None = None,
+            shared: Literal[True],
+        ) -> SharedStore: ...
+
+        @overload
+        def __new__(  # type: ignore[misc]
+            cls,
+            member: str,
+            *,
+            members: Mapping[str, str],
+            directory: str | PathLike[str],
+            cluster: str = "store",
+            window: HistoryRetention | None = None,
+            quota_bytes: int | None = None,
+            tls: Tls | None = None,
+            settings: Settings | None = None,
+            event_handler: EventHandler | None = None,
+            environment: Environment | None = None,
+            shared: bool,
+        ) -> Self | SharedStore: ...
+
+        def __new__(cls, *arguments: Any, **options: Any) -> Any: ...
+
+    else:
+
+        @functools.wraps(_StoreWithOwnMember.__init__, assigned=())  # for ``help``
         def __new__(cls, *arguments, shared=False, **options):
             if not shared or cls is not Store:
                 return super().__new__(cls)
@@ -442,3 +509,7 @@ class Store(StoreOnParticipant):
             await super().aclose()
         finally:
             await self.participant.aclose()
+
+
+Beside = Callable[[Store], AbstractAsyncContextManager[object]]
+"""Creates a service that runs in whichever process has the member of a shared store."""

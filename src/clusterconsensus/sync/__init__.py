@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from clusterconsensus.sync.beside import beside
 from clusterconsensus.sync.events import EventStream
+from clusterconsensus.sync.lease import Lease
 from clusterconsensus.sync.lock import Lock
 from clusterconsensus.sync.loop_thread import LoopThread
 from clusterconsensus.sync.participant import Participant
@@ -29,6 +30,7 @@ __all__ = [
     "BaseStore",
     "Client",
     "EventStream",
+    "Lease",
     "Lock",
     "LoopThread",
     "Participant",

@@ -92,19 +92,24 @@ class Hold(Generic[ValueT]):
             self.call.wait()
         return self.value
 
-    def leave(self, error: BaseException | None) -> bool:
-        """Exit the context with the body's exception; return whether that is suppressed."""
+    def leave(self, error: BaseException | None, timeout: float | None = None) -> bool:
+        """Exit the context with the body's exception; return whether that is suppressed.
+
+        After ``timeout`` seconds the exit continues in the background.
+        """
         if self.is_over:
             return False
         try:
             self._error = error
             self.call.notify(self._may_exit.set)
             self._is_left = True
-            self.call.done.wait()
+            is_done = self.call.done.wait(timeout)
             self.statement = None
         except BaseException:
             self.abandon()
             raise
+        if not is_done:
+            return False
         if self.is_cut_short and error is not None:
             return False  # the body's own exception takes precedence over the loss
         return self.call.wait()
@@ -155,8 +160,11 @@ class BaseBlock(Generic[ValueT]):
     def _current_holds(self) -> list[Hold[ValueT]]:
         for hold in list(self._holds):
             if hold.is_over:
-                self._holds.pop(hold, None)
+                self._forget(hold)
         return list(self._holds)
+
+    def _forget(self, hold: Hold[ValueT]) -> None:
+        self._holds.pop(hold, None)
 
     def _own_hold(self) -> Hold[ValueT] | None:
         thread = threading.current_thread()

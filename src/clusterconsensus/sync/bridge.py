@@ -44,6 +44,15 @@ def described_by(original: type) -> Callable[[ClassT], ClassT]:
     return describe
 
 
+def is_in_event_loop() -> bool:
+    """Return whether an event loop runs in this thread."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
 class Bridge(Generic[ServiceT]):
     """Runs an async object in a loop thread of one process, from ``open`` to ``close``.
 
@@ -90,7 +99,7 @@ class Bridge(Generic[ServiceT]):
             BlockingCallError: an event loop runs in this thread.
             ParticipantClosedError: this is a forked child.
         """
-        if asyncio._get_running_loop() is not None:
+        if is_in_event_loop():
             raise BlockingCallError(
                 f"a blocking call on {self._name} would block the event loop of this thread: use "
                 "clusterconsensus.Participant, or the async store or client, and await the call"
@@ -124,6 +133,16 @@ class Bridge(Generic[ServiceT]):
     def begin(self, call: Call[Any]) -> None:
         """Start a call that may run indefinitely. ``close`` cancels it."""
         self.check_caller()
+        self._post(call)
+
+    def begin_from_event_loop(self, call: Call[Any]) -> None:
+        """Like ``begin``, for a caller that accepts blocking an event loop of the application."""
+        if self.loop_thread.is_current:
+            self.check_caller()
+        self.check_process()
+        self._post(call)
+
+    def _post(self, call: Call[Any]) -> None:
         calls = self._connect()
         if calls is None:
             raise self._not_open()

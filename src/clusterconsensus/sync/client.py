@@ -193,8 +193,19 @@ class StoreClient(BaseStore[store.StoreClient]):
         addresses: str | Sequence[str],
         cluster: str = "store",
         *,
+        tls: Tls | None = None,
+        timeout: float = TIMEOUT_SECONDS,
+        name: str | None = None,
+        cluster_id: str | None = None,
         loop_thread: LoopThread | None = None,
-        **options: Any,
     ) -> None:
-        make = partial(store.StoreClient, addresses, cluster, **options)
+        make = partial(
+            store.StoreClient,
+            addresses,
+            cluster,
+            tls=tls,
+            timeout=timeout,
+            name=name,
+            cluster_id=cluster_id,
+        )
         super().__init__(LazyBridge(make, "the client", loop_thread))

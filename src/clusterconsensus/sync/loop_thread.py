@@ -89,6 +89,14 @@ class LoopThread:
         self._running: tuple[CallQueue, Callable[[], object]] | None = None
         self._loop: _Loop | None = None
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller runs in this event loop."""
+        try:
+            return asyncio.get_running_loop() is self._loop
+        except RuntimeError:
+            return False
+
     def __enter__(self) -> CallQueue:
         """Keep the loop running for the duration of a ``with`` block."""
         user = object()

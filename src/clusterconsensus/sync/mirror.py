@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Self, TypeVar
+from collections.abc import Callable
+from copy import copy
+from typing import Any, Self, TypeVar
 
 from clusterconsensus.store.recipes import mirror
 from clusterconsensus.store.recipes.map_replica import MapReplica
-from clusterconsensus.sync.bridge import described_by
-from clusterconsensus.sync.wrapper import BlockingWrapper
+from clusterconsensus.sync.bridge import described_by, is_in_event_loop
+from clusterconsensus.sync.call_queue import Call
+from clusterconsensus.sync.wrapper import AnyBridge, BlockingWrapper
 
 ValueT = TypeVar("ValueT")
 
@@ -17,14 +20,34 @@ class Mirror(BlockingWrapper[mirror.Mirror[ValueT]], mirror.BaseMirror[ValueT]):
     """A read-only mapping that follows a map; see ``clusterconsensus.store.Mirror``.
 
     It can be a module-level variable: the first read in each process loads the map, and later
-    reads never block.
+    reads never block. That includes reads in an event loop, such as those of an async view.
     """
 
+    def __init__(self, bridge: AnyBridge[Any], make: Callable[[], mirror.Mirror[ValueT]]) -> None:
+        super().__init__(bridge, make)
+        self._loads: dict[object, list[Call[None]]] = {}
+        """For each process's copy: the first load that an event loop started, and the latest."""
+
     def _readable(self) -> MapReplica[ValueT]:
-        if self._async._task is None:
-            self.refresh()
+        internals = self._async.internals
+        if internals.is_new:
+            if is_in_event_loop():
+                self._load_from_event_loop(internals)
+            else:
+                self.refresh()
         self._bridge.current().check_process()
-        return self._async._readable()
+        return internals.readable()
+
+    def _load_from_event_loop(self, internals: mirror.MirrorInternals[ValueT]) -> None:
+        """Block the caller's loop for the first load, but not for each retry during an outage."""
+        loads = self._loads.setdefault(internals, [])
+        if not loads or loads[-1].done.is_set:
+            call = Call(lambda: internals.open(None))
+            self._bridge.current().begin_from_event_loop(call)
+            loads[1:] = [call]
+        loads[0].done.wait()
+        if internals.is_new and loads[0].error is not None:
+            raise copy(loads[0].error)
 
     @property
     def staleness_seconds(self) -> float:
@@ -43,13 +66,14 @@ class Mirror(BlockingWrapper[mirror.Mirror[ValueT]], mirror.BaseMirror[ValueT]):
         return self
 
     def close(self) -> None:
-        source = self._async
-        source._is_closed = True
-        if source._task is not None and not source._task.done():
-            self._call(source.aclose)
+        internals = self._async.internals
+        internals.mark_closed()
+        if internals.is_running:
+            self._call(internals.aclose)
 
     def __enter__(self) -> Self:
-        return self.refresh()
+        self._bridge.current().wait_for(lambda: self._async.internals.open(None))
+        return self
 
     def __exit__(self, *details: object) -> None:
         self.close()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from os import PathLike
@@ -10,13 +10,16 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 from zoneinfo import ZoneInfo
 
-from clusterconsensus.errors import OutcomeUnknownError
+from clusterconsensus.errors import OutcomeUnknownError, SettingsError
 from clusterconsensus.participant import Participant
 from clusterconsensus.paths import settled
+from clusterconsensus.runtime.environment import Environment
+from clusterconsensus.runtime.status import EventHandler
+from clusterconsensus.settings import Settings
 from clusterconsensus.store import api, embedded
 from clusterconsensus.store.api import Consistency
 from clusterconsensus.store.caller.arguments import Duration
-from clusterconsensus.store.caller.lease import Lease
+from clusterconsensus.store.caller.lease import BaseLease
 from clusterconsensus.store.member.housekeeping import HistoryRetention
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.keys import Text
@@ -30,6 +33,7 @@ from clusterconsensus.store.model.operations import (
     TransactionResult,
 )
 from clusterconsensus.sync.bridge import Bridge, described_by
+from clusterconsensus.sync.lease import Lease
 from clusterconsensus.sync.lock import Lock
 from clusterconsensus.sync.loop_thread import LoopThread
 from clusterconsensus.sync.recipes import Barrier, Counter, Election, Group, Map, Queue
@@ -37,6 +41,8 @@ from clusterconsensus.sync.schedule import Schedule
 from clusterconsensus.sync.shared_bridge import SharedBridge
 from clusterconsensus.sync.stream import Stream
 from clusterconsensus.sync.wrapper import AnyBridge, BlockingWrapper
+from clusterconsensus.transport.base import Transport
+from clusterconsensus.transport.tls import Tls
 
 ValueT = TypeVar("ValueT")
 StoreT = TypeVar("StoreT", bound=api.BaseStore)
@@ -65,11 +71,21 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
         self,
         prefix: Text = b"",
         *,
+        limit: int | None = None,
+        after: Text | None = None,
+        revision: int = 0,
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
     ) -> RangeResult:
         return self._call(
-            lambda: self._async.range(prefix, consistency=consistency, timeout=timeout)
+            lambda: self._async.range(
+                prefix,
+                limit=limit,
+                after=after,
+                revision=revision,
+                consistency=consistency,
+                timeout=timeout,
+            )
         )
 
     # -- writing
@@ -79,7 +95,7 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
         key: Text,
         value: Text,
         *,
-        lease: Lease | int | None = None,
+        lease: BaseLease | int | None = None,
         ttl: Duration | None = None,
         timeout: float | None = None,
     ) -> int:
@@ -212,8 +228,8 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
 
     # -- leases and watches
 
-    def lease(self, ttl: Duration) -> AbstractContextManager[Lease]:
-        return self._block(lambda: self._async.lease(ttl))
+    def lease(self, ttl: Duration) -> Lease:
+        return Lease(self._bridge, lambda: self._async.lease(ttl))
 
     def watch(
         self, key: Text = b"", *, prefix: bool = False, revision: int = 0
@@ -256,6 +272,7 @@ class Store(BaseStore[embedded.Store]):
         shared: Whether the worker processes of a host share the member; see
             ``clusterconsensus.store.SharedStore``. A shared store starts when it is created,
             survives a fork and closes at exit, so it can be a module-level variable.
+        beside: With ``shared``, creates a service for the process that has the member.
         loop_thread: The thread to run in. By default all blocking objects share one.
 
     For the other arguments and the errors, see ``clusterconsensus.store.Store``.
@@ -269,19 +286,36 @@ class Store(BaseStore[embedded.Store]):
         directory: str | PathLike[str],
         cluster: str = "store",
         window: HistoryRetention | None = None,
+        quota_bytes: int | None = None,
+        tls: Tls | None = None,
+        transport: Transport | Callable[[], Transport] | None = None,
+        settings: Settings | None = None,
+        event_handler: EventHandler | None = None,
+        environment: Environment | None = None,
+        directory_timeout: float = 0.0,
         shared: bool = False,
+        beside: embedded.Beside | None = None,
         loop_thread: LoopThread | None = None,
-        **options: Any,
     ) -> None:
+        if beside is not None and not shared:
+            raise SettingsError("beside needs shared=True; without it, use sync.beside")
+        create: Callable[..., Any] = embedded.Store
         make = partial(
-            embedded.Store,
+            create,
             member,
             members=members,
             directory=settled(directory, "the member's directory"),  # a forked child may chdir
             cluster=cluster,
             window=window,
+            quota_bytes=quota_bytes,
+            tls=tls,
+            transport=transport,
+            settings=settings,
+            event_handler=event_handler,
+            environment=environment,
+            directory_timeout=directory_timeout,
             shared=shared,
-            **options,
+            **({"beside": beside} if shared else {}),
         )
         name = f"the store of member {member!r}"
         super().__init__(

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any, Generic, Self, TypeVar
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
+from clusterconsensus.store.closing import AsyncClosing
 from clusterconsensus.sync.call_queue import Call
 from clusterconsensus.sync.threads import Latch, check_timeout, unlocks_on_error
 from clusterconsensus.sync.wrapper import AnyBridge
@@ -39,6 +40,8 @@ class _Reader(Generic[ValueT]):
         source = self._make()
         self._check_stream()
         try:
+            if isinstance(source, AsyncClosing):
+                await source.__aenter__()  # a watch is current from here on
             self.opened.set()
             while True:
                 await self._until_requested()
@@ -101,7 +104,7 @@ class Stream(Generic[ValueT]):
             return self._reader
 
     def _open(self) -> Self:
-        """Create the async iterator now instead of on the first read."""
+        """Start now instead of on the first read, and return this stream."""
         try:
             reader = self._start()
             reader.opened.wait()

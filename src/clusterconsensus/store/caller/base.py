@@ -10,14 +10,16 @@ from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Any, Self
 
+from msgspec.structs import replace
+
 from clusterconsensus.store.caller.acquisition import Acquisition
-from clusterconsensus.store.caller.arguments import Duration, key_ttl
+from clusterconsensus.store.caller.arguments import Duration, key_ttl, positive_count
 from clusterconsensus.store.caller.connection import Connection, Consistency, WatchStream
 from clusterconsensus.store.caller.keeper import CLOSED, NotGranted
 from clusterconsensus.store.caller.lease import BaseLease, Lease, lease_of
 from clusterconsensus.store.model.atomic_operations import Applied, PutExpiring
 from clusterconsensus.store.model.errors import LeaseNotFoundError
-from clusterconsensus.store.model.keys import Text, encoded, in_bytes, prefix_range
+from clusterconsensus.store.model.keys import Text, encoded, in_bytes, key_after, prefix_range
 from clusterconsensus.store.model.layout import expiry_lease
 from clusterconsensus.store.model.operations import (
     Compact,
@@ -118,15 +120,39 @@ class KeyStore(Connection):
         self,
         prefix: Text = b"",
         *,
+        limit: int | None = None,
+        after: Text | None = None,
+        revision: int = 0,
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
     ) -> RangeResult:
-        """Read all keys that begin with ``prefix``.
+        """Read the keys that begin with ``prefix``.
 
         The result has the keys in ``kvs``, in order, and the ``revision`` at which they were read.
         A ``watch`` from the next revision misses nothing.
+
+        Arguments:
+            prefix: The start of all keys.
+            limit: The most keys to return. The result's ``more`` tells whether others follow.
+            after: Read only the keys after this one, such as the last key of the previous page.
+            revision: Read the keys as they were in this revision, such as that of the first page.
+            consistency: ``"local"`` reads one member's copy, which may be stale.
+            timeout: Seconds to wait for the response.
+
+        Raises:
+            CompactedError: the history no longer holds ``revision``.
         """
-        return await self.ask(prefix_range(prefix), consistency=consistency, timeout=timeout)
+        keys = prefix_range(prefix)
+        first = keys.key if after is None else key_after(encoded(after))
+        count = 0 if limit is None else positive_count("limit", limit)
+        if type(revision) is not int or revision < 0:
+            raise ValueError(f"revision must be an integer of at least 0, got {revision!r:.80}")
+        if first is None:
+            page = Range(b"\1", b"\1", revision=revision)  # empty
+        else:
+            page = Range(max(keys.key, first), keys.range_end, count, revision)
+        found = await self.ask(page, consistency=consistency, timeout=timeout)
+        return replace(found, revision=revision) if revision else found
 
     # -- writing
 
@@ -202,7 +228,8 @@ class KeyStore(Connection):
         """Iterate over the revisions that change a key, each with its events.
 
         With ``prefix``, watch every key that begins with ``key``. The watch starts at ``revision``,
-        by default at the next one.
+        by default at the next one. It reports every write that is made after ``async with`` has
+        entered it, or else its first read raises an error.
 
         Raises:
             CompactedError: during iteration, if the history no longer holds the next revision.

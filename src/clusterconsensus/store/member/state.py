@@ -56,7 +56,7 @@ class StoreState(ReplicatedState):
             shallow_changes=SHALLOW_CHANGES,
             clock_interval=1,  # any request can be expensive
             max_legacy_result_bytes=self._max_legacy_result_bytes,
-            usage=self._store_usage,
+            usage=self.usage,
         )
         set_hooks(self, hooks)
 
@@ -92,7 +92,7 @@ class StoreState(ReplicatedState):
 
     # -- hooks
 
-    def _store_usage(self) -> dict[str, int]:
+    def usage(self) -> dict[str, int]:
         keys = self.space.keys
         locks = (b"lock", b"rwlock", b"semaphore")
         usage = {

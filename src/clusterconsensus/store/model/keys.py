@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from clusterconsensus.errors import InvalidChangeError
+from clusterconsensus.store.model.limits import MAX_KEY_BYTES
 from clusterconsensus.store.model.operations import (
     Compare,
     CompareTarget,
@@ -86,3 +87,11 @@ def prefix_range(prefix: Text) -> Range:
     """Return the range of all keys that start with ``prefix``, which may be empty."""
     first = encoded(prefix)
     return Range(first or b"\0", prefix_end(first))
+
+
+def key_after(key: bytes) -> bytes | None:
+    """Return the lowest legal key that is greater than a key, or None if there is none."""
+    if len(key) < MAX_KEY_BYTES:
+        return key + b"\0"
+    end = prefix_range(key[:MAX_KEY_BYTES]).range_end
+    return None if end == b"\0" else end

@@ -6,7 +6,10 @@ a view of it through their context.
 
 A hold whose owners have all ended, as after a helper function in a task of its own, passes to its
 *heirs*: the tasks that were awaiting them. Other tasks may adopt it too, unless they could be
-acting for a caller whose ``acquire`` failed.
+acting for a caller whose ``acquire`` failed or whose hold was interrupted.
+
+Released programs depend on these rules, so they stay, but they are not to be extended. The view
+that ``async with`` yields needs none of them.
 """
 
 from __future__ import annotations
@@ -33,6 +36,11 @@ def current_task() -> asyncio.Task[Any] | None:
         return None
 
 
+def is_interruption(error: BaseException | None) -> bool:
+    """Return whether an exception ends a wait for work, but not the work itself."""
+    return isinstance(error, TimeoutError) or not isinstance(error, Exception | None)
+
+
 class Hold:
     """One call of ``acquire``. It has a lease, a key and a token once it has succeeded."""
 
@@ -46,6 +54,10 @@ class Hold:
         self.heirs: list[asyncio.Task[Any]] = []
         self.has_failed = False
         self.is_over = False
+        self.was_interrupted = False
+        """Whether it was lost, cancelled or timed out, so that its work may still be running."""
+        self.made_through: object = None
+        """The lock object or view that acquired it."""
         self.failures_before = holders.failures
 
     def add_owner(self) -> None:
@@ -67,6 +79,7 @@ class Holders:
 
     def __init__(self) -> None:
         self.failures = 0
+        self._was_interrupted = False
         self._holds: dict[Hold, None] = {}
         self._owned: dict[asyncio.Task[Any] | None, list[Hold]] = {}
         self._outsiders: WeakSet[asyncio.Task[Any]] = WeakSet()
@@ -96,8 +109,10 @@ class Holders:
         self._outsiders.update(hold.owners)
         hold.is_over, hold.owners = True, []
 
-    def remove(self, hold: Hold) -> None:
-        """Record a release."""
+    def remove(self, hold: Hold, error: BaseException | None = None) -> None:
+        """Record a release. ``error`` is the exception that caused it."""
+        if hold.lease.was_lost or is_interruption(error):
+            hold.was_interrupted = self._was_interrupted = True
         del self._holds[hold]
         self._outsiders.update(hold.owners)
         for task in hold.owners:
@@ -110,12 +125,10 @@ class Holders:
         """Return the holds that a task owns, oldest first."""
         return self._owned.get(task, []) if task else []
 
-    def releasable(self, task: asyncio.Task[Any] | None) -> Hold | None:
-        """Return the hold that a task may release."""
-        if owned := self.owned(task):
-            return owned[-1]
-        hold = self.visible(task)
-        return hold if hold is not None and hold.is_orphaned else None
+    def has_failed(self, task: asyncio.Task[Any] | None) -> bool:
+        """Return whether the latest ``acquire`` in the caller's context failed."""
+        inherited = [hold for hold in _inherited.get() if hold.holders is self]
+        return bool(inherited) and inherited[-1].has_failed and task in self._outsiders
 
     def visible(self, task: asyncio.Task[Any] | None) -> Hold | None:
         """Return the hold that ``held`` and ``token`` describe to a task, or to a thread (None)."""
@@ -127,12 +140,13 @@ class Holders:
                 if hold in self._holds:
                     return hold
         holds = list(self._holds)
-        if task is None and not inherited and len(holds) == 1:  # a thread without a context
-            return holds[0]
+        if task is None and not inherited:
+            # A thread without a context could also be working for an interrupted holder.
+            return holds[0] if len(holds) == 1 and not self._was_interrupted else None
         orphans = [hold for hold in holds if hold.is_orphaned]
         if not orphans:
             return None
-        has_failed = bool(inherited) and inherited[-1].has_failed
+        has_failed = bool(inherited) and (inherited[-1].has_failed or inherited[-1].was_interrupted)
         return self._adoptable(task, orphans, has_failed)
 
     def _adoptable(

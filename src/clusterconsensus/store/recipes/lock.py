@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import logging
+import sys
 from collections.abc import Coroutine
 from contextlib import AbstractAsyncContextManager
 from functools import partial
@@ -67,6 +69,9 @@ class BaseLock:
     matters, pass ``token`` to the protected resource, which must reject a token lower than the
     highest it has seen.
 
+    ``async with lock as held`` yields a view of that one acquisition, with all of the lock's
+    methods. Pass the view to helper tasks and threads: it never shows another holder's token.
+
     A lock object can be reused, and shared between tasks: each task has its own hold.
     """
 
@@ -93,6 +98,8 @@ class BaseLock:
         self._timeout = wait_timeout(timeout)
         self._holders = Holders()
         self._blocks: dict[asyncio.Task[Any] | None, list[HeldLock[Self]]] = {}
+        self._viewed: Hold | None = None
+        """The acquisition that this object is a view of. A view shares all other attributes."""
 
     # -- acquiring
 
@@ -108,6 +115,10 @@ class BaseLock:
         """
         hold = Hold(self._holders)
         hold.add_owner()  # now, because the coroutine may run in another task
+        hold.made_through = self
+        for block in self._blocks.get(current_task(), [])[-1:]:
+            if block.hold.is_over:  # the body has released the lock, and acquires it again
+                hold.made_through = block.view
         return self._acquire(hold, self._timeout if timeout is None else timeout)
 
     async def _acquire(self, hold: Hold, timeout: float | None) -> bool:
@@ -197,44 +208,61 @@ class BaseLock:
 
     # -- releasing
 
-    def release(self) -> Coroutine[Any, Any, None]:
-        """Release the lock. The release continues if this call is cancelled.
+    def release(self, *, timeout: float | None = None) -> Coroutine[Any, Any, None]:
+        """Release the lock. The release continues after ``timeout``, or if this call is cancelled.
 
         Raises:
             RuntimeError: this task did not acquire the lock.
         """
-        return self._release(current_task())
+        return self._release(current_task(), wait_timeout(timeout), sys.exception())
 
-    async def _release(self, caller: asyncio.Task[Any] | None) -> None:
-        await self.end(self._releasable(caller or current_task()))
+    async def _release(
+        self, caller: asyncio.Task[Any] | None, timeout: float | None, error: BaseException | None
+    ) -> None:
+        await self.end(self._releasable(caller or current_task()), timeout, error)
 
     def _releasable(self, task: asyncio.Task[Any] | None) -> Hold:
-        hold = self._holders.releasable(task)
-        if hold is None:
+        hold = self._visible(task)
+        if hold is None or not (task in hold.owners or hold.is_orphaned):
             raise RuntimeError(f"{self._label} is not held by this task")
         return hold
 
-    async def end(self, place: Hold, timeout: float | None = None) -> bool:
+    async def end(
+        self, place: Hold, timeout: float | None = None, error: BaseException | None = None
+    ) -> bool:
         """Release a hold unless it is released; return False if its key was found deleted."""
         if place.is_over:
             return True
-        self._holders.remove(place)
+        self._holders.remove(place, error)
         outcome = await place.lease.end(timeout)
         # A release that was delayed beyond the TTL says nothing about the time before it.
         return outcome is not False or self._store.now() >= place.lease.deadline
 
     # -- inspecting
 
+    def _visible(self, task: asyncio.Task[Any] | None) -> Hold | None:
+        """Return the acquisition that this object describes to a task, or to a thread (None)."""
+        hold, viewed = self._holders.visible(task), self._viewed
+        if viewed is None or (hold is not None and hold.made_through is self):
+            return hold
+        has_failed = task not in viewed.owners and self._holders.has_failed(task)
+        return None if viewed.is_over or has_failed else viewed
+
     def _hold(self) -> Hold:
-        hold = self._holders.visible(current_task())
+        hold = self._visible(current_task())
         if hold is None:
+            if current_task() is None:
+                raise LeaseLostError(
+                    f"{self._label} is not held, or not known to be held for this thread; "
+                    "give threads the result of 'async with lock as held'"
+                )
             raise LeaseLostError(f"{self._label} is not held")
         return hold
 
     @property
     def held(self) -> bool:
-        """Whether the caller holds the lock. Subtasks and threads of the holder see the same."""
-        hold = self._holders.visible(current_task())
+        """Whether the lock is held: by the acquisition of a view, or else by the caller."""
+        hold = self._visible(current_task())
         return hold is not None and hold.lease.alive
 
     @property
@@ -258,7 +286,7 @@ class BaseLock:
     @property
     def key(self) -> bytes:
         """The holder's key in the store; empty if the lock is not held."""
-        hold = self._holders.visible(current_task())
+        hold = self._visible(current_task())
         return b"" if hold is None else hold.key
 
     async def contenders(self, *, timeout: float | None = None) -> list[bytes]:
@@ -283,9 +311,9 @@ class BaseLock:
         if not await self.acquire():
             raise WaitTimeoutError(f"{self._label} was not acquired within {self._timeout:g} s")
         block = self.holding()
-        await block.__aenter__()
+        view = await block.__aenter__()
         self._blocks.setdefault(current_task(), []).append(block)
-        return self
+        return view
 
     async def __aexit__(
         self,
@@ -306,7 +334,7 @@ class BaseLock:
             await block.__aexit__(kind, error, traceback)
         finally:
             for hold in again:
-                await self.end(hold, patience_after(error))
+                await self.end(hold, patience_after(error), error)
 
 
 LockT = TypeVar("LockT", bound=BaseLock)
@@ -317,6 +345,8 @@ class HeldLock(AbstractAsyncContextManager[LockT]):
 
     def __init__(self, lock: LockT, hold: Hold) -> None:
         self.hold = hold
+        self.view = copy.copy(lock)
+        self.view._viewed = hold
         self._lock = lock
         self._guard = LeaseGuard(hold.lease, lock._label)
         self._was_entered = False
@@ -330,7 +360,7 @@ class HeldLock(AbstractAsyncContextManager[LockT]):
         except LeaseLostError:
             await self._lock.end(self.hold)
             raise
-        return self._lock
+        return self.view
 
     async def __aexit__(
         self,
@@ -341,7 +371,7 @@ class HeldLock(AbstractAsyncContextManager[LockT]):
         try:
             self._guard.__exit__(kind, error, traceback)
         finally:
-            was_held = await self._lock.end(self.hold, patience_after(error))
+            was_held = await self._lock.end(self.hold, patience_after(error), error)
         if not was_held and error is None:
             raise LeaseLostError(f"{self._lock._label} was lost: {DELETED}")
 
@@ -351,8 +381,8 @@ class Lock(BaseLock):
 
     ::
 
-        async with store.lock("nightly-import") as lock:
-            await upload(rows, fence=lock.token)
+        async with store.lock("nightly-import") as held:
+            await upload(rows, fence=held.token)
 
     It is not reentrant: a task that acquires it a second time gets a ``RuntimeError``.
     """

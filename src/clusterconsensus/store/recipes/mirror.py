@@ -7,7 +7,7 @@ import math
 import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Generator, ItemsView, Iterator, KeysView, Mapping, ValuesView
-from typing import Any, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store.caller.arguments import seconds
@@ -20,6 +20,79 @@ from clusterconsensus.store.recipes.waiting import Deadline
 ValueT = TypeVar("ValueT")
 
 MIN_STALENESS_SECONDS = 0.1
+
+
+class MirrorInternals(Generic[ValueT]):
+    """Starts and stops the copy behind a mirror. It follows the map while this object exists."""
+
+    def __init__(self, store: KeyStore, replica: MapReplica[ValueT], limit: float) -> None:
+        self.replica = replica
+        self._store = store
+        self._limit = limit
+        self._task: asyncio.Task[None] | None = None
+        self._is_closed = False
+        self._closes = 0
+
+    @property
+    def staleness_seconds(self) -> float:
+        """See ``Mirror.staleness_seconds``."""
+        return self._store.now() - self.replica.confirmed_at
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the mirror was neither loaded nor closed yet."""
+        return self._task is None and not self._is_closed
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a task follows the map, or has yet to stop."""
+        return self._task is not None and not self._task.done()
+
+    async def open(self, timeout: float | None) -> None:
+        """Bring the copy up to date and follow the map, also if the mirror was closed before."""
+        closes = self._closes
+        await self.replica.refresh(Deadline(timeout))
+        if closes != self._closes:
+            raise self._closed()
+        if self._is_closed or not self.is_running:
+            notice, owner = close_notice(self._store), weakref.ref(self)
+            if self._task is not None:
+                self._task.cancel()
+            task = self._store.spawn(self.replica.follow(lambda: owner() is not None))
+            notice.on_stop(task.cancel)
+            task.add_done_callback(lambda _: notice.stop())
+            self._task, self._is_closed = task, False
+
+    def mark_closed(self) -> None:
+        """Make reads fail from now on. Any thread may call this."""
+        self._is_closed = True
+        self._closes += 1
+
+    async def aclose(self) -> None:
+        """Stop following the map."""
+        self.mark_closed()
+        if self._task is not None and self._task.cancel():
+            await asyncio.wait([self._task])
+
+    def check_open(self) -> None:
+        """Raise ``ParticipantClosedError`` if the mirror or its store was closed."""
+        if self._is_closed or (self._task is not None and self._task.done()):
+            raise self._closed()
+
+    def _closed(self) -> ParticipantClosedError:
+        return ParticipantClosedError(f"{self.replica.label} or its store is closed")
+
+    def readable(self) -> MapReplica[ValueT]:
+        """Return the copy, or raise if it must not be read."""
+        self.check_open()
+        if self._task is None:
+            raise RuntimeError(f"{self.replica.label} is not loaded: use 'await' or 'async with'")
+        if self._limit < math.inf and (staleness := self.staleness_seconds) > self._limit:
+            raise StaleWatchError(
+                f"{self.replica.label} may be {staleness:.1f} s behind the cluster, which exceeds "
+                f"max_staleness_seconds ({self._limit:g})"
+            )
+        return self.replica
 
 
 class BaseMirror(Mapping[str, ValueT]):
@@ -67,9 +140,9 @@ class Mirror(BaseMirror[ValueT]):
         settings = await store.map("settings", int).mirror()
         limit = settings.get("limit", 100)
 
-    ``await`` or ``async with`` loads the map. The mirror then follows it until it is closed or
-    garbage collected, or its store is closed. During an outage it keeps its values, and afterwards
-    it catches up by itself. All readers share the values, so do not modify them.
+    ``await`` or ``async with`` loads the map, also after a close. The mirror then follows it until
+    it is closed or garbage collected, or its store is closed. During an outage it keeps its values,
+    and afterwards it catches up by itself. All readers share the values, so do not modify them.
 
     **Consistency:** the mirror shows the map at ``revision``, which never decreases.
     """
@@ -81,16 +154,13 @@ class Mirror(BaseMirror[ValueT]):
         decode: Callable[[bytes], ValueT],
         max_staleness_seconds: float | None,
     ) -> None:
-        limit = max_staleness_seconds
-        self._limit = math.inf if limit is None else seconds("max_staleness_seconds", limit)
-        if self._limit < MIN_STALENESS_SECONDS:
+        given = max_staleness_seconds
+        limit = math.inf if given is None else seconds("max_staleness_seconds", given)
+        if limit < MIN_STALENESS_SECONDS:
             raise ValueError(
-                f"max_staleness_seconds must be at least {MIN_STALENESS_SECONDS}, got {limit}"
+                f"max_staleness_seconds must be at least {MIN_STALENESS_SECONDS}, got {given}"
             )
-        self._store = store
-        self._replica = MapReplica(store, prefix, decode, self._limit / 4)
-        self._task: asyncio.Task[None] | None = None
-        self._is_closed = False
+        self.internals = MirrorInternals(store, MapReplica(store, prefix, decode, limit / 4), limit)
 
     @property
     def staleness_seconds(self) -> float:
@@ -98,60 +168,42 @@ class Mirror(BaseMirror[ValueT]):
 
         This is an upper bound: normally up to a second, and infinite before the first load.
         """
-        return self._store.now() - self._replica.confirmed_at
+        return self.internals.staleness_seconds
 
     @property
     def revision(self) -> int:
         """The revision of the store that the mirror shows; 0 before the first load."""
-        return self._replica.revision
+        return self.internals.replica.revision
 
     @property
     def invalid_keys(self) -> frozenset[str]:
         """The keys whose stored value cannot be decoded. They keep their previous value, if any."""
-        return frozenset(self._replica.invalid)
+        return frozenset(self.internals.replica.invalid)
 
     async def refresh(self, *, timeout: float | None = None) -> Self:
         """Wait until the mirror has every change that was acknowledged before this call.
 
         The first call starts the mirror. A call that fails or is cancelled can be repeated.
         """
-        self._check_open()
-        await self._replica.refresh(Deadline(timeout))
-        self._check_open()
-        if self._task is None:
-            notice, mirror = close_notice(self._store), weakref.ref(self)
-            task = self._store.spawn(self._replica.follow(lambda: mirror() is not None))
-            notice.on_stop(task.cancel)
-            task.add_done_callback(lambda _: notice.stop())
-            self._task = task
+        self.internals.check_open()
+        return await self._open(timeout)
+
+    async def _open(self, timeout: float | None = None) -> Self:
+        await self.internals.open(timeout)
         return self
 
     async def aclose(self) -> None:
         """Stop following the map. Later reads raise ``ParticipantClosedError``. Idempotent."""
-        self._is_closed = True
-        if self._task is not None and self._task.cancel():
-            await asyncio.wait([self._task])
+        await self.internals.aclose()
 
     def __await__(self) -> Generator[Any, None, Self]:
-        return self.refresh().__await__()
+        return self._open().__await__()
 
     async def __aenter__(self) -> Self:
-        return await self.refresh()
+        return await self._open()
 
     async def __aexit__(self, *details: object) -> None:
         await self.aclose()
 
-    def _check_open(self) -> None:
-        if self._is_closed or (self._task is not None and self._task.done()):
-            raise ParticipantClosedError(f"{self._replica.label} or its store is closed")
-
     def _readable(self) -> MapReplica[ValueT]:
-        self._check_open()
-        if self._task is None:
-            raise RuntimeError(f"{self._replica.label} is not loaded: use 'await' or 'async with'")
-        if self._limit < math.inf and (staleness := self.staleness_seconds) > self._limit:
-            raise StaleWatchError(
-                f"{self._replica.label} may be {staleness:.1f} s behind the cluster, which exceeds "
-                f"max_staleness_seconds ({self._limit:g})"
-            )
-        return self._replica
+        return self.internals.readable()

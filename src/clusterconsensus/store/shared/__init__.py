@@ -9,22 +9,24 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from contextlib import AbstractAsyncContextManager
 from os import PathLike
-from typing import Any
 
 from clusterconsensus.errors import ParticipantClosedError, SettingsError
 from clusterconsensus.participant import Participant
 from clusterconsensus.paths import settled
+from clusterconsensus.runtime.environment import Environment
+from clusterconsensus.runtime.status import EventHandler
 from clusterconsensus.settings import Settings
 from clusterconsensus.store.api import WatchStream
 from clusterconsensus.store.client import StoreClient
-from clusterconsensus.store.embedded import Store
+from clusterconsensus.store.embedded import Beside, Store
+from clusterconsensus.store.member.housekeeping import HistoryRetention
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.keys import Text
 from clusterconsensus.store.shared.candidate import Candidate
 from clusterconsensus.store.shared.endpoint import Endpoint
 from clusterconsensus.transport.base import Transport
+from clusterconsensus.transport.tls import Tls
 
 
 class SharedStore(StoreClient):
@@ -41,7 +43,8 @@ class SharedStore(StoreClient):
         transport: A function that creates the transport each time the member starts.
         beside: Receives the member's ``Store`` and returns an async context manager, such as an
             ``Admin``. It is entered in whichever process runs the member.
-        options: The other arguments of ``Store``, except ``directory_timeout``.
+
+    The other arguments are those of ``Store``. ``directory_timeout`` must be 0.
 
     Raises:
         SettingsError: an argument is invalid.
@@ -54,10 +57,15 @@ class SharedStore(StoreClient):
         members: Mapping[str, str],
         directory: str | PathLike[str],
         cluster: str = "store",
-        settings: Settings | None = None,
+        window: HistoryRetention | None = None,
+        quota_bytes: int | None = None,
+        tls: Tls | None = None,
         transport: Callable[[], Transport] | None = None,
-        beside: Callable[[Store], AbstractAsyncContextManager[object]] | None = None,
-        **options: Any,
+        settings: Settings | None = None,
+        event_handler: EventHandler | None = None,
+        environment: Environment | None = None,
+        directory_timeout: float = 0.0,
+        beside: Beside | None = None,
     ) -> None:
         functions: dict[str, object] = {"transport": transport, "beside": beside}
         for name, function in functions.items():
@@ -66,7 +74,7 @@ class SharedStore(StoreClient):
                     f"with shared=True, {name} must be a function that creates the object, because "
                     f"the member can start in any process; got {function!r:.80}"
                 )
-        if options.get("directory_timeout"):
+        if directory_timeout:
             raise SettingsError("directory_timeout must not be given with shared=True")
         path = settled(directory, "the member's directory")
 
@@ -78,7 +86,11 @@ class SharedStore(StoreClient):
                 cluster=cluster,
                 settings=settings,
                 transport=None if transport is None else transport(),
-                **options,
+                window=window,
+                quota_bytes=quota_bytes,
+                tls=tls,
+                event_handler=event_handler,
+                environment=environment,
             )
 
         make()  # validates the arguments

@@ -153,6 +153,13 @@ class RemoteWatch(AsyncClosing):
         if self._cursor.id:
             self._subscriptions.abandoned.append(self._cursor)
 
+    async def __aenter__(self) -> Self:
+        """Wait until the start is known. If that fails, the first read raises the error."""
+        if self._start is not None:
+            self._check()
+            await asyncio.wait([self._start])
+        return self
+
     def __aiter__(self) -> Self:
         return self
 

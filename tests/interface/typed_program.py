@@ -1,0 +1,46 @@
+"""A program that `make check` passes to mypy. An ignored error that does not occur fails too."""
+
+from typing import assert_type
+
+from clusterconsensus import TcpTransport, sync
+from clusterconsensus.admin import Admin
+from clusterconsensus.store import Lock, SharedStore, Store
+
+M = {"a": "127.0.0.1:7001"}
+
+
+class Derived(Store):
+    def __init__(self) -> None:
+        super().__init__("a", members=M, directory="d")
+
+
+def documented(shared: bool) -> None:
+    assert_type(Derived(), Derived)
+    assert_type(Store("a", members=M, directory="d", transport=TcpTransport(M["a"])), Store)
+    assert_type(Store("a", members=M, directory="d", shared=shared), Store | SharedStore)
+    store = Store(
+        "a",
+        members=M,
+        directory="d",
+        shared=True,
+        beside=lambda member: Admin(member),
+        transport=lambda: TcpTransport(M["a"]),
+    )
+    assert_type(store, SharedStore)
+    sync.Store("a", members=M, directory="d", shared=True, beside=lambda member: Admin(member))
+
+
+def misspelled() -> None:
+    Store("a", members=M, directory="d", quota_byts=1)  # type: ignore[call-overload]
+    Store("a", members=M, directory="d", beside=Admin)  # type: ignore[call-overload]
+    SharedStore("a", members=M, directory="d", quota_byts=1)  # type: ignore[call-arg]
+    sync.Store("a", members=M, directory="d", quota_byts=1)  # type: ignore[call-arg]
+    sync.StoreClient("127.0.0.1:8001", timout=1)  # type: ignore[call-arg]
+
+
+async def blocks(store: Store, blocking: sync.StoreClient) -> None:
+    async with store.lock("x") as held:
+        assert_type(held, Lock)
+    with blocking.lock("x").holding() as view, blocking.lease(10) as lease:
+        assert_type(view.lease, sync.Lease)
+        blocking.put("k", "v", lease=lease)
