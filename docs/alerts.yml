@@ -88,6 +88,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The certificate of member {{ $labels.member }} of cluster {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}."
+      - alert: ClockSkew
+        expr: clusterconsensus_server_clock_skew_seconds > 3 or clusterconsensus_server_clock_skew_seconds < -3
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of member {{ $labels.clock }} of cluster {{ $labels.cluster }} differs from the replicated clock by {{ $value | humanizeDuration }}."
       - alert: TwoMasters
         expr: sum by (cluster) (clusterconsensus_server_is_leader) > 1
         for: 1m

@@ -32,6 +32,7 @@ def test_calls_round_trip_as_tagged_json_and_have_permissions() -> None:
         "Demote",
         "Prioritize",
         "Transfer",
+        "ResetClock",
         "Elect",
         "Snapshot",
     }

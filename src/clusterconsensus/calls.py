@@ -165,6 +165,10 @@ class Transfer(_Call, frozen=True, kw_only=True):
     id: str = ""
 
 
+class ResetClock(_Call, frozen=True, kw_only=True):
+    """``Participant.reset_clock``."""
+
+
 class Elect(_Call, frozen=True, kw_only=True):
     """``Participant.start_election`` on the receiving member."""
 
@@ -188,6 +192,7 @@ Call = (
     | Demote
     | Prioritize
     | Transfer
+    | ResetClock
     | Elect
     | Snapshot
 )

@@ -20,7 +20,8 @@ class Context(msgspec.Struct, frozen=True, gc=False):
             cluster is restored. Changes in one entry share it, so use ``token`` for fencing.
         index: The index of the change in that entry, from 0. ``(sequence, index)`` is unique.
         time: The replicated clock: seconds since the Unix epoch, as the master stamped the entry.
-            Never goes backwards. Use it instead of any clock.
+            Never goes backwards, except when an operator calls ``reset_clock``. Use it instead of
+            any clock.
         session: The session that submitted the change; each running participant has its own.
         token: A fencing token: higher than that of every earlier change, even after a restore.
         level: The cluster's feature level when the change was logged. A replay sees the same level.
@@ -179,6 +180,8 @@ class Hooks(msgspec.Struct, frozen=True, kw_only=True):
             readings; it runs fewer if they are slow.
         max_legacy_result_bytes: Returns how many bytes of results the applier may cache below
             feature level 4.
+        adjust_times: Receives the context of a clock reset, and the seconds by which the clock went
+            back (R12). Adjusts the state in short steps, and yields after each.
         usage: Returns the figures of ``Status.store``.
     """
 
@@ -187,6 +190,7 @@ class Hooks(msgspec.Struct, frozen=True, kw_only=True):
     shallow_changes: Container[type] = ()
     clock_interval: int = 32
     max_legacy_result_bytes: Callable[[], int] | None = None
+    adjust_times: Callable[[Context, float], Iterable[None]] = lambda context, setback: ()
     usage: Callable[[], dict[str, int]] = dict
 
 

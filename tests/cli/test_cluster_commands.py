@@ -171,6 +171,8 @@ def test_commands_change_membership_and_transfer_mastership(
             assert (status, out) == (4, "")
             assert "priority 0" in err
             assert await command("master", "transfer", "b") == (0, "handed over to b\n", "")
+            _, out, _ = await command("master", "reset-clock")
+            assert out == "the replicated clock agrees with the members' clocks\n"
             _, out, _ = await command("master", "show")
             assert out.startswith(f"b ({held.member('b').address}) is master; confirmed in ")
             _, out, _ = await command("master", "show", "--output", "json")

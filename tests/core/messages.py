@@ -69,11 +69,13 @@ EXAMPLES: list[Message] = [
     Probe(BALLOT, 3, 40, LAST),
     ProbeReply(BALLOT, Refusal.STICKY, HIGHER, LAST),
     Prepare(BALLOT, 40, LAST, HIGHER),
-    Promise(BALLOT, Refusal.NONE, BALLOT, LAST, (ENTRY,), True),
+    Promise(BALLOT, Refusal.NONE, BALLOT, LAST, (ENTRY,), True, 2.5),
     PromisePull(BALLOT, 42),
     PromisePart(BALLOT, 42, (ENTRY,), False),
     Accept(BALLOT, LAST, (ENTRY,), 41, 5, 2),
-    Accepted(BALLOT, 42, 5, 41, 0xDEADBEEF, 2, False, True, 1.5, Condition.DIVERGED, 83, 2**48),
+    Accepted(
+        BALLOT, 42, 5, 41, 0xDEADBEEF, 2, False, True, 1.5, Condition.DIVERGED, 83, 2**48, 2.5
+    ),
     Reject(BALLOT, Refusal.GAP, BALLOT, 41, 12, 5),
     Submit(9, Group(3, 1, 2, 1, b"\x91\xc4\x03x=1"), b"\x80"),
     SubmitReply(9, Refusal.NONE, (b"1", None)),
@@ -106,6 +108,7 @@ EXAMPLES: list[Message] = [
     CallsChecked(8, (0, 2), ("no method 'x'",)),
 ]
 EARLIER: dict[str, Message] = {
+    "Promise of 6": Promise(BALLOT, Refusal.NONE, BALLOT, LAST, (ENTRY,), True),
     "Accepted of 8": Accepted(BALLOT, 42, 5, 41, 0xDEADBEEF, 2, True, True),
     "Accepted of 9": Accepted(BALLOT, 42, 5, 41, 0xDEADBEEF, 2, False, True, 1.5),
     "Submit of 2": Submit(9, Group(3, 1, 2, 1, b"\x91\xc4\x03x=1")),

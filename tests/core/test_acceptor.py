@@ -72,7 +72,7 @@ def test_promise_is_sent_only_after_it_is_durable() -> None:
     # A duplicate that arrives meanwhile gets no second response.
     assert not sent(one.receive(B, Prepare(SECOND, 1, START)), Promise)
     promises = sent(one.turn(events.Persisted(1)), Promise)
-    assert promises == [Promise(SECOND, Refusal.NONE, SECOND, START)]
+    assert promises == [Promise(SECOND, Refusal.NONE, SECOND, START, wall_seconds=one.now)]
 
 
 def test_a_repeated_prepare_is_answered_again() -> None:

@@ -246,7 +246,7 @@ def test_priority_change_is_applied_only_within_valid_range() -> None:
     assert "'z'" in refused(ask(Action.PRIORITY, "z"))
 
 
-@pytest.mark.parametrize("action", [held for held in Action if held is not Action.TRANSFER])
+@pytest.mark.parametrize("action", sorted({*Action} - {Action.TRANSFER, Action.RESET_CLOCK}))
 def test_each_step_changes_at_most_one_voter(action: Action) -> None:
     """M2."""
     for member_id in "bd":
@@ -273,4 +273,5 @@ def test_each_membership_change_has_distinct_description() -> None:
     assert said[Action.PRIORITY] == "give member 'd' the priority 3"
     assert str(MembershipChange(Action.TRANSFER, Member("", ""))) == "hand over to another voter"
     assert len(set(said.values())) == len(Action)
+    assert said.pop(Action.RESET_CLOCK) == "reset the clock"
     assert all("'d'" in text or "d (d:1)" in text for text in said.values())

@@ -130,4 +130,5 @@ def test_refusal_and_action_enum_values_are_stable() -> None:
         "DEMOTE": 6,
         "PRIORITY": 7,
         "TRANSFER": 8,
+        "RESET_CLOCK": 9,
     }

@@ -118,6 +118,7 @@ REQUESTS: list[tuple[Any, Call, object, Any]] = [
         pb.Done(),
     ),
     (pb.TransferMasterRequest(), calls.Transfer(), None, pb.Done()),
+    (pb.ResetClockRequest(), calls.ResetClock(), None, pb.Done()),
     (pb.StartElectionRequest(), calls.Elect(), None, pb.Done()),
     (
         pb.TakeSnapshotRequest(),

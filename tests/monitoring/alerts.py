@@ -17,7 +17,7 @@ from prometheus_client.samples import Sample
 
 FILE = Path(__file__).resolve().parents[2] / "docs" / "alerts.yml"
 RULE = re.compile(r"- alert: (\w+)\n +expr: (.+)\n(?: +for: (\d+)([sm])\n)?")
-COMPARISON = re.compile(r"(?:(max|sum) by \(cluster\) \((\w+)\)|(\w+)) (==|>|<) (\d+)")
+COMPARISON = re.compile(r"(?:(max|sum) by \(cluster\) \((\w+)\)|(\w+)) (==|>|<) (-?\d+)")
 COMPARE = {"==": operator.eq, ">": operator.gt, "<": operator.lt}
 OVER = {"max": max, "sum": sum}
 

@@ -231,6 +231,10 @@ class Client:
         """``Participant.transfer_master``."""
         await self.call(calls.Transfer(id=member_id or ""), timeout=timeout)
 
+    async def reset_clock(self, *, timeout: float | None = None) -> None:
+        """``Participant.reset_clock``."""
+        await self.call(calls.ResetClock(), timeout=timeout)
+
     async def start_election(self, *, timeout: float | None = None) -> None:
         """``Participant.start_election``, on the first member that can be reached."""
         await self.call(calls.Elect(), timeout=timeout)

@@ -36,7 +36,7 @@ WITH_ADDRESS = frozenset({Action.ADD, Action.ADD_LEARNER, Action.REPLACE, Action
 
 
 class MembershipChange(msgspec.Struct, frozen=True, gc=False):
-    """A requested membership change or leadership transfer.
+    """A requested membership change, leadership transfer or reset of the clock.
 
     Arguments:
         action: The kind of change.
@@ -65,6 +65,8 @@ class MembershipChange(msgspec.Struct, frozen=True, gc=False):
                 return f"give {name} the priority {self.priority}"
             case Action.TRANSFER:
                 return f"hand over to {name if self.member.id else 'another voter'}"
+            case Action.RESET_CLOCK:
+                return "reset the clock"
             case _:
                 return f"{self.action.name.lower()} {name}"
 
@@ -126,7 +128,7 @@ Plan = Settled | Refuse | Wait | Ask | Adopt | HandOver
 
 
 def plan(change: MembershipChange, facts: PlanInput) -> Plan:
-    """Return the next step of any change other than ``TRANSFER``."""
+    """Return the next step of any change other than ``TRANSFER`` and ``RESET_CLOCK``."""
     seat = facts.configuration.seat_of_id(change.member.id)
     if change.action in WITH_ADDRESS:
         refusal = _unusable_address(change, facts)
@@ -147,7 +149,7 @@ def plan(change: MembershipChange, facts: PlanInput) -> Plan:
             return _demote(change, facts, seat)
         case Action.PRIORITY:
             return _prefer(change, facts, seat)
-    raise ValueError(f"{change}: a handover is not a configuration change")
+    raise ValueError(f"{change}: that is not a configuration change")
 
 
 def _unusable_address(change: MembershipChange, facts: PlanInput) -> Refuse | None:

@@ -68,6 +68,8 @@ class Action(IntEnum):
     PRIORITY = 7
     TRANSFER = 8
     """Transfer leadership to the member (E11); an empty id lets the master choose."""
+    RESET_CLOCK = 9
+    """Set replicated time back to the voters' clocks (R12). Needs feature level 5."""
 
 
 class Condition(IntEnum):
@@ -139,6 +141,7 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
     ``suffix`` holds entries from ``base + 1`` on if the responder's log is more up to date than the
     candidate's. ``more`` means that further entries must be fetched with ``PromisePull``.
+    ``wall_seconds`` is the responder's wall clock, or 0 (R10).
     """
 
     ballot: Ballot
@@ -147,6 +150,7 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     last: Position
     suffix: tuple[Entry, ...] = ()
     more: bool = False
+    wall_seconds: float = 0.0
 
 
 class PromisePull(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
@@ -191,6 +195,7 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     clock, even across a restart (L2). ``leases`` is an obsolete flag without a duration and must
     not be relied on. ``condition`` and ``trust`` (V4) describe the sender's copy of the state.
     ``program`` identifies the code of its state machine; 0 if it can neither compare nor repair.
+    ``wall_seconds`` is its wall clock, or 0 (R10).
     """
 
     ballot: Ballot
@@ -205,6 +210,7 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     condition: Condition = Condition.INTACT
     trust: int = 0
     program: int = 0
+    wall_seconds: float = 0.0
 
 
 class Reject(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
@@ -388,7 +394,7 @@ class TransferMaster(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=Fa
 
 
 class ChangeMember(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
-    """Any member to the master: change the membership, or hand over.
+    """Any member to the master: change the membership, hand over, or reset the clock.
 
     ``force`` allows a change that leaves too few live voters (M9).
     """

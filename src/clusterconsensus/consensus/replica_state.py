@@ -43,6 +43,7 @@ from clusterconsensus.consensus.types import (
     SnapshotId,
     Standing,
 )
+from clusterconsensus.consensus.wall_clocks import WallClocks
 from clusterconsensus.settings import Settings
 
 FEATURE_LEVEL = 5
@@ -50,7 +51,7 @@ FEATURE_LEVEL = 5
 
 Level 3 added the level to each entry, and secret session numbers for clients. Level 4 added the
 token counter (R11), and the store's atomic operations and limits. Level 5 added the
-comparison and repair of states (V1 to V7).
+comparison and repair of states (V1 to V7), and the reset of replicated time (R12).
 """
 OLDEST_LEVEL = 2
 """The feature level of the oldest version, assumed for members that have not reported theirs."""
@@ -155,7 +156,10 @@ class ReplicaState:
         self.now = 0.0
         self.random_value = 0.0
         self.wall_seconds = 0.0
+        self.wall_read_at = 0.0
+        """When ``wall_seconds`` was read. Idle heartbeats bring no new reading."""
         self.time = ReplicatedTime()
+        self.clocks = WallClocks(settings.election_timeout_seconds)
         self.effects: list[Effect] = []
         self.tickets: deque[PendingWrite] = deque()
         self.recent_syncs: deque[float] = deque(maxlen=RECENT_SYNCS)
@@ -221,6 +225,17 @@ class ReplicaState:
     def election_delay(self) -> float:
         """Return a random delay of one to two election timeouts (E1)."""
         return self.settings.election_timeout_seconds * (1.0 + self.random_value)
+
+    # -- wall clocks (R10)
+
+    @property
+    def wall_now(self) -> float:
+        """This member's wall clock at ``now``."""
+        return self.wall_seconds + (self.now - self.wall_read_at)
+
+    def time_bounds(self) -> tuple[float, float]:
+        """Return the earliest and the latest time that the voters' clocks allow."""
+        return self.clocks.bounds(self.log.voters, self.now, self.name, self.wall_now)
 
     # -- operations
 

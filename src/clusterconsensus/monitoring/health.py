@@ -13,6 +13,7 @@ import msgspec
 from clusterconsensus.consensus.quorum import majority_size
 from clusterconsensus.consensus.types import Role, Standing
 from clusterconsensus.runtime.logger import duration
+from clusterconsensus.runtime.monitors.clock_monitor import describe_skews
 from clusterconsensus.runtime.monitors.quorum_monitor import SILENT_SECONDS
 from clusterconsensus.runtime.status import Status
 
@@ -131,4 +132,5 @@ def _follower_findings(status: Status) -> list[Finding]:
         if name not in unreachable and entries > BEHIND_ENTRIES:
             lag = f"{entries:,} entries".replace(",", " ")
             found.append(Finding("warning", f"{name} is {lag} behind and is catching up"))
+    found += [Finding("warning", text) for text in describe_skews(status.clock_skews, voters)]
     return found

@@ -209,6 +209,13 @@ METRICS: tuple[Metric[Status], ...] = (
         "follower",
     ),
     Metric(
+        "server_clock_skew_seconds",
+        "gauge",
+        "Wall clock of each member (`clock`) minus the replicated clock, reported by the master.",
+        lambda status: status.clock_skews,
+        "clock",
+    ),
+    Metric(
         "server_feature_level",
         "gauge",
         "Highest feature level that all members support.",

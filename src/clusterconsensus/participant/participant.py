@@ -949,6 +949,26 @@ class Participant(Generic[StateT]):
         except TimeoutError:
             raise NoMasterError(f"timed out after {seconds} s waiting for the new master") from None
 
+    async def reset_clock(self, *, timeout: float | None = None) -> None:
+        """Set the replicated clock back to the members' wall clocks, if it is ahead of them.
+
+        Callable on any member. This is the only event at which ``Context.time`` decreases. A store
+        adjusts its schedules and delayed entries.
+
+        Arguments:
+            timeout: Seconds to wait; ``read_timeout_seconds`` by default.
+
+        Raises:
+            MembershipError: no majority of the voters' clocks agrees, or the cluster is below
+                feature level 5.
+            MembershipPendingError: timed out; the reset may still complete.
+            NoMasterError: timed out waiting for a master.
+
+        **Cancellation** stops the waiting; the clock may still be reset.
+        """
+        reset = MembershipChange(Action.RESET_CLOCK, Member("", ""))
+        await self._participating().membership_requests.change(reset, timeout)
+
     async def _change(self, change: MembershipChange, timeout: float | None) -> None:
         member = change.member
         if change.action in WITH_ADDRESS:

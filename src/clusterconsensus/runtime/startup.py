@@ -268,7 +268,7 @@ async def _load(
         recovered,
         verify=settings.verify_replay,
     )
-    time = applier.time if head is None else max(applier.time, head.time)
+    time = applier.time if head is None or applier.applied > snapshot_seq else head.time
     if commit > applier.applied:
         time = (await replay.entries(commit, commit))[0].time
     bound = identity.lease_seconds

@@ -142,6 +142,11 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     repairs: int = 0
     """How often since the start a snapshot of the master has repaired the copy."""
 
+    clock_skews: dict[str, float] = {}
+    """On a master: the seconds by which the wall clock of each reachable member is ahead of the
+    replicated clock, by id; negative if it is behind.
+    """
+
     def behind(self) -> dict[str, int]:
         """On a master, return the lag in entries of each follower that has responded, by id."""
         held = self.followers.items()

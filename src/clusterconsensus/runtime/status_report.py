@@ -66,6 +66,7 @@ def report(driver: Driver, identity: Identity) -> Status:
         divergence=driver.repairer.divergence,
         divergences=driver.repairer.divergences,
         repairs=driver.repairer.repairs,
+        clock_skews=driver.quorum_monitor.clocks.skews(),
         log_cache_bytes=log.cached_bytes,
         first_sequence=log.base.seq + 1,
         snapshot_sequence=local.snapshot.seq if local.snapshot is not None else 0,

@@ -245,7 +245,7 @@ class ClusterHistory:
                 return f"holds no configuration: {error}"
             self.configuration_seq = entry.seq
         self.last = msgspec.structs.replace(self.last, ballot=entry.ballot, seq=entry.seq)
-        self.time = max(self.time, entry.time)
+        self.time = entry.time
         self.highest_instance = max(self.highest_instance, entry.ballot.instance)
         self.entry_count += 1
         self.payload_bytes += len(entry.payload)

@@ -159,6 +159,9 @@ class Client(BlockingWrapper[asynchronous.Client]):
     ) -> None:
         self._call(lambda: self._async.transfer_master(member_id, timeout=timeout))
 
+    def reset_clock(self, *, timeout: float | None = None) -> None:
+        self._call(lambda: self._async.reset_clock(timeout=timeout))
+
     def start_election(self, *, timeout: float | None = None) -> None:
         self._call(lambda: self._async.start_election(timeout=timeout))
 

@@ -167,6 +167,9 @@ class Participant(Generic[StateT]):
     def transfer_master(self, to: str | None = None, *, timeout: float | None = None) -> None:
         self._call(self._async.transfer_master, to, timeout=timeout)
 
+    def reset_clock(self, *, timeout: float | None = None) -> None:
+        self._call(self._async.reset_clock, timeout=timeout)
+
     @property
     def cluster(self) -> str:
         return self._async.cluster

@@ -1,4 +1,4 @@
-"""``clusterconsensus master``: show, elect or transfer the master."""
+"""``clusterconsensus master``: show, elect or transfer the master, or reset its clock."""
 
 from __future__ import annotations
 
@@ -35,6 +35,8 @@ async def _perform(admin: AdminClient, options: argparse.Namespace) -> int:
     async with await admin.client() as client:
         if options.action == "show":
             return await master(client, as_json=options.json)
+        if options.action == "reset-clock":
+            return await reset_clock(client, as_json=options.json)
         await client.call(calls.Transfer(id=options.id or ""))
     if options.json:
         print_json(action="transfer", member=options.id)
@@ -53,6 +55,16 @@ async def master(client: Client, *, as_json: bool) -> int:
     else:
         leader = f"{printable(leader['id'])} ({printable(leader['address'])})"
         print(f"{leader} is master; confirmed in {duration(seconds)}")
+    return 0
+
+
+async def reset_clock(client: Client, *, as_json: bool) -> int:
+    """Set the replicated clock back to the members' clocks."""
+    await client.reset_clock()
+    if as_json:
+        print_json(action="reset-clock")
+    else:
+        print("the replicated clock agrees with the members' clocks")
     return 0
 
 

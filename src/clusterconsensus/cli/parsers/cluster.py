@@ -141,6 +141,13 @@ def _add_master(commands: Commands) -> None:
         "reachable voters have priority 0. A healthy master is not replaced. Diverged members are "
         "tried last: the state of such a member replaces the acknowledged one.",
     )
+    _add(
+        actions,
+        "reset-clock",
+        "set the replicated clock back to the members' clocks",
+        "Set the replicated clock back to the members' clocks, if it is ahead of them. Correct "
+        "those first. Delayed entries are adjusted, and ticks that ran early run again.",
+    )
     transfer = _add(
         actions,
         "transfer",

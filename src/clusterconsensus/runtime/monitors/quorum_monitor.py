@@ -20,6 +20,7 @@ from clusterconsensus.runtime.membership.bootstrap import replacement_of
 from clusterconsensus.runtime.membership.initial_members import Roster
 from clusterconsensus.runtime.membership.leadership import Leadership
 from clusterconsensus.runtime.monitors.certificate_monitor import CertificateMonitor
+from clusterconsensus.runtime.monitors.clock_monitor import ClockMonitor
 from clusterconsensus.runtime.monitors.name_conflict_monitor import RivalMonitor
 from clusterconsensus.runtime.requests.membership_requests import JoinRequests
 
@@ -63,6 +64,7 @@ class QuorumMonitor:
         self, host: Host, leadership: Leadership, joins: JoinRequests, roster: Roster
     ) -> None:
         self.certificate = CertificateMonitor(host)
+        self.clocks = ClockMonitor(host)
         self.rivals = RivalMonitor(host)
         self._loop = asyncio.get_running_loop()
         self._clock = host.clock
@@ -221,6 +223,7 @@ class QuorumMonitor:
     def _check(self) -> None:
         self._timer = self._loop.call_later(LOOK_SECONDS, self._check)
         self.certificate.look()
+        self.clocks.look()
         self.rivals.look()
         now = self._clock()
         since = self._leadership.leaderless_since()

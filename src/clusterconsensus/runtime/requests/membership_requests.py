@@ -12,6 +12,7 @@ import asyncio
 from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.membership_changes import MembershipChange
 from clusterconsensus.consensus.messages import Action, JoinAsk, MembershipReply
+from clusterconsensus.consensus.replicated_time import RESET_LEVEL
 from clusterconsensus.consensus.types import ITSELF, Incarnation, Member
 from clusterconsensus.errors import (
     ConsensusError,
@@ -113,6 +114,8 @@ class MembershipRequests(PendingRequests[MembershipRequest]):
             missing = "there is no master"
         elif request.change.action in CATCHES_UP:
             missing = "it has not answered, or not caught up yet"
+        elif request.change.action is Action.RESET_CLOCK:
+            missing = f"the master has not confirmed it, or is below feature level {RESET_LEVEL}"
         else:
             missing = "the master has not confirmed it"
         return MembershipPendingError(

@@ -21,6 +21,7 @@ from collections.abc import Mapping, Sequence
 from typing import NoReturn
 
 from clusterconsensus.consensus.effects import Effect, Persist
+from clusterconsensus.consensus.replicated_time import MAX_SKEW_SECONDS
 from clusterconsensus.consensus.types import (
     MAX_REMOVED,
     ZERO,
@@ -125,13 +126,17 @@ class InvariantChecker:
         seen.stamp, seen.stamp_since = stamp, since if stamp == before else now
 
     def _on_stamp(self, member: Observed, seen: Seen, entry: Entry) -> None:
-        """Check a new entry's timestamp (R10). It must be the master's wall clock or, if the log is
-        ahead of that, the previous timestamp advanced by the elapsed time.
+        """Check a new entry's timestamp (R10). It must be the previous timestamp advanced by the
+        elapsed time, or else close to the time that a majority of the voters' clocks has reached.
         """
         local = member.local
         gone = local.now - seen.stamp_since
-        soonest = max(local.wall_seconds, seen.stamp + self.history.slowest_time * gone)
-        latest = max(local.wall_seconds, seen.stamp + gone)
+        voters = local.log.committed_configuration(entry.seq - 1)[1].voters
+        reached, _ = local.clocks.bounds(voters, local.now, local.name, local.wall_seconds)
+        soonest = max(reached - MAX_SKEW_SECONDS, seen.stamp + self.history.slowest_time * gone)
+        latest = max(reached, seen.stamp + gone) + MAX_SKEW_SECONDS
+        if entry.kind == EntryKind.CLOCK_RESET:
+            soonest = latest = reached
         if not soonest - TIME_NOISE_SECONDS <= entry.time <= latest + TIME_NOISE_SECONDS:
             self.fail(
                 "R10",
@@ -378,7 +383,8 @@ class InvariantChecker:
             if chosen is None:
                 entry = self._entry(member, seq)
                 before_it = self.chosen.get(seq - 1)
-                if before_it is not None and entry.time < before_it.time:
+                may_go_back = entry.kind == EntryKind.CLOCK_RESET
+                if before_it is not None and entry.time < before_it.time and not may_go_back:
                     self.fail(
                         "R10",
                         f"the time of {entry}, {entry.time}, is before the previous "

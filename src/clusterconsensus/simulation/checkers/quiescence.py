@@ -70,6 +70,7 @@ KEPT = frozenset(
         "SnapshotManager.damage",
         "Leadership.elections",
         "ReplicaState.recent_syncs",
+        "WallClocks._readings",
         "Master._round_sent_at",
         "Replica._attempts_seen",
         "SnapshotStore.damaged",

@@ -17,19 +17,19 @@ def wall_clock(context: FaultContext, rng: Random) -> str:
 
 
 def clock_ahead(context: FaultContext, rng: Random) -> str:
-    """Set the master's wall clock ahead for a while, so that entries get future times (R10)."""
-    machine = context.any_machine(rng, context.cluster.masters)
-    if machine is None:
-        return ""
+    """Set all wall clocks ahead for a while, so that entries get future times (R10)."""
+    machines = list(context.cluster.machines.values())
     ahead, seconds = rng.choice((600.0, 86400.0, 1e7)), context.random_duration(rng)
-    machine.wall_skew += ahead
+    for machine in machines:
+        machine.wall_skew += ahead
 
     def correct() -> None:
-        machine.wall_skew -= ahead
-        context.cluster.did(f"the wall clock of {machine} is corrected")
+        for machine in machines:
+            machine.wall_skew -= ahead
+        context.cluster.did("the wall clocks are corrected")
 
     context.later(seconds, correct)
-    return f"the wall clock of {machine} is {ahead:g} s ahead, for {seconds:.2f} s"
+    return f"all wall clocks are {ahead:g} s ahead, for {seconds:.2f} s"
 
 
 def drift(context: FaultContext, rng: Random) -> str:

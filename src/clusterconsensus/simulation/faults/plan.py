@@ -130,7 +130,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("wall-clock", "a wall clock jumps", 20, 0.3),
     Fault("drift", "clocks run too fast or too slow", 0, 0.3),
     Fault("lease-clock", "clocks that leases depend on drift and jump, within the bound", 6, 0.25),
-    Fault("clock-ahead", "a master's wall clock is far ahead, and is corrected", 10, 0.25),
+    Fault("clock-ahead", "all wall clocks are far ahead, and are corrected", 10, 0.25),
     # settings
     Fault("settings", "a rolling restart changes lease reads or the election timeout", 12, 0.2),
     # members

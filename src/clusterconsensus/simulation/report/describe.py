@@ -80,6 +80,8 @@ def describe_entry(entry: Entry, results: Sequence[bytes | None] = (), show: Sho
         return f"{head} members {describe_seats(decode_configuration(entry.payload))}"
     if entry.kind == EntryKind.RESTORE:
         return f"{head} restore"
+    if entry.kind == EntryKind.CLOCK_RESET:
+        return f"{head} clock reset"
     if entry.kind == EntryKind.SESSION:
         order = decode_session_order(entry.payload)
         if isinstance(order, CloseSessions):

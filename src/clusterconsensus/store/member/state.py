@@ -57,6 +57,7 @@ class StoreState(ReplicatedState):
             clock_interval=1,  # any request can be expensive
             max_legacy_result_bytes=self._max_legacy_result_bytes,
             usage=self.usage,
+            adjust_times=self._adjust_times,
         )
         set_hooks(self, hooks)
 

@@ -31,6 +31,7 @@ OWNERS = b".owners/"
 CONSUMERS = b".consumers/"
 
 _TIMER = re.compile(rb"([0-9a-f]{16})/(.+)", re.DOTALL)
+_TIMER_START = re.compile(rb"[0-9a-f]{1,16}")
 
 
 def end_of_directory(prefix: bytes) -> bytes:
@@ -139,6 +140,16 @@ class QueueKeys:
         """Return the time and the entry of a timer. A malformed timer is long overdue."""
         found = _TIMER.fullmatch(key, len(self.timers))
         return (int(found[1], 16) / 1000, found[2]) if found else (0.0, b"")
+
+
+def timer_value(start: float) -> bytes:
+    """Return the value of a timer whose delay began at a time."""
+    return b"%x" % max(0, math.floor(start * 1000))
+
+
+def timer_start(timer: KeyValue) -> float:
+    """Return when the delay of a timer began; infinite if it was set below feature level 5."""
+    return int(timer.value, 16) / 1000 if _TIMER_START.fullmatch(timer.value) else math.inf
 
 
 def entry_name(priority: int, revision: int, unique: int = 0) -> bytes:

@@ -14,6 +14,7 @@ from clusterconsensus.store.model.errors import InvalidOperationError
 from clusterconsensus.store.model.operations import KeyValue
 
 SCHEDULES = b".schedules/"
+RUNNERS = b"schedule/"
 
 Time = Annotated[float, msgspec.Meta(ge=0, le=2e11)]
 """Unix seconds by the replicated clock, within the range of ``datetime``; 0 for never."""
@@ -38,7 +39,7 @@ class ScheduleRecord(msgspec.Struct, frozen=True):
 
 def runners_prefix(name: bytes) -> bytes:
     """Return the prefix of a schedule's wait queue."""
-    return b"schedule/" + name + b"/"
+    return RUNNERS + name + b"/"
 
 
 def parse_record(kv: KeyValue) -> ScheduleRecord:

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from clusterconsensus.consensus.replicated_time import RESET_LEVEL
 from clusterconsensus.store.model import layout
 from clusterconsensus.store.model.atomic_operations import (
     Add,
@@ -137,7 +138,8 @@ def queue_put(draft: Draft, change: QueuePut) -> Applied:
 
 def _delay(draft: Draft, queue: QueueKeys, name: bytes, seconds: float) -> None:
     draft.put(queue.claims + name, b"")
-    draft.put(queue.timer(draft.time + seconds, name), b"")
+    start = layout.timer_value(draft.time) if draft.context.level >= RESET_LEVEL else b""
+    draft.put(queue.timer(draft.time + seconds, name), start)
 
 
 def claim(draft: Draft, change: Claim) -> ClaimResult:

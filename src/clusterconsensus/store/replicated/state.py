@@ -48,7 +48,7 @@ from clusterconsensus.store.model.operations import (
     TransactionResult,
 )
 from clusterconsensus.store.model.validation import changes_something, check
-from clusterconsensus.store.replicated import legacy
+from clusterconsensus.store.replicated import clock_reset, legacy
 from clusterconsensus.store.replicated import snapshot as snapshots
 from clusterconsensus.store.replicated.draft import Draft, LeaseRecord
 from clusterconsensus.store.replicated.execution import EXECUTORS, run_transaction
@@ -210,6 +210,15 @@ class ReplicatedState(ABC):
         self.leases = {id: replace(lease, age_ms=0) for id, lease in self.leases.items()}
         self.space = space
         self.on_replaced()
+
+    def _adjust_times(self, context: Context, setback: float) -> Iterator[None]:
+        """Adjust schedules and delayed entries to a reset of the clock, in steps."""
+        self.on_committed(self.space.commit())
+        for draft in clock_reset.adjust_times(
+            lambda: Draft(self.space, self.leases, context, Cost()), setback
+        ):
+            self.on_committed(self.space.commit(), draft)
+            yield
 
     # -- reads
 

@@ -214,6 +214,7 @@ METHODS = {
     "DemoteMember": Method(pb.DemoteMemberRequest, calls.Demote),
     "SetPriority": Method(pb.SetPriorityRequest, calls.Prioritize),
     "TransferMaster": Method(pb.TransferMasterRequest, calls.Transfer),
+    "ResetClock": Method(pb.ResetClockRequest, calls.ResetClock),
     "StartElection": Method(pb.StartElectionRequest, calls.Elect),
     "TakeSnapshot": Method(
         pb.TakeSnapshotRequest,

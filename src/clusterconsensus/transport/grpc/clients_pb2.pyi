@@ -237,6 +237,12 @@ class TransferMasterRequest(_message.Message):
     id: str
     def __init__(self, cluster: _Optional[str] = ..., id: _Optional[str] = ...) -> None: ...
 
+class ResetClockRequest(_message.Message):
+    __slots__ = ("cluster",)
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    def __init__(self, cluster: _Optional[str] = ...) -> None: ...
+
 class StartElectionRequest(_message.Message):
     __slots__ = ("cluster",)
     CLUSTER_FIELD_NUMBER: _ClassVar[int]

@@ -105,6 +105,11 @@ class ClientsStub(object):
                 request_serializer=clusterconsensus_dot_transport_dot_grpc_dot_clients__pb2.TransferMasterRequest.SerializeToString,
                 response_deserializer=clusterconsensus_dot_transport_dot_grpc_dot_clients__pb2.Done.FromString,
                 _registered_method=True)
+        self.ResetClock = channel.unary_unary(
+                '/clusterconsensus.clients.v1.Clients/ResetClock',
+                request_serializer=clusterconsensus_dot_transport_dot_grpc_dot_clients__pb2.ResetClockRequest.SerializeToString,
+                response_deserializer=clusterconsensus_dot_transport_dot_grpc_dot_clients__pb2.Done.FromString,
+                _registered_method=True)
         self.StartElection = channel.unary_unary(
                 '/clusterconsensus.clients.v1.Clients/StartElection',
                 request_serializer=clusterconsensus_dot_transport_dot_grpc_dot_clients__pb2.StartElectionRequest.SerializeToString,
@@ -223,6 +228,13 @@ class ClientsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ResetClock(self, request, context):
+        """Set the replicated clock back to the members' wall clocks.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def StartElection(self, request, context):
         """Make the contacted member start an election.
         """
@@ -308,6 +320,11 @@ def add_ClientsServicer_to_server(servicer, server):
             'TransferMaster': grpc.unary_unary_rpc_method_handler(
                     servicer.TransferMaster,
                     request_deserializer=clusterconsensus_dot_transport_dot_grpc_dot_clients__pb2.TransferMasterRequest.FromString,
+                    response_serializer=clusterconsensus_dot_transport_dot_grpc_dot_clients__pb2.Done.SerializeToString,
+            ),
+            'ResetClock': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResetClock,
+                    request_deserializer=clusterconsensus_dot_transport_dot_grpc_dot_clients__pb2.ResetClockRequest.FromString,
                     response_serializer=clusterconsensus_dot_transport_dot_grpc_dot_clients__pb2.Done.SerializeToString,
             ),
             'StartElection': grpc.unary_unary_rpc_method_handler(
@@ -699,6 +716,33 @@ class Clients(object):
             target,
             '/clusterconsensus.clients.v1.Clients/TransferMaster',
             clusterconsensus_dot_transport_dot_grpc_dot_clients__pb2.TransferMasterRequest.SerializeToString,
+            clusterconsensus_dot_transport_dot_grpc_dot_clients__pb2.Done.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResetClock(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/clusterconsensus.clients.v1.Clients/ResetClock',
+            clusterconsensus_dot_transport_dot_grpc_dot_clients__pb2.ResetClockRequest.SerializeToString,
             clusterconsensus_dot_transport_dot_grpc_dot_clients__pb2.Done.FromString,
             options,
             channel_credentials,

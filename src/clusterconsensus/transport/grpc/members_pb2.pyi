@@ -40,6 +40,7 @@ class Action(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ACTION_DEMOTE: _ClassVar[Action]
     ACTION_PRIORITY: _ClassVar[Action]
     ACTION_TRANSFER: _ClassVar[Action]
+    ACTION_RESET_CLOCK: _ClassVar[Action]
 REFUSAL_NONE: Refusal
 REFUSAL_LOWER: Refusal
 REFUSAL_STICKY: Refusal
@@ -65,6 +66,7 @@ ACTION_PROMOTE: Action
 ACTION_DEMOTE: Action
 ACTION_PRIORITY: Action
 ACTION_TRANSFER: Action
+ACTION_RESET_CLOCK: Action
 
 class Parcel(_message.Message):
     __slots__ = ("content", "crc32")
@@ -327,20 +329,22 @@ class Prepare(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., base: _Optional[int] = ..., last: _Optional[_Union[Position, _Mapping]] = ..., transfer_from: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
 
 class Promise(_message.Message):
-    __slots__ = ("ballot", "refusal", "promised", "last", "suffix", "more")
+    __slots__ = ("ballot", "refusal", "promised", "last", "suffix", "more", "wall_seconds")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     PROMISED_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     SUFFIX_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
+    WALL_SECONDS_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     refusal: Refusal
     promised: Ballot
     last: Position
     suffix: _containers.RepeatedCompositeFieldContainer[Entry]
     more: bool
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, str]] = ..., promised: _Optional[_Union[Ballot, _Mapping]] = ..., last: _Optional[_Union[Position, _Mapping]] = ..., suffix: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., more: bool = ...) -> None: ...
+    wall_seconds: float
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, str]] = ..., promised: _Optional[_Union[Ballot, _Mapping]] = ..., last: _Optional[_Union[Position, _Mapping]] = ..., suffix: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., more: bool = ..., wall_seconds: _Optional[float] = ...) -> None: ...
 
 class PromisePull(_message.Message):
     __slots__ = ("ballot", "first")
@@ -387,7 +391,7 @@ class Accept(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., previous: _Optional[_Union[Position, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., commit: _Optional[int] = ..., round: _Optional[int] = ..., level: _Optional[int] = ...) -> None: ...
 
 class Accepted(_message.Message):
-    __slots__ = ("ballot", "match", "round", "applied", "checksum", "level", "leases", "recovering", "lease_seconds", "condition", "trust", "program")
+    __slots__ = ("ballot", "match", "round", "applied", "checksum", "level", "leases", "recovering", "lease_seconds", "condition", "trust", "program", "wall_seconds")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     MATCH_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -400,6 +404,7 @@ class Accepted(_message.Message):
     CONDITION_FIELD_NUMBER: _ClassVar[int]
     TRUST_FIELD_NUMBER: _ClassVar[int]
     PROGRAM_FIELD_NUMBER: _ClassVar[int]
+    WALL_SECONDS_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     match: int
     round: int
@@ -412,7 +417,8 @@ class Accepted(_message.Message):
     condition: Condition
     trust: int
     program: int
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., match: _Optional[int] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., checksum: _Optional[int] = ..., level: _Optional[int] = ..., leases: bool = ..., recovering: bool = ..., lease_seconds: _Optional[float] = ..., condition: _Optional[_Union[Condition, str]] = ..., trust: _Optional[int] = ..., program: _Optional[int] = ...) -> None: ...
+    wall_seconds: float
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., match: _Optional[int] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., checksum: _Optional[int] = ..., level: _Optional[int] = ..., leases: bool = ..., recovering: bool = ..., lease_seconds: _Optional[float] = ..., condition: _Optional[_Union[Condition, str]] = ..., trust: _Optional[int] = ..., program: _Optional[int] = ..., wall_seconds: _Optional[float] = ...) -> None: ...
 
 class Reject(_message.Message):
     __slots__ = ("ballot", "refusal", "promised", "previous_seq", "hint", "round")

@@ -30,6 +30,7 @@ ENDPOINTS: dict[str, type[Any]] = {
     "demote": calls.Demote,
     "priority": calls.Prioritize,
     "transfer": calls.Transfer,
+    "resetclock": calls.ResetClock,
     "elect": calls.Elect,
     "snapshot": calls.Snapshot,
 }

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.consensus.sessions import encode_saved
-from clusterconsensus.consensus.types import Configuration, Entry, Position
+from clusterconsensus.consensus.types import Configuration, Entry, EntryKind, Position
 from clusterconsensus.runtime import outcomes
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.state import Context, Readable
@@ -101,7 +101,7 @@ class Machine(Applier):
         """Apply the next entry completely, and return its outcomes."""
         if entry.seq != self.applied + 1:
             raise AssertionError(f"{entry} was applied after sequence {self.applied} (R8)")
-        if entry.time < self.time:
+        if entry.time < self.time and entry.kind != EntryKind.CLOCK_RESET:
             raise AssertionError(f"replicated time goes back at {entry} (R10)")
         self._entry_outcomes = []
         self.run(lambda _: entry, entry.seq)

@@ -43,6 +43,7 @@ from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.replicated_time import ReplicatedTime
 from clusterconsensus.consensus.trust import Trust
 from clusterconsensus.consensus.types import NO_MEMBER
+from clusterconsensus.consensus.wall_clocks import WallClocks
 from clusterconsensus.settings import Settings
 
 Frozen = tuple[Any, ...]
@@ -52,6 +53,7 @@ PLACES = (
     "local",
     "local.log",
     "local.time",
+    "local.clocks",
     "local.trust",
     "acceptor",
     "election",
@@ -75,6 +77,7 @@ _PERMANENT = frozenset(
         ReplicaState,
         Log,
         ReplicatedTime,
+        WallClocks,
         Trust,
         Repairs,
         Acceptor,

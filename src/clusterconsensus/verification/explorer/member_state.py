@@ -386,10 +386,11 @@ def normalise(replica: Replica) -> None:
     # An unchanged heartbeat needs no iteration, whatever was applied since the last one (R7).
     replica.settled = True
     # Times: every iteration starts at 0, or at the next heartbeat for a master's timer.
-    local.now = local.random_value = local.wall_seconds = 0.0
+    local.now = local.random_value = local.wall_read_at = 0.0
+    local.clocks.keep(())  # all wall clocks agree
     local.last_contact_at = local.bound_until = -math.inf
     local.time._stamp = local.time._time = local.log.last_time
-    local.time._at = 0.0
+    local.time._stamp_at = local.time._at = 0.0
     if election.deadline < math.inf:
         election.deadline = 0.0
     if master.deadline < math.inf:

@@ -1,0 +1,89 @@
+"""Adjusts the times in the keys of recipes when the replicated clock is set back (R12)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
+
+from clusterconsensus.store.model import layout
+from clusterconsensus.store.model.errors import InvalidOperationError
+from clusterconsensus.store.model.operations import KeyValue
+from clusterconsensus.store.model.schedule_record import (
+    RUNNERS,
+    SCHEDULES,
+    ScheduleRecord,
+    parse_record,
+)
+from clusterconsensus.store.replicated.draft import Draft
+
+STEP_KEYS = 100
+"""The keys that one step examines. Each step that changes any is a revision of its own."""
+
+_TIMERS = layout.QueueKeys(b"").timers.removeprefix(b"queue/")
+"""What follows the name of a queue in the key of a timer."""
+
+
+def adjust_times(new_draft: Callable[[], Draft], setback: float) -> Iterator[Draft]:
+    """Yield the draft of each step, which the caller must commit before the next.
+
+    Arguments:
+        new_draft: Returns a draft whose ``time`` is that after the reset.
+        setback: The seconds by which the clock went back.
+    """
+    for prefix, adjust in (
+        (RUNNERS, _dismiss_runner),
+        (SCHEDULES, _rewind_schedule),
+        (b"queue/", _move_timer),
+    ):
+        first, end = prefix, layout.end_of_directory(prefix)
+        while found := list(islice((draft := new_draft()).scan(first, end), STEP_KEYS)):
+            first = found[-1].key + b"\0"
+            for kv in found:
+                adjust(draft, kv, setback)
+            yield draft
+
+
+def _record_in(kv: KeyValue | None) -> ScheduleRecord | None:
+    try:
+        return parse_record(kv) if kv else None
+    except InvalidOperationError:
+        return None
+
+
+def _dismiss_runner(draft: Draft, kv: KeyValue, setback: float) -> None:
+    """Make a runner that has read the wrong time start over, before it claims a tick with that."""
+    name, _, waiter = kv.key.removeprefix(RUNNERS).rpartition(b"/")
+    if kv.lease and waiter == layout.waiter_name(kv.lease):
+        record = _record_in(draft.get(SCHEDULES + name))
+        if record is None or record.token != kv.create_revision:  # or its job is running
+            draft.delete(kv.key)
+
+
+def _rewind_schedule(draft: Draft, kv: KeyValue, setback: float) -> None:
+    """Let a schedule continue with the first tick after now."""
+    record, now = _record_in(kv), draft.time
+    if record is not None and max(record.since, record.tick) > now:
+        rewound = replace(
+            record,
+            since=min(record.since, now),
+            next=0.0,  # only runners can evaluate the rule
+            tick=min(record.tick, now),
+            started=min(record.started, now),
+            finished=min(record.finished, now),
+        )
+        draft.put(kv.key, msgspec.json.encode(rewound), kv.lease)
+
+
+def _move_timer(draft: Draft, kv: KeyValue, setback: float) -> None:
+    """Keep the rest of a delay, unless it is known to have begun before now."""
+    name, is_timer, _ = kv.key.removeprefix(b"queue/").rpartition(_TIMERS)
+    if is_timer and layout.timer_start(kv) > draft.time:
+        queue = layout.QueueKeys(name)
+        due, entry = queue.parse_timer(kv.key)
+        if entry and draft.get(queue.claims + entry):
+            start = min(layout.timer_start(kv) - setback, draft.time)
+            draft.delete(kv.key)
+            draft.put(queue.timer(due - setback, entry), layout.timer_value(start), kv.lease)
