@@ -13,7 +13,7 @@ def title(source):
 
 
 RECIPES = {
-    title(each): each
-    for each in re.findall(r"```python\n(.*?)```", SECTION, re.DOTALL)
+    f"{number}: {title(each)}": each
+    for number, each in enumerate(re.findall(r"```python\n(.*?)```", SECTION, re.DOTALL))
     if "retry" not in each
 }

@@ -1,11 +1,11 @@
-"""Every recipe cleans up in the same way after a request whose outcome is unknown."""
+"""An acquisition that fails leaves nothing behind."""
 
 import asyncio
 
 import pytest
 
 from clusterconsensus import OutcomeUnknownError
-from tests.store.virtual import Process, at_levels, hold
+from tests.store.virtual import Process, at_levels, hold, run
 
 BLOCKS = {
     "lock": lambda store: store.lock("x", ttl=60),
@@ -44,3 +44,36 @@ async def test_request_that_arrives_after_its_cleanup_leaves_no_key(cluster, rec
     await asyncio.sleep(5)
     await store.forward()
     assert (len(cluster.state.space.keys), len(cluster.state.leases)) == (0, 0)
+
+
+@pytest.mark.parametrize("level", [3, 4, 5])
+def test_failed_attempt_writes_nothing_once_the_cluster_supports_that(level):
+    async def main(cluster):
+        store, other, space = cluster.process(), cluster.process(), cluster.state.space
+        async with other.lock("x"), other.semaphore("x", 1), other.read_lock("x"):
+            before = space.revision, len(cluster.state.leases)
+            cluster.reset_counts()
+            for lock in (store.lock("x"), store.semaphore("x", 1), store.write_lock("x")):
+                assert not await lock.acquire(timeout=0)
+            assert len(cluster.state.leases) == before[1]
+            assert (space.revision == before[0]) == (len(cluster.changes) == 3) == (level == 5)
+            await hold(store.read_lock("x", timeout=0), 0)
+        await hold(store.lock("x", timeout=0), 0)
+
+    run(main, level)
+
+
+@at_levels(5)
+async def test_overlapping_attempts_fail_only_while_the_lock_is_held(cluster):
+    store = cluster.process()
+    store.response_seconds = 0.02
+
+    async def attempt(delay):
+        await asyncio.sleep(delay)
+        lock = store.lock("x")
+        if acquired := await lock.acquire(timeout=0):
+            await lock.release()
+        return acquired
+
+    acquired = await asyncio.gather(*(attempt(number * 0.005) for number in range(1000)))
+    assert sum(acquired) > 5 / 0.03  # one for each round trip

@@ -6,6 +6,7 @@ import re
 import sys
 import textwrap
 from asyncio.subprocess import PIPE
+from types import SimpleNamespace
 
 import pytest
 
@@ -24,7 +25,7 @@ def members():
 
 def test_documented_recipes_survive_process_kills(tmp_path, members):
     """All of them at once, on the same three processes."""
-    assert len(RECIPES) == 11
+    assert len(RECIPES) == 12
     assert max(len(source.splitlines()) for source in RECIPES.values()) <= 10
     sources = json.dumps({name: each.replace("ttl=10", "ttl=1") for name, each in RECIPES.items()})
     processes = {}
@@ -85,8 +86,16 @@ async def test_examples_of_the_topic_pages_run(cluster, page, expected):
     async def work(*arguments):
         calls.append(arguments)
 
+    async def call(function):  # virtual time cannot wait for a thread
+        function()
+
     for source in re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL):
-        names = {"store": cluster.process(), "name": "a", "work": work, "send": work}
+        names = {"asyncio": SimpleNamespace(to_thread=call)} | {
+            "store": cluster.process(),
+            "name": "a",
+            "work": work,
+            "send": work,
+        }
         exec(f"async def example():\n{textwrap.indent(source, '    ')}", names)
         await names["example"]()
     assert calls == expected

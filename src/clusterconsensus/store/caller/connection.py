@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import random
 import socket
@@ -13,6 +14,8 @@ from contextvars import Context
 from typing import Any, Literal, Protocol, TypeVar, cast
 from weakref import WeakValueDictionary
 
+from msgspec.structs import astuple
+
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.store.caller.arguments import request_timeout
 from clusterconsensus.store.caller.background import background_context
@@ -21,9 +24,12 @@ from clusterconsensus.store.caller.keeper import LeaseKeeper
 from clusterconsensus.store.caller.lag import LagDetector
 from clusterconsensus.store.model.atomic_operations import (
     ATOMIC_LEVEL,
+    TRY_LEVEL,
     AtomicChange,
     AtomicResult,
+    Enqueue,
     RenewResult,
+    TryEnqueue,
 )
 from clusterconsensus.store.model.atomic_validation import check_atomic
 from clusterconsensus.store.model.errors import UnsupportedOperationError
@@ -112,7 +118,7 @@ class Connection(ABC):
         An override is needed only if ``change`` can reach members that are too old to reject an
         atomic operation with ``UnsupportedOperationError``.
         """
-        return ATOMIC_LEVEL
+        return TRY_LEVEL
 
     def _is_first_waiter(self, key: bytes, token: int) -> bool:
         """See ``Internals.is_first_waiter``."""
@@ -186,7 +192,7 @@ class Internals:
     async def atomic(
         self, change: AtomicChange, kind: type[ResultT], timeout: float | None = None
     ) -> ResultT:
-        """Perform an atomic operation, with transactions if the cluster does not support it yet."""
+        """Perform an atomic operation, or its substitute if the cluster does not support it yet."""
         store = self._store
         began, timeout = store.now(), request_timeout(timeout)
 
@@ -194,12 +200,13 @@ class Internals:
             return timeout and max(0.001, began + timeout - store.now())
 
         result: Result | None = None
-        if await store._feature_level(timeout) >= ATOMIC_LEVEL:
-            try:
+        is_try = isinstance(change, TryEnqueue)
+        if await store._feature_level(timeout) >= (TRY_LEVEL if is_try else ATOMIC_LEVEL):
+            with contextlib.suppress(UnsupportedOperationError):
                 result = await store.change(change, timeout=remaining())
-            except UnsupportedOperationError:
-                result = None
         if result is None:
+            if is_try:
+                return await self.atomic(Enqueue(*astuple(change)), kind, remaining())
             check_atomic(change)
             result = await Fallback(
                 lambda step: store.change(step, timeout=remaining()),

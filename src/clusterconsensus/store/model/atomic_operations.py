@@ -13,6 +13,9 @@ import msgspec
 ATOMIC_LEVEL = 4
 """The feature level from which members execute these operations."""
 
+TRY_LEVEL = 5
+"""The feature level from which they also execute ``TryEnqueue``."""
+
 
 class _Struct(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pass
@@ -57,6 +60,10 @@ class Enqueue(_Struct, frozen=True, tag="enqueue"):
     """Whether keys below a further slash belong to the queue, as they do in etcd."""
     owner: str = ""
     """Identifies the process to operators; if empty, no owner record is written."""
+
+
+class TryEnqueue(Enqueue, frozen=True, tag="try_enqueue"):
+    """An ``Enqueue`` that writes nothing, and grants no lease, if the waiter would have to wait."""
 
 
 class Release(_Struct, frozen=True, tag="release"):
@@ -119,7 +126,9 @@ class RenewLeases(_Struct, frozen=True, tag="renew_leases"):
     ids: tuple[int, ...]
 
 
-AtomicChange = Add | PutExpiring | Enqueue | Release | QueuePut | Claim | Settle | RenewLeases
+AtomicChange = (
+    Add | PutExpiring | Enqueue | TryEnqueue | Release | QueuePut | Claim | Settle | RenewLeases
+)
 
 
 class Applied(_Struct, frozen=True, tag="applied"):
@@ -151,7 +160,7 @@ class Position(_Struct, frozen=True, tag="position"):
 
     revision: int
     token: int
-    """The revision in which the waiter's key was created."""
+    """The revision in which the waiter's key was created; 0 if ``TryEnqueue`` wrote none."""
     blockers: tuple[bytes, ...] = ()
     """The conflicting keys directly ahead, nearest first; empty if the waiter is admitted."""
     horizon: int = 0
@@ -190,6 +199,7 @@ RESULT_TYPES: dict[type, type[AtomicResult]] = {
     Add: AddResult,
     PutExpiring: Applied,
     Enqueue: Position,
+    TryEnqueue: Position,
     Release: Applied,
     QueuePut: Applied,
     Claim: ClaimResult,

@@ -16,6 +16,7 @@ from clusterconsensus.store.model.atomic_operations import (
     Release,
     RenewLeases,
     Settle,
+    TryEnqueue,
 )
 from clusterconsensus.store.model.errors import InvalidOperationError
 from clusterconsensus.store.model.layout import is_child, parse_integer
@@ -109,6 +110,7 @@ ATOMIC_CHECKS: dict[type, Callable[[Any], None]] = {
     Add: _check_add,
     PutExpiring: _check_put_expiring,
     Enqueue: _check_enqueue,
+    TryEnqueue: _check_enqueue,
     Release: _check_release,
     QueuePut: _check_queue_put,
     Claim: _check_claim,

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Coroutine
 from contextlib import AbstractAsyncContextManager
 from functools import partial
+from operator import attrgetter
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -26,7 +27,7 @@ from clusterconsensus.store.caller.arguments import (
 )
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.lease import Lease, lease_of
-from clusterconsensus.store.model.atomic_operations import Enqueue, Position
+from clusterconsensus.store.model.atomic_operations import Enqueue, Position, TryEnqueue
 from clusterconsensus.store.model.errors import LeaseLostError, WaitTimeoutError
 from clusterconsensus.store.model.keys import Text, encoded
 from clusterconsensus.store.model.layout import READER, OwnerRecord, owner_key, waiter_name
@@ -145,7 +146,7 @@ class BaseLock:
 
     async def _attempt(self, hold: Hold, deadline: Deadline, lease: Acquisition) -> None:
         store, id = self._store, lease.requested_id
-        waiter = Enqueue(
+        waiter = (TryEnqueue if deadline.timeout == 0 else Enqueue)(
             self._prefix,
             waiter_name(id),
             self._value,
@@ -158,7 +159,9 @@ class BaseLock:
         key, timeout = waiter.prefix + waiter.name, deadline.request_timeout
         slots = store.internals.singleton(_LocalLocks).joining
         async with slots if timeout is None else contextlib.nullcontext():
-            position = await lease.request(waiter, Position, timeout)
+            position = await lease.request(waiter, Position, timeout, grants=attrgetter("token"))
+        if not position.token:
+            raise TimeoutError
         monitor_key(store, lease, key, position.token)
         if position.blockers:
             async with deadline.limit():

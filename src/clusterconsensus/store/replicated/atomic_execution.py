@@ -28,6 +28,7 @@ from clusterconsensus.store.model.atomic_operations import (
     RenewLeases,
     RenewResult,
     Settle,
+    TryEnqueue,
     Verdict,
 )
 from clusterconsensus.store.model.errors import InvalidOperationError
@@ -83,7 +84,7 @@ def _use_lease(draft: Draft, lease: int, ttl: int) -> None:
 
 
 def enqueue(draft: Draft, change: Enqueue) -> Position:
-    """Execute an ``Enqueue``."""
+    """Execute an ``Enqueue`` or a ``TryEnqueue``."""
     prefix, key = change.prefix, change.prefix + change.name
     count = draft.count(prefix, end_of_directory(prefix))
     if count >= MAX_WAITERS:
@@ -98,6 +99,8 @@ def enqueue(draft: Draft, change: Enqueue) -> Position:
     token = existing.create_revision if existing else draft.next_revision
     blockers, horizon = _blockers(draft, change, token) if count else ((), 0)
     if existing is None:
+        if blockers and isinstance(change, TryEnqueue):
+            return Position(draft.revision, 0, blockers, horizon, draft.time)
         _use_lease(draft, change.lease, change.ttl)
         draft.put(key, change.value, change.lease)
         if change.owner and prefix != layout.OWNERS:
@@ -248,6 +251,7 @@ ATOMIC_EXECUTORS: dict[type, Callable[[Draft, Any], AtomicResult]] = {
     PutExpiring: put_expiring,
     RenewLeases: renew_leases,
     Enqueue: enqueue,
+    TryEnqueue: enqueue,
     Release: release,
     QueuePut: queue_put,
     Claim: claim,
