@@ -76,6 +76,8 @@ class EnvelopeValidator:
         """The sender that set ``sought``, and its cluster id."""
         self.on_sought: Callable[[Member, str, Message], None] = lambda *_: None
         """Called with the sender, its cluster id and the message, for each such message."""
+        self.on_address: Callable[[Incarnation, Member], None] = lambda *_: None
+        """Called when a sender is new, or advertises another address than before."""
         self._rivals: dict[str, tuple[Member, str]] = {}
 
     @property
@@ -107,10 +109,13 @@ class EnvelopeValidator:
 
     def know(self, name: Incarnation, address: Member) -> None:
         """Record a member's address."""
-        if self._addresses.get(name) != address:
+        if (known := self._addresses.get(name)) != address:
+            if known is not None:
+                self._trusted.clear()  # or a return to the former address would go unnoticed
             if len(self._addresses) >= MAX_KNOWN_ADDRESSES:
                 self._addresses.clear()
             self._addresses[name] = address
+            self.on_address(name, address)
 
     def header(self, to_id: str, to_disk: str) -> bytes:
         """Return the encoded header for a destination; ``to_disk`` may be empty."""

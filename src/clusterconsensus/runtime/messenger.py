@@ -142,12 +142,16 @@ class Messenger:
     def _send(self, name: Incarnation, body: bytes) -> None:
         route = self._routes.get(name)
         if route is None:
-            seat = self._log.configuration.seat(name)
-            member = self.address(seat) if seat is not None else self._envelopes.address_of(name)
+            configuration = self._log.configuration
+            seat, member = configuration.seat(name), self._envelopes.address_of(name)
+            # A new member replays configurations from before its time, with outdated addresses.
+            is_current = configuration.seat(self._envelopes.name) is not None
+            if seat is not None and (is_current or member is None):
+                member = self.address(seat)
             if member is None:
                 return
             member_id, _, disk_id = name.partition("@")
             route = (member, self._envelopes.header(member_id, disk_id))
-            if seat is not None:
+            if seat is not None and is_current:
                 self._routes[name] = route
         self._transport.send(self._cluster, route[0], (route[1], body))

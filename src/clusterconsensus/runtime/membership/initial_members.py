@@ -61,7 +61,10 @@ class Roster:
         return self._relocation.emptied
 
     def start(self) -> None:
-        """Start probing, if there is a member list."""
+        """Start to watch for new addresses, and to probe if there is a member list."""
+        self._parts.envelopes.on_address = self._on_address
+        self._relocation.start()
+        self._wake_for_relocation()
         if not self._parts.expected:
             return
         now = self._clock()
@@ -70,6 +73,20 @@ class Roster:
             self._probe_all()
             if not self._others:
                 self._bootstrap.evaluate(now)
+
+    def _on_address(self, source: Incarnation, at: Member) -> None:
+        self._relocation.on_advertised(source, at, self._clock())
+        self._wake_for_relocation()
+
+    def on_configuration_changed(self) -> None:
+        """Compare the configuration's addresses with those that the peers advertise."""
+        self._relocation.on_configuration_changed(self._clock())
+        self._wake_for_relocation()
+
+    def _wake_for_relocation(self) -> None:
+        """Start the ticks, which a member without a list does not need until an address changes."""
+        if self._relocation.has_work:
+            self.deadline = min(self.deadline, self._clock() + self._max_age / 2)
 
     def on_tick(self, now: float) -> None:
         """Evaluate the responses so far and send the next probes."""
@@ -129,7 +146,9 @@ class Roster:
         now = self._clock()
         if not self._bootstrap.is_open:
             if cluster_id == self._parts.envelopes.cluster_id:
-                self._relocation.on_asked(source, at, now, found=message.found)
+                if message.found:
+                    self._relocation.on_found()
+                self._relocation.on_advertised(source, at, now)
                 self.deadline = min(self.deadline, now + self._max_age / 2)
             return
         # The sender may be the last member to start, so probe it right away.

@@ -2,7 +2,7 @@
 
 If hosts restart with new addresses, no master can be elected to update the configuration. The new
 address may be on the initial member list, or the moved member may advertise it. An unreachable
-member is therefore probed at both addresses. If the expected disk responds at the new address and
+member is therefore probed at all of them. If the expected disk responds at the new address and
 not at the old one (I5), messages are redirected, and the next master records all new addresses in
 one configuration entry.
 
@@ -15,6 +15,7 @@ The list never overrides a configured address that still responds, because the l
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Literal
 
 from clusterconsensus.consensus import events
 from clusterconsensus.consensus.messages import FormAsk
@@ -24,6 +25,8 @@ from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.membership.bootstrap import ExpectedMember
 from clusterconsensus.transport.base import check_address
 
+Origin = Literal["list", "advertised", "peer"]
+
 
 class Search:
     """The state of the search for one unreachable member."""
@@ -31,11 +34,17 @@ class Search:
     def __init__(self, here: Member, now: float) -> None:
         self.here = ExpectedMember(here)
         """The member's currently known address."""
-        self.there: ExpectedMember | None = None
-        """A candidate for the member's new address."""
+        self.candidates: dict[Origin, ExpectedMember] = {}
+        """The member's possible new addresses. Any of them may be outdated."""
         self.began_at = now
-        self.claimed = False
-        """Whether the member itself advertised the candidate address."""
+
+    def consider(self, origin: Origin, member: Member) -> bool:
+        """Set the candidate from one origin. Return whether that is a change."""
+        known = self.candidates.get(origin)
+        if member == self.here.member or (known is not None and known.member == member):
+            return False
+        self.candidates[origin] = ExpectedMember(member)
+        return True
 
 
 class Relocation:
@@ -44,7 +53,7 @@ class Relocation:
     Arguments:
         host: The running member.
         patience: How long the old address must stay silent, in seconds.
-        ask: Sends a probe to an address.
+        probe: Sends a probe to an address.
     """
 
     def __init__(
@@ -63,6 +72,28 @@ class Relocation:
         self.emptied: set[str] = set()
         """The ids of members that respond but have restarted with an empty directory."""
 
+    @property
+    def has_work(self) -> bool:
+        """Whether a search is in progress, or an address has not been recorded yet."""
+        return bool(self._searches or self._messenger.redirected())
+
+    def start(self) -> None:
+        """Accept a new address of a cluster's only member, which has no peer to confirm it."""
+        if self._local.log.configuration.everyone == (self._local.name,):
+            self.on_found()
+
+    def on_configuration_changed(self, now: float) -> None:
+        """Drop outdated searches. A follower that is catching up may get addresses that its peers
+        have since left, and must find them to receive the rest of the log.
+        """
+        seats = self._local.log.configuration.seats
+        for seat in seats:
+            name, search = seat.incarnation, self._searches.get(seat.incarnation)
+            if search is not None and search.here.member != self._messenger.address(seat):
+                del self._searches[name]
+            if not self._local.leads and (at := self._parts.envelopes.address_of(name)):
+                self.on_advertised(name, at, now)
+
     def _is_in_contact(self, name: Incarnation) -> bool:
         """Return whether ``name`` responded recently or, on a follower, whether the master did."""
         local = self._local
@@ -77,51 +108,38 @@ class Relocation:
         for seat in self._local.log.configuration.seats:
             name = seat.incarnation
             search = searches.get(name)
-            if name == self._local.name or (
-                self._is_in_contact(name) and not (search and search.claimed)
-            ):
+            is_claimed = search is not None and "advertised" in search.candidates
+            if name == self._local.name or (self._is_in_contact(name) and not is_claimed):
                 continue
             search = self._searches[name] = search or Search(self._messenger.address(seat), now)
-            if search.there is None and seat.id in self._listed:
-                self._set_candidate(search, self._listed[seat.id])
+            if seat.id in self._listed:
+                search.consider("list", self._listed[seat.id])
             self._probe_addresses(search)
         self.emptied &= {member_id_of(name) for name in self._searches}
         self.report_moves()
 
-    def _set_candidate(self, search: Search, member: Member) -> None:
-        if member != search.here.member:
-            search.there = ExpectedMember(member)
-
     def _probe_addresses(self, search: Search) -> None:
-        self._probe(search.here)
-        if search.there is not None:
-            self._probe(search.there)
+        distinct = {each.member: each for each in search.candidates.values()}
+        for target in (search.here, *distinct.values()):
+            self._probe(target)
 
-    def on_asked(self, source: Incarnation, at: Member, now: float, *, found: bool) -> None:
-        """Handle a probe from a peer that advertises the address ``at``.
-
-        ``found`` means that the peer reached this member at an address other than the configured
-        one.
-        """
-        configuration = self._local.log.configuration
-        seat, own = configuration.seat(source), configuration.seat(self._local.name)
-        if seat is None or own is None:
-            return
-        if found:
+    def on_found(self) -> None:
+        """Accept this member's own address, at which a peer has reached it."""
+        if (own := self._local.log.configuration.seat(self._local.name)) is not None:
             self._redirect(own, self._parts.member)
+
+    def on_advertised(self, source: Incarnation, at: Member, now: float) -> None:
+        """Search for a peer if the address ``at`` that it advertises is not the known one."""
+        configuration = self._local.log.configuration
+        seat = configuration.seat(source)
+        if seat is None or source == self._local.name or not configuration.seat(self._local.name):
+            return
         here = self._messenger.address(seat)
-        if at == here:
+        if at == here or not self._can_reach(at):
             return
-        search = self._searches.get(source)
-        if search is not None and search.there is not None and search.there.member == at:
-            return
-        if not self._can_reach(at):
-            return
-        if search is None:
-            search = self._searches[source] = Search(here, now)
-        self._set_candidate(search, at)
-        search.claimed = True
-        self._probe_addresses(search)
+        search = self._searches.setdefault(source, Search(here, now))
+        if search.consider("advertised", at):
+            self._probe_addresses(search)
 
     def _can_reach(self, member: Member) -> bool:
         """Return whether a reported address is valid for the transport."""
@@ -141,32 +159,32 @@ class Relocation:
             self.emptied.discard(target.member.id)
         else:
             self.emptied.add(target.member.id)
-        if response.cluster_id != self._parts.envelopes.cluster_id:
-            return
-        own = self._parts.member
-        reached = next((each for each in response.members if each.id == own.id), own)
-        self.double = None if reached == own else reached
-        if response.configuration_seq > self._local.log.configuration_seq:
-            self._learn(response.members)
+        if response.cluster_id == self._parts.envelopes.cluster_id:
+            own = self._parts.member
+            reached = next((each for each in response.members if each.id == own.id), own)
+            self.double = None if reached == own else reached
+            if response.configuration_seq > self._local.log.configuration_seq:
+                self._learn(response.members)
+        elif response.cluster_id:
+            return  # a new member, in contrast, has no cluster id until its first entry arrives
         search = self._searches.get(target.source)
         seat = self._local.log.configuration.seat(target.source)
         if search is None or seat is None:
             return
         if target is search.here:
             del self._searches[target.source]  # the member has not moved
-        elif target is search.there and now - search.began_at >= self._patience:
+        elif target in search.candidates.values() and now - search.began_at >= self._patience:
             del self._searches[target.source]
             self._redirect(seat, target.member)
             self._messenger.answer(target.source, target.member, FormAsk(0, found=True))
 
     def _learn(self, reached: Sequence[Member]) -> None:
-        """Take candidate addresses from a peer's newer configuration, overriding the local list."""
+        """Take candidate addresses from a peer's newer configuration."""
         members = {each.id: each for each in reached}
         for name, search in self._searches.items():
             member = members.get(member_id_of(name))
-            known = search.there and search.there.member
-            if member and member != known and not search.claimed and self._can_reach(member):
-                self._set_candidate(search, member)
+            if member and self._can_reach(member):
+                search.consider("peer", member)
 
     def _redirect(self, seat: Seat, member: Member) -> None:
         if self._messenger.redirect(seat, member):
@@ -179,6 +197,10 @@ class Relocation:
             self.report_moves()
 
     def report_moves(self) -> None:
-        """On the master, request that the discovered addresses be written to the configuration."""
-        if self._local.leads and (moved := self._messenger.redirected()):
-            self._host.post(events.Moved(moved))
+        """Request that the discovered addresses be written to the configuration."""
+        moved, master = self._messenger.redirected(), self._local.master
+        if self._local.leads:
+            if moved:
+                self._host.post(events.Moved(moved))
+        elif master in moved:
+            self._messenger.send(master, FormAsk(0, found=True))  # the first one may have been lost
