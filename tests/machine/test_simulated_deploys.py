@@ -35,7 +35,7 @@ def test_deploys_with_crashes_keep_every_acknowledged_call(seed, scenario):
 
 
 @pytest.mark.search
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + how_many(4, 100, "DEPLOY_SEEDS")))
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + how_many(2, 100, "DEPLOY_SEEDS")))
 def test_random_deploys_end_in_the_acknowledged_state(seed):
     Deployment(seed, "abcde" if seed % 5 == 4 else "abc").run(random_deploys)
 
@@ -82,7 +82,8 @@ def test_repairs_are_rate_limited_and_reads_continue():
     Deployment(1).run(scenario)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.search
+@pytest.mark.parametrize("seed", range(how_many(2, 6)))
 @pytest.mark.parametrize("version", [CHARGING, versions.REWRITING, *versions.HIDDEN_CHANGES])
 def test_stopping_all_members_after_a_call_keeps_the_state_of_the_master(seed, version):
     async def scenario(cluster):

@@ -1,6 +1,7 @@
 """Stores and Machines of the releases of feature levels 3 and 4 are upgraded without loss."""
 
 import asyncio
+from itertools import product
 
 import pytest
 
@@ -9,6 +10,7 @@ from tests.machine.deploys import REQUIRED_FIELD, content
 from tests.machine.versions import version
 from tests.processes.children import SOURCE
 from tests.processes.releases import ask, run, unpacked
+from tests.searches import combined
 
 RELEASES = {3: "911e203", 4: "6d15076"}
 """The released commits, by feature level."""
@@ -101,7 +103,11 @@ def test_released_library_replays_calls_of_this_version(tmp_path, released):
 
 
 @pytest.mark.search
-@pytest.mark.parametrize("kind", ["store", "machine"])
+@pytest.mark.parametrize(
+    ("level", "kind"),
+    combined(product(RELEASES, ("store", "machine")), [(3, "machine"), (4, "store")]),
+    indirect=["level"],
+)
 def test_rolling_upgrade_under_traffic_loses_nothing(tmp_path, released, kind):
     """Includes a rollback onto a snapshot of this version, and an upgrade after a crash."""
 

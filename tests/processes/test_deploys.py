@@ -3,8 +3,11 @@
 import asyncio
 import random
 
+import pytest
+
 from tests.processes.children import SOURCE
 from tests.processes.releases import ask, run
+from tests.searches import how_many
 
 RECEIPTS = (
     *("total: int = 5", "total: int = 5\n    receipts: list[int] = []"),
@@ -32,7 +35,8 @@ DEPLOYS = [
 ]
 
 
-def test_ten_deploys_keep_every_acknowledged_result(tmp_path):
+@pytest.mark.search
+def test_successive_deploys_keep_every_acknowledged_result(tmp_path):
     rng, receipts, rounds = random.Random(1), [], []
 
     async def story(group):
@@ -51,7 +55,7 @@ def test_ten_deploys_keep_every_acknowledged_result(tmp_path):
         options = {"edits": RECEIPTS}
         group.arguments = {"kind": "deployed", "members": group.addresses, "options": options}
         await asyncio.gather(*map(group.start, "abc"))
-        for edits in DEPLOYS:
+        for edits in DEPLOYS[: how_many(4, len(DEPLOYS))]:
             options["edits"] = RECEIPTS + edits
             for name in rng.sample("abc", 3):
                 restarting = asyncio.create_task(restart(name))

@@ -15,7 +15,7 @@ from clusterconsensus.simulation.runner.options import Options
 from clusterconsensus.simulation.runner.runner import run_seeds
 from clusterconsensus.simulation.runner.subprocesses import answer
 from tests.patience import BUSY, PATIENCE
-from tests.searches import how_many
+from tests.searches import combined, how_many
 
 FAULTS = ("isolate", *(fault.name for fault in STORE_FAULTS))
 SEEDS = how_many(0, 42, "STORE_SEEDS")
@@ -29,7 +29,8 @@ PROGRESS = {
 }
 
 
-@pytest.mark.parametrize("workload", RECIPES)
+@pytest.mark.search
+@pytest.mark.parametrize("workload", combined(RECIPES, ("lock", "store-queue", "watch")))
 def test_recipe_makes_progress_on_members_and_clients_under_faults(workload):
     result = run(draw(1, members=3, seconds=2.0, faults=FAULTS, workload=workload))
     assert result.violation is None

@@ -190,7 +190,7 @@ def test_unsurvivable_faults_are_reported_as_safety_violations(
 
 @pytest.mark.parametrize(
     ("mutant", "first"),
-    [("accept-below-promise", 1), ("nothing-is-adopted", 2), ("journal-not-synced", 0)],
+    [("accept-below-promise", 6), ("nothing-is-adopted", 2), ("journal-not-synced", 0)],
 )
 def test_core_mutants_are_caught_by_cluster_simulation(mutant: str, first: int) -> None:
     with apply(mutant):

@@ -18,8 +18,10 @@ from tests.searches import how_many
 from tests.store import sharing
 from tests.store.sharing import ROUNDS
 
+RELEASES = ["911e203", "6d15076"]
 
-@pytest.fixture(scope="module", params=["911e203", "6d15076"])
+
+@pytest.fixture(scope="module", params=RELEASES)
 def released(request, tmp_path_factory):
     return unpacked(request.param, tmp_path_factory)
 
@@ -68,6 +70,7 @@ def test_old_and_new_clients_share_recipes_on_a_member_of_either_version(
 
 @pytest.mark.search
 @pytest.mark.parametrize("order", ["abc", "cab", "bca"][: how_many(1, 3)])
+@pytest.mark.parametrize("released", RELEASES[-how_many(1, len(RELEASES)) :], indirect=True)
 def test_holders_and_waiters_continue_through_a_rolling_upgrade(order, released, tmp_path):
     async def main(addresses, peers):
         async def start(source, name):

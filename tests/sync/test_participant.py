@@ -33,8 +33,19 @@ from tests.sync.helpers import Background, founded, make, until
 THREADS = 64
 
 
-def loop_threads() -> list[str]:
-    return [each.name for each in threading.enumerate() if each.name == "clusterconsensus-loop"]
+_earlier_threads: set[threading.Thread] = set()
+
+
+@pytest.fixture(autouse=True)
+def _note_earlier_threads() -> None:
+    _earlier_threads.clear()
+    _earlier_threads.update(threading.enumerate())
+
+
+def loop_threads() -> list[threading.Thread]:
+    """Return the running loop threads that the current test started."""
+    started = set(threading.enumerate()) - _earlier_threads
+    return [each for each in started if each.name == "clusterconsensus-loop"]
 
 
 def test_three_members_in_one_loop_serve_many_threads(tmp_path: Path) -> None:
