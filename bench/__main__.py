@@ -16,7 +16,7 @@ from typing import NoReturn
 
 import msgspec
 
-from bench import etcd, growth, limits, many, ours, theirs
+from bench import etcd, growth, limits, many, ours, restart, theirs
 from bench.figures import Figures
 from bench.processes import BenchError
 from bench.report import build_report, console, print_table
@@ -38,6 +38,7 @@ STAGES = (
     "transports",
     "many",
     "growth",
+    "restart",
 )
 
 
@@ -92,6 +93,8 @@ class Benchmark:
             self._attempt("many", self._many)
         if "growth" in self._stages:
             self._attempt("growth", self._growth)
+        if "restart" in self._stages:
+            self._attempt("restart", self._restart)
 
     def _store(self, path: Path) -> None:
         seconds = self._plan.load_seconds / 3
@@ -122,6 +125,9 @@ class Benchmark:
 
     def _growth(self) -> None:
         growth.measure(self.figures, self._directory / "growth", self._plan.load_seconds)
+
+    def _restart(self) -> None:
+        restart.measure(self.figures, self._directory / "restart", quick=self._plan.rounds == 1)
 
     def _with_cluster(self, path: Path, stages: tuple[str, ...]) -> None:
         """Run the selected ones of these stages in order, on one fresh cluster."""

@@ -105,6 +105,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """
     snapshot_entries: int = 1_000_000
     """A snapshot is taken after this many new log entries."""
+    snapshot_replay_seconds: float = 0.25
+    """A snapshot is taken when applying the entries since the previous one has taken this long, and
+    eight times the CPU time of that snapshot. This bounds the replay after a crash.
+    """
     snapshot_on_close: bool = True
     """Whether closing takes a snapshot, so that the next start need not apply the log again."""
     keep_log_entries: int = 10_000
@@ -119,6 +123,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum number of log entries that a running snapshot transfer may keep from being compacted
     (S6).
     """
+    max_kept_log_bytes: int = 1024 * MIB
+    """The same limit in bytes; twice the snapshot's size if that is more."""
     max_snapshot_bytes: int = 64 * 1024 * MIB
     """Maximum size of a snapshot accepted from the master. A larger one is rejected with a
     ``Trouble`` event.
@@ -126,7 +132,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     chunk_bytes: int = 256 * KIB
     """Chunk size of snapshot transfers, capped to fit into ``max_message_bytes``."""
     catch_up_bytes_per_second: int = 64 * MIB
-    """Rate limit for sending a snapshot to one member."""
+    """Rate limit for sending a snapshot to one member. It is lifted once the log that is kept for
+    the transfer has reached half of its limit in bytes.
+    """
     scrub_bytes_per_second: int = 1 * MIB
     """Rate at which closed journal segments and snapshots are reread to detect corruption (W8)."""
     repair: bool = True

@@ -670,3 +670,25 @@ def test_unjoined_member_takes_its_role_from_snapshot_configuration() -> None:
     roles.append(one.local.role)
     assert roles == [Role.UNJOINED, Role.FOLLOWER]
     assert one.local.master == B != NO_MEMBER
+
+
+@pytest.mark.parametrize(
+    ("match", "silence", "limit", "base"),
+    [(0, 0, 9, 11), (12, 0, 9, 12), (12, 60, 9, 14), (12, 0, 2, 14), (15, 0, 9, 14)],
+)
+def test_log_after_a_finished_transfer_is_kept_until_its_receiver_has_fetched_it(
+    match: int, silence: float, limit: int, base: int
+) -> None:
+    settings = Settings(keep_log_entries=0, max_kept_log_entries=limit, chunk_bytes=CHUNK)
+    leader = Leader(settings=settings)
+    leader.begin()
+    one = leader.one
+    while one.local.log.last_seq < 15:
+        one.turn(events.OpenSessionLocal(one.local.log.last_seq))
+        leader.ack_log(one.local.log.last_seq)
+    one.apply()
+    leader.ack(1_000, installed=11)
+    one.receive(C, Accepted(leader.ballot, match, 1, 0, 0))
+    one.now += silence
+    one.turn(events.SnapshotTaken(SnapshotId(Position(leader.ballot, 15), 10, 2), 14))
+    assert one.local.log.base.seq == base

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -63,12 +64,15 @@ class Stand:
         self.troubles: list[tuple[str, str]] = []
         self.troubled = asyncio.Event()
         self.pauses: list[float] = []
+        self.cpu = itertools.count(0.0, 0.0)
         host = FakeHost(
             Settings(**settings).validate(),
             store=self.store,
             applier=self.applier,
             archiver=worker or self.hand,
-            environment=SimpleNamespace(pause=self.pauses.append),
+            environment=SimpleNamespace(
+                pause=self.pauses.append, cpu_seconds=lambda: next(self.cpu)
+            ),
         )
         self.snapshots = Snapshotter(host.parts, cast(SnapshotListener, self))
 
@@ -155,6 +159,75 @@ def test_deferred_snapshot_is_taken_after_burst(
         await stand.hand.called.wait()
         stand.hand.step()
         assert stand.taken == [(12, 0)]
+
+    run(main())
+
+
+class Costly(Recorder):
+    """A state whose changes take 1/16 s each on the clock of its stand."""
+
+    capture_seconds = 0.0
+
+    def apply(self, change: Any, context: Any) -> Any:
+        self.clock.now += 1 / 16
+        return super().apply(change, context)
+
+    def snapshot(self) -> bytes:
+        self.clock.now += self.capture_seconds
+        return super().snapshot()
+
+
+def costly_stand(path: Path, **settings: Any) -> Stand:
+    stand = Stand(path, Costly(), **settings)
+    stand.state.clock = stand.member.clock
+    return stand
+
+
+@pytest.mark.parametrize(
+    ("capture_seconds", "write_seconds", "distance"), [(0, 0, 4), (0.25, 0, 32), (0.25, 0.5, 96)]
+)
+def test_snapshot_is_taken_once_a_replay_would_cost_much_more(
+    tmp_path, monkeypatch, capture_seconds, write_seconds, distance
+) -> None:
+    async def main() -> None:
+        monkeypatch.setattr(snapshotter, "REST_FACTOR", 0)
+        stand = costly_stand(tmp_path)
+        stand.state.capture_seconds = capture_seconds
+        stand.cpu = itertools.count(0.0, write_seconds)
+        for seq in range(1, 6 + 2 * distance):
+            stand.apply(seq)
+            stand.hand.steps()
+        assert [seq for seq, _ in stand.taken] == [5, 5 + distance, 5 + 2 * distance]
+
+    run(main())
+
+
+def test_snapshot_for_the_replay_waits_after_a_slow_one(tmp_path, monkeypatch) -> None:
+    async def main() -> None:
+        monkeypatch.setattr(snapshotter, "REST_FACTOR", 1e9)
+        stand = costly_stand(tmp_path, snapshot_entries=50)
+        for seq in range(1, 60):
+            stand.apply(seq)
+            stand.hand.steps()
+        assert stand.taken == [(5, 0), (55, 5)]
+
+    run(main())
+
+
+def test_restarted_member_counts_its_replay_and_the_size_of_its_snapshot(
+    tmp_path, monkeypatch
+) -> None:
+    async def main() -> None:
+        first = Stand(tmp_path, snapshot_entries=2)
+        first.apply(2)
+        first.hand.step()
+        monkeypatch.setattr(snapshotter, "FASTEST_BYTES_PER_SECOND", first.store.ids[0].size_bytes)
+        again = costly_stand(tmp_path)
+        again.member.feed(session(1), *(changes(n, group(1, n, request(n))) for n in range(2, 128)))
+        again.apply(128)
+        assert not again.hand.jobs
+        again.apply(129)
+        assert again.hand.steps() == 1
 
     run(main())
 

@@ -10,7 +10,7 @@ import random
 import shutil
 import subprocess
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -156,6 +156,28 @@ def test_segments_begin_small_and_grow() -> None:
     sizes = [files.size(f"{PATH}/{name}") // KIB for name in names]
     assert sizes == [256, 1024, 2048, 2048, 2048]
     assert read_all(open_journal(files)) == list(entries(1, 59, 1, 100 * KIB))
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "size"), [(100, 100, 512), (100, 5_000, 512), (5_000, 100, 1024)]
+)
+def test_segment_for_small_writes_is_smaller_and_is_preallocated_once(
+    monkeypatch: pytest.MonkeyPatch, before: int, after: int, size: int
+) -> None:
+    monkeypatch.setattr("clusterconsensus.storage.journal.DENSE_SEGMENT_BYTES", 512 * KIB)
+    files = Disk()
+    make_directory(files)
+    journal = open_journal(files, segment_bytes=2048 * KIB)
+
+    def fill_until(payload_bytes: int, is_full: Callable[[], object]) -> None:
+        while not is_full():
+            seq = journal.statistics()["last_sequence"] + 1
+            journal.append([Persist(seq, None, None, entries(seq, 1, 1, payload_bytes))])
+
+    fill_until(before, lambda: journal.prepare_due)
+    prepare(journal)
+    fill_until(after, lambda: not journal.statistics()["segments_ready"])
+    assert files.size(f"{PATH}/journal-00000002.log") == size * KIB
 
 
 def test_one_append_is_one_write_and_one_sync() -> None:

@@ -452,7 +452,7 @@ def whole_too_early(patch: pytest.MonkeyPatch) -> None:
 
 
 def too_much_is_forgotten(patch: pytest.MonkeyPatch) -> None:
-    def compact(self: SnapshotSender, discard_seq: int) -> None:
+    def compact(self: SnapshotSender, discard_seq: int, resumed: object) -> None:
         self._local.log.compact(self._local.log.durable_seq)
 
     patch.setattr(SnapshotSender, "_compact", compact)

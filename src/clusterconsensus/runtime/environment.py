@@ -31,6 +31,7 @@ class Environment:
         watch: Called with the core of each starting participant, before its first step. Simulators
             use it to compare members.
         pause: Sleeps in a worker thread, which releases the GIL for the event loop.
+        cpu_seconds: The CPU time of the calling thread; measures what a snapshot costs.
     """
 
     files: Files = field(default_factory=RealFiles)
@@ -40,6 +41,7 @@ class Environment:
     chance: random.Random = field(default_factory=random.Random)
     watch: Callable[[Replica], None] | None = None
     pause: Callable[[float], None] = time.sleep
+    cpu_seconds: Callable[[], float] = time.thread_time
 
     def new_id(self) -> str:
         """Return a random identifier of 32 hexadecimal digits."""

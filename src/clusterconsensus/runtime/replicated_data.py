@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Generator, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from inspect import isgeneratorfunction
 from itertools import chain, islice
 
@@ -57,6 +57,8 @@ class Capture:
     state: bytes | Iterable[bytes]
     level: int = 0
     tokens: Tokens = NO_TOKENS
+    seconds: float = field(default=0.0, compare=False)
+    """How long the capture occupied the event loop."""
 
 
 @dataclass(frozen=True)
@@ -170,6 +172,7 @@ class ReplicatedData:
                 else "no snapshot can be taken while another one is being installed"
             )
         sliced, self._sliced = self._sliced, None
+        began = self.clock() - (sliced.seconds if sliced else 0.0)
         try:
             with self.writing:
                 if sliced is not None and sliced.finished:
@@ -196,6 +199,7 @@ class ReplicatedData:
             state,
             self.level,
             self.tokens,
+            self.clock() - began,
         )
 
     def begin_install(self) -> None:

@@ -16,10 +16,13 @@ class SlicedSteps(Generic[ResultT]):
         self._steps = steps
         self._result: ResultT | Exception = RuntimeError("the steps have not finished")
         self.finished = False
+        self.seconds = 0.0
+        """How long the steps have taken so far."""
 
     def advance(self, clock: Callable[[], float], seconds: float) -> bool:
         """Work for about this long, and return ``finished``."""
-        deadline = clock() + seconds
+        began = clock()
+        deadline = began + seconds
         # Each step frees its many temporary objects. A collection during a step would promote
         # them, and soon trigger a full collection, which takes as long as the state is large.
         collects = gc.isenabled()
@@ -36,6 +39,7 @@ class SlicedSteps(Generic[ResultT]):
         finally:
             if collects:
                 gc.enable()
+        self.seconds += clock() - began
         return self.finished
 
     def result(self) -> ResultT:

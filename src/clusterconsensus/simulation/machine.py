@@ -142,6 +142,7 @@ class Machine:
             chance=rng,
             watch=self._watch,
             pause=lambda seconds: None,  # simulated workers need not yield the CPU
+            cpu_seconds=lambda: 0.0,
         )
         state, codec = cluster.make_state(), cluster.codec
         instrumented = InstrumentedState(cluster.ghost, self.id, state, codec, loop.spend)

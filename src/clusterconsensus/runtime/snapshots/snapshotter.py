@@ -45,6 +45,15 @@ BURST = 4
 ``snapshot_log_bytes``.
 """
 
+REPLAY_FACTOR = 8
+"""A snapshot is due for the sake of the replay only if that would cost this many times more."""
+
+FASTEST_BYTES_PER_SECOND = 200_000_000
+"""Gives the least cost of a snapshot, and so an estimate before one has been measured."""
+
+REST_FACTOR = 3
+"""Such a snapshot waits this many times the duration of the previous one, to spare a slow disk."""
+
 QUARANTINED = "no snapshot can be taken until this member's copy of the state is repaired"
 
 
@@ -116,6 +125,7 @@ class Snapshotter:
         self._worker = parts.archiver
         self._listener = listener
         self._pause = parts.environment.pause
+        self._cpu_seconds = parts.environment.cpu_seconds
         self._clock = self._loop.time
         self._pacer = Pacer(self._pause)
         self._waiting: list[asyncio.Future[SnapshotId]] = []
@@ -136,7 +146,11 @@ class Snapshotter:
         # The baseline from which log growth is measured.
         self._since_seq = store.ids[0].seq if store.ids else 0
         self._since_bytes = 0
+        self._since_seconds = 0.0
         self._newest_bytes = store.ids[0].size_bytes if store.ids else 0
+        self._cost_seconds = 0.0
+        """The CPU time of the previous snapshot."""
+        self._rested_at = 0.0
         self.taken = 0
         self.failed = 0
         self.trouble = ""
@@ -165,13 +179,26 @@ class Snapshotter:
         new_entries = applier.applied - self._since_seq
         if new_entries >= settings.snapshot_entries or (new_entries and self._retry_at):
             return begin  # always retry after a failure, so that ``trouble`` stays accurate
+        return (
+            max(begin, min(self._due_by_size(), self._due_by_replay())) if new_entries else math.inf
+        )
+
+    def _due_by_size(self) -> float:
+        """Return when the growth of the log calls for a snapshot."""
         # Wait for growth of at least the snapshot's size, or a large state is rewritten too often.
-        size, newest = applier.applied_bytes - self._since_bytes, self._newest_bytes
-        if size < max(settings.snapshot_log_bytes, newest):
+        size, newest = self._applier.applied_bytes - self._since_bytes, self._newest_bytes
+        limit = self._settings.snapshot_log_bytes
+        if size < max(limit, newest):
             return math.inf
-        if size < max(BURST * settings.snapshot_log_bytes, newest):
-            return max(begin, self._spaced_until)
-        return begin
+        return self._spaced_until if size < max(BURST * limit, newest) else 0.0
+
+    def _due_by_replay(self) -> float:
+        """Return when the time that a replay would take calls for a snapshot."""
+        replay = self._applier.applied_seconds - self._since_seconds
+        if replay < self._settings.snapshot_replay_seconds:
+            return math.inf
+        cost = max(self._cost_seconds, self._newest_bytes / FASTEST_BYTES_PER_SECOND)
+        return self._rested_at if replay >= REPLAY_FACTOR * cost else math.inf
 
     def take(self) -> None:
         """Start a snapshot if one is due and no entry is partially applied.
@@ -231,7 +258,9 @@ class Snapshotter:
     def on_installed(self) -> None:
         """Measure log growth from the snapshot that was just installed."""
         self._held_until = 0.0
-        self._note(self._applier.applied, self._applier.applied_bytes)
+        applier, ids = self._applier, self._store.ids
+        self._newest_bytes = ids[0].size_bytes if ids else 0
+        self._note(applier.applied, applier.applied_bytes, applier.applied_seconds)
         self.take()
 
     def stop(self) -> None:
@@ -285,7 +314,7 @@ class Snapshotter:
         applier, store = self._applier, self._store
         waiting, self._waiting = self._waiting, []
         if store.ids and store.ids[0].seq == applier.applied:
-            self._note(applier.applied, applier.applied_bytes)
+            self._note(applier.applied, applier.applied_bytes, applier.applied_seconds)
             _end(waiting, store.ids[0])
             return
         if not applier.applied:
@@ -302,30 +331,35 @@ class Snapshotter:
         except SnapshotError as error:
             self._fail(error, waiting)
             return
-        applied_bytes = applier.applied_bytes
+        baseline = capture.seq, applier.applied_bytes, applier.applied_seconds
         head = self._listener.describe(capture)
         pacer = self._pacer = Pacer(self._pause)
         self._busy = self._loop.create_future()
         began = self._clock()
 
         def write() -> SnapshotId:
+            before = self._cpu_seconds()
             sessions = encode_saved(capture.sessions)
             state = capture.state
-            return store.write(
+            snapshot = store.write(
                 head, sessions, state if isinstance(state, bytes) else checked_chunks(state), pacer
             )
+            self._cost_seconds = capture.seconds + self._cpu_seconds() - before
+            return snapshot
 
         def done(snapshot: SnapshotId | None, error: Exception | None) -> None:
             busy, self._busy = self._busy, None
             if busy is not None:
                 busy.set_result(None)
             if snapshot is not None:
-                self._note(capture.seq, applied_bytes)
+                self._note(*baseline)
+                seconds = self._clock() - began
+                self._rested_at = self._clock() + REST_FACTOR * seconds
                 self._newest_bytes = snapshot.size_bytes
                 self._retry_at, self._retry_seconds = 0.0, RETRY_SECONDS
                 self.taken += 1
                 self.trouble = ""
-                self.taking_seconds.add(self._clock() - began)
+                self.taking_seconds.add(seconds)
                 _end(waiting, snapshot)
                 if store.ids and store.ids[0] == snapshot:
                     older = [other.seq for other in store.ids if other.seq < snapshot.seq]
@@ -342,11 +376,12 @@ class Snapshotter:
 
         self._worker.call(write, done)
 
-    def _note(self, seq: int, applied_bytes: int) -> None:
+    def _note(self, seq: int, applied_bytes: int, applied_seconds: float) -> None:
         """Record a snapshot at ``seq`` as the new baseline for log growth."""
         self._spaced_until = self._clock() + SPACING_SECONDS
         if seq >= self._since_seq:
             self._since_seq, self._since_bytes = seq, applied_bytes
+            self._since_seconds = applied_seconds
 
     def _wake_at(self, when: float) -> None:
         if self._closing or self._stopped:

@@ -41,6 +41,7 @@ class Process:
             wall_seconds=lambda: world.now,
             chance=rng,
             pause=lambda _: None,
+            cpu_seconds=lambda: 0.0,
         )
         self.member = Participant(
             cluster="deploys",

@@ -25,7 +25,9 @@ class FakeHost:
     def __init__(self, settings: Settings | None = None, **parts: Any) -> None:
         self.now = 1_000.0
         self.settings = settings or Settings()
-        environment = SimpleNamespace(wall_seconds=lambda: 1.0, pause=lambda seconds: None)
+        environment = SimpleNamespace(
+            wall_seconds=lambda: 1.0, pause=lambda seconds: None, cpu_seconds=lambda: 0.0
+        )
         held = {"environment": environment, "settings": self.settings, **parts}
         self.parts = cast(MemberComponents, SimpleNamespace(**held))
         self.messenger = cast(Messenger, self)
