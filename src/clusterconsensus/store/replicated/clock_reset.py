@@ -30,7 +30,7 @@ def adjust_times(new_draft: Callable[[], Draft], setback: float) -> Iterator[Dra
     """Yield the draft of each step, which the caller must commit before the next.
 
     Arguments:
-        new_draft: Returns a draft whose ``time`` is that after the reset.
+        new_draft: Returns a draft without a cost limit, whose ``time`` is that after the reset.
         setback: The seconds by which the clock went back.
     """
     for prefix, adjust in (
@@ -80,10 +80,10 @@ def _rewind_schedule(draft: Draft, kv: KeyValue, setback: float) -> None:
 def _move_timer(draft: Draft, kv: KeyValue, setback: float) -> None:
     """Keep the rest of a delay, unless it is known to have begun before now."""
     name, is_timer, _ = kv.key.removeprefix(b"queue/").rpartition(_TIMERS)
-    if is_timer and layout.timer_start(kv) > draft.time:
+    if is_timer and not kv.lease and layout.timer_start(kv) > draft.time:
         queue = layout.QueueKeys(name)
         due, entry = queue.parse_timer(kv.key)
         if entry and draft.get(queue.claims + entry):
             start = min(layout.timer_start(kv) - setback, draft.time)
             draft.delete(kv.key)
-            draft.put(queue.timer(due - setback, entry), layout.timer_value(start), kv.lease)
+            draft.put(queue.timer(due - setback, entry), layout.timer_value(start))

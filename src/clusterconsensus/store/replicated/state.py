@@ -215,7 +215,7 @@ class ReplicatedState(ABC):
         """Adjust schedules and delayed entries to a reset of the clock, in steps."""
         self.on_committed(self.space.commit())
         for draft in clock_reset.adjust_times(
-            lambda: Draft(self.space, self.leases, context, Cost()), setback
+            lambda: Draft(self.space, self.leases, context, Cost(max_steps=math.inf)), setback
         ):
             self.on_committed(self.space.commit(), draft)
             yield
