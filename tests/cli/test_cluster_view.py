@@ -82,8 +82,8 @@ def test_stale_master_status_is_dropped_after_reconnecting() -> None:
     assert (seen.members["a"].status, seen.summary[:5]) == (None, "b has")
 
 
-@pytest.mark.parametrize("level", [FEATURE_LEVEL - 1, FEATURE_LEVEL])
-def test_headline_shows_unfinished_upgrade_while_all_members_respond(level):
+@pytest.mark.parametrize("level", [2, FEATURE_LEVEL - 1, FEATURE_LEVEL])
+def test_headline_shows_unfinished_upgrade_unless_a_silent_member_explains_the_level(level):
     view = ClusterView()
     for name in "ab":
         data = state(name, "a", "a", "b")
@@ -91,4 +91,4 @@ def test_headline_shows_unfinished_upgrade_while_all_members_respond(level):
         view.take("state", data)
     assert (f"feature level {level} of" in headline(view).plain) == (level < FEATURE_LEVEL)
     view.take("silent", {"cluster": "shop", "member": "b", "reason": "Connection refused"})
-    assert "feature level" not in headline(view).plain
+    assert ("feature level" in headline(view).plain) == (2 < level < FEATURE_LEVEL)

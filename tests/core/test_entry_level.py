@@ -91,3 +91,15 @@ def test_entry_without_feature_level_keeps_earlier_encoding() -> None:
     marked = decode_groups(encode_groups([group(1), group(2)], FEATURE_LEVEL))
     assert [(held.first, held.level) for held in marked] == [(1, FEATURE_LEVEL), (2, FEATURE_LEVEL)]
     assert marked[1].body == group(2).body
+
+
+def test_a_rise_of_the_feature_level_is_logged_once_without_a_change() -> None:
+    one = One()
+    one.lead()
+    hear(one, FEATURE_LEVEL, FEATURE_LEVEL - 1)
+    last = one.local.log.last_seq
+    for _ in range(2):
+        hear(one, FEATURE_LEVEL, FEATURE_LEVEL)
+        assert one.local.log.last_seq == last + 1
+    (mark,) = decode_groups(one.local.log.entry(last + 1).payload)
+    assert mark.level == FEATURE_LEVEL

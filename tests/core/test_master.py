@@ -21,7 +21,7 @@ from clusterconsensus.consensus.messages import (
     SubmitReply,
 )
 from clusterconsensus.consensus.progress import Progress
-from clusterconsensus.consensus.replica_state import FEATURE_LEVEL, OLDEST_LEVEL
+from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.consensus.sessions import (
     CloseSessions,
     decode_groups,
@@ -400,26 +400,24 @@ def test_follower_that_lost_entries_is_probed_from_its_remaining_log() -> None:
 def test_cluster_feature_level_is_minimum_over_members() -> None:
     one = led()
     master = one.replica.master
-    assert master.feature_level == OLDEST_LEVEL, "c was not heard, and b did not say"
-    one.receive(B, Accepted(one.ballot, 2, 1, 0, 0, 9))
-    assert master.feature_level == OLDEST_LEVEL, "c was not heard"
     one.receive(B, Accepted(one.ballot, 2, 1, 0, 0, 2))
     one.receive(C, Accepted(one.ballot, 2, 1, 0, 0, 9))
-    assert master.feature_level == 2, "no more than b knows"
+    assert master.rules_level() == 2, "no more than b knows"
     one.receive(B, Accepted(one.ballot, 2, 1, 0, 0, 9))
-    assert master.feature_level == FEATURE_LEVEL, "no more than this member knows itself"
-    assert {beat.level for beat in sent(one.tick(0.1), Accept)} == {FEATURE_LEVEL}
+    assert master.rules_level() == FEATURE_LEVEL, "no more than this member knows itself"
     one.receive(C, Accepted(one.ballot, 2, 1, 0, 0, 2))
-    assert master.feature_level == 2, "c was replaced by an older program"
+    assert master.rules_level() == 2, "c was replaced by an older program"
     one.receive(C, Accepted(one.ballot, 2, 1, 0, 0, 9))
-    one.replica.master.append_configuration(configuration_entry(3, one.ballot, A, B, C, D).payload)
-    assert master.feature_level == OLDEST_LEVEL, "d was not heard yet"
+    master.append_configuration(configuration_entry(3, one.ballot, A, B, C, D).payload)
+    assert master.rules_level() == FEATURE_LEVEL, "d was not heard yet"
+    assert {beat.level for beat in sent(one.tick(0.1), Accept)} == {FEATURE_LEVEL}
     # A removed member is ignored.
     one.receive(D, Accepted(one.ballot, 3, 1, 0, 0, 2))
+    assert master.rules_level() == 2
     master.keep_sending[D] = math.inf
-    one.replica.master.append_configuration(configuration_entry(4, one.ballot, A, B, C).payload)
+    master.append_configuration(configuration_entry(4, one.ballot, A, B, C).payload)
     assert D in master.progress
-    assert master.feature_level == FEATURE_LEVEL
+    assert master.rules_level() == FEATURE_LEVEL
 
 
 def test_changes_use_feature_level_supported_by_all_members() -> None:
@@ -438,7 +436,7 @@ def test_changes_use_feature_level_supported_by_all_members() -> None:
 def test_single_member_cluster_has_its_own_feature_level() -> None:
     one = One(voters=(A,))
     one.tick()
-    assert (one.local.role, one.replica.master.feature_level) == (Role.MASTER, FEATURE_LEVEL)
+    assert (one.local.role, one.replica.master.rules_level()) == (Role.MASTER, FEATURE_LEVEL)
 
 
 def test_submits_during_handover_are_queued_up_to_staging_limit() -> None:

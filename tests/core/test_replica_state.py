@@ -8,12 +8,12 @@ from clusterconsensus.consensus import effects
 from clusterconsensus.consensus.log import Log, encode_configuration
 from clusterconsensus.consensus.replica_state import (
     MAX_INSTANCE_JUMP,
-    OLDEST_LEVEL,
     RECENT_SYNCS,
     ReplicaState,
 )
 from clusterconsensus.consensus.types import (
     NO_MEMBER,
+    OLDEST_LEVEL,
     ZERO,
     Ballot,
     Entry,

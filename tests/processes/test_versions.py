@@ -15,14 +15,17 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus.admin import Admin
-from clusterconsensus.consensus.replica_state import FEATURE_LEVEL, OLDEST_LEVEL
-from clusterconsensus.consensus.types import Member
+from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
+from clusterconsensus.consensus.types import OLDEST_LEVEL, Member
 from clusterconsensus.storage.backup import save
 from clusterconsensus.storage.disaster_recovery import recover
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.inspect import WHOLE, inspect
 from tests.participant.helpers import cluster
+from tests.patience import eventually
+from tests.processes.children import SOURCE
 from tests.processes.releases import Mixed, run, unpacked
+from tests.searches import IS_FULL
 
 RELEASED = "c17f518"
 """The last commit of feature level 2."""
@@ -241,3 +244,41 @@ def test_a_client_of_the_released_version_works(released: Path, tmp_path: Path) 
             assert held["a"].status().members[0].priority == 7
 
     asyncio.run(main())
+
+
+@pytest.mark.search
+@pytest.mark.skipif(not IS_FULL, reason="`make search` runs it")
+def test_released_members_apply_a_rise_of_the_level_and_can_return_while_one_is_down(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    third, fourth = (unpacked(commit, tmp_path_factory) for commit in ("911e203", "6d15076"))
+
+    async def story(group: Mixed) -> None:
+        async def restart(name: str, source: Path) -> None:
+            await group.running.pop(name).leave()
+            group.sources[name] = source
+            await group.start(name)
+
+        async def has_risen() -> bool:
+            return await group.level("a") == 4
+
+        group.sources.update(b=fourth, c=third)
+        for name in "abc":
+            await group.start(name)
+        await group.running["a"].ask("found")
+        for name in "bc":
+            await group.add(name, "a")
+        assert (await group.count("a"), await group.level("a")) == (1, 3)
+        await restart("c", fourth)
+        await eventually(has_risen)
+        assert [await group.seen(name) for name in "abc"] == [1] * 3
+        await group.running.pop("c").leave()
+        await group.upgrade("b")
+        await restart("a", SOURCE)
+        assert await group.count("a") == 2
+        assert [await group.level(name) for name in "ab"] == [4, 4]
+        await restart("b", fourth)
+        await group.start("c")
+        assert [await group.count(name) for name in "abc"] == [3, 4, 5]
+
+    run(tmp_path, "abc", fourth, story)

@@ -9,6 +9,7 @@ from rich.text import Text
 from clusterconsensus.cli.cluster_view import COLUMNS, ClusterView
 from clusterconsensus.cli.console import make_console
 from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
+from clusterconsensus.consensus.types import OLDEST_LEVEL
 from clusterconsensus.printable import LONGEST_ERROR, printable
 
 NARROWEST_TABLE = 130
@@ -43,10 +44,11 @@ def headline(view: ClusterView) -> Text:
     else:
         text.append("all is well", "green")
     text.append("\n  ").append(plain_text(view.summary))
-    # The master also reports a lower level while it has not heard from a member.
-    if view.master and not findings and all(each.status for each in view.members.values()):
+    if view.master:
         level = view.master.get("feature_level", FEATURE_LEVEL)
-        if level < FEATURE_LEVEL:
+        # A master of an earlier version reports the oldest level while a member is silent.
+        is_complete = not findings and all(each.status for each in view.members.values())
+        if level < FEATURE_LEVEL and (level > OLDEST_LEVEL or is_complete):
             text.append(
                 f"\n  feature level {level} of {FEATURE_LEVEL}, until all members are upgraded"
             )

@@ -174,7 +174,7 @@ class Accept(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
 
     Without entries it is the heartbeat (R7). ``commit`` is the master's commit sequence; ``round``
     numbers the master's broadcasts, so that an answer proves when the master was still followed.
-    ``level`` is the feature level of the cluster, as far as the master knows it.
+    ``level`` is the feature level under which the master writes new entries (R8).
     """
 
     ballot: Ballot

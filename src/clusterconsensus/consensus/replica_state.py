@@ -34,6 +34,7 @@ from clusterconsensus.consensus.replicated_time import ReplicatedTime
 from clusterconsensus.consensus.trust import Trust
 from clusterconsensus.consensus.types import (
     NO_MEMBER,
+    OLDEST_LEVEL,
     ZERO,
     Ballot,
     Entry,
@@ -53,8 +54,6 @@ Level 3 added the level to each entry, and secret session numbers for clients. L
 token counter (R11), and the store's atomic operations and limits. Level 5 added the
 comparison and repair of states (V1 to V7), and the reset of replicated time (R12).
 """
-OLDEST_LEVEL = 2
-"""The feature level of the oldest version, assumed for members that have not reported theirs."""
 
 RECENT_SYNCS = 16
 """The number of recent sync durations that are kept."""

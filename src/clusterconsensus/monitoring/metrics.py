@@ -218,7 +218,7 @@ METRICS: tuple[Metric[Status], ...] = (
     Metric(
         "server_feature_level",
         "gauge",
-        "Highest feature level that all members support.",
+        "Feature level that the cluster uses.",
         lambda status: status.feature_level,
     ),
     Metric(

@@ -18,7 +18,6 @@ from clusterconsensus.consensus.membership_changes import (
     MembershipChange,
 )
 from clusterconsensus.consensus.messages import Action
-from clusterconsensus.consensus.replica_state import OLDEST_LEVEL
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import (
     ConsensusError,
@@ -1003,18 +1002,11 @@ class Participant(Generic[StateT]):
 
     @property
     def feature_level(self) -> int:
-        """The feature level that all members are known to support; 0 before ``start``.
+        """The feature level that the cluster uses; 0 before ``start``.
 
-        Unlike ``status().feature_level``, it does not fall while a member is unreachable.
+        It does not fall while a member is unreachable.
         """
-        if self._driver is None:
-            return 0
-        parts = self._driver.parts
-        if parts.replica.local.leads:
-            return parts.replica.master.rules_level()
-        announced = parts.replica.local.cluster_level
-        # The master announces the oldest level while it has not heard from some member.
-        return announced if announced > OLDEST_LEVEL else max(announced, parts.applier.level)
+        return 0 if self._driver is None else self._driver.membership.feature_level()
 
     @property
     def has_master(self) -> bool:

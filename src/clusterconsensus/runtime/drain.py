@@ -52,8 +52,9 @@ class Drain:
         ballot = local.log.ballot_at(local.commit)
         if local.leads and ballot is not None:
             last = Position(ballot, local.commit)
-            notice = Accept(local.promised, last, (), local.commit, 0, local.cluster_level)
-            for name in self._host.parts.replica.master.progress:
+            master = self._host.parts.replica.master
+            notice = Accept(local.promised, last, (), local.commit, 0, master.rules_level())
+            for name in master.progress:
                 self._host.messenger.send(name, notice)
 
     def without_entries(self, message: Accept) -> Accept:

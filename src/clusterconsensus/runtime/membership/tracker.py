@@ -14,7 +14,7 @@ from collections.abc import Callable
 from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.membership_changes import MembershipChange
 from clusterconsensus.consensus.messages import Action, JoinAsk, MembershipReply
-from clusterconsensus.consensus.types import Incarnation, Member, Role, Seat
+from clusterconsensus.consensus.types import OLDEST_LEVEL, Incarnation, Member, Role, Seat
 from clusterconsensus.errors import (
     ConsensusError,
     DiskFullError,
@@ -99,9 +99,14 @@ class MembershipTracker:
                 self._messenger.send(name, messages.Identify(0))
 
     def feature_level(self) -> int:
-        """Return the feature level that all members are known to support."""
+        """Return the feature level in use, which does not fall while a member is down (R8)."""
         local = self._local
-        return self._parts.replica.master.feature_level if local.leads else local.cluster_level
+        if local.leads:
+            return self._parts.replica.master.rules_level()
+        if local.cluster_level > OLDEST_LEVEL:
+            return local.cluster_level
+        # No master has sent a level yet, or one of an earlier version lacks a member's report.
+        return max(OLDEST_LEVEL, local.rules_level)
 
     # -- joining
 

@@ -23,7 +23,6 @@ from clusterconsensus.errors import DamagedError, SnapshotError
 from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.journal_writer import JournalWriter
-from clusterconsensus.runtime.membership.tracker import MembershipTracker
 from clusterconsensus.runtime.monitors.scrubber import Kind, Scrubber
 from clusterconsensus.runtime.replicated_data import Capture
 from clusterconsensus.runtime.snapshots.snapshotter import Snapshotter, checked_chunks
@@ -43,17 +42,13 @@ class SnapshotManager:
 
     Arguments:
         host: The running member.
-        membership: Supplies the cluster's feature level.
         journal_writer: Changes the journal between two writes.
     """
 
-    def __init__(
-        self, host: Host, membership: MembershipTracker, journal_writer: JournalWriter
-    ) -> None:
+    def __init__(self, host: Host, journal_writer: JournalWriter) -> None:
         parts = self._parts = host.parts
         self._host = host
         self._local = parts.replica.local
-        self._membership = membership
         self._journal_writer = journal_writer
         self._stopped = False
         self._journal_damaged = False
@@ -182,7 +177,7 @@ class SnapshotManager:
             configuration=msgspec.structs.replace(configuration, initial=None),
             time=capture.time,
             checksum=capture.checksum,
-            level=max(self._membership.feature_level(), capture.level),
+            level=capture.level or self._local.rules_level,
             tokens=capture.tokens,
         )
 
