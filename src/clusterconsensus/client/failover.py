@@ -1,4 +1,6 @@
-"""Sends a call to one member after another until one responds.
+"""Sends a call to one member after another, and returns the first response.
+
+A silent member may be dead or merely slow, so its attempt stays open while the next is tried.
 
 A request without a response may have been executed, so it is repeated only if that is safe: not a
 submit without a session, and not a call that is meant for one particular member.
@@ -9,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from typing import Any
@@ -18,9 +20,11 @@ import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.calls import Call, Permission
+from clusterconsensus.client.attempts import TIMED_OUT, Attempts
 from clusterconsensus.client.connector import ConnectError, Connector, Response, ResponseLostError
 from clusterconsensus.client.restore_notice import RESTORED
 from clusterconsensus.consensus.lineage import are_related
+from clusterconsensus.consensus.types import OLDEST_LEVEL
 from clusterconsensus.errors import (
     ConsensusError,
     DivergedError,
@@ -45,8 +49,13 @@ MAX_PAUSE_SECONDS = 0.25
 """The pause between two rounds over all addresses doubles from the first value to the second."""
 MEMBER_PART = 0.9
 """The fraction of an attempt's time that the member may use, so that its error still arrives."""
+REFUSAL_SECONDS = 0.1
+"""A repeated attempt, which may be brief, leaves this much more time for the error to arrive."""
 PATIENCE = 2.0
-"""Election timeouts after which a silent member is left."""
+"""Election timeouts of silence after which the next member is tried."""
+HOLD_SECONDS = 10.0
+"""How much longer than the patience a member may keep a request, for example during an election.
+A member does not notice that the client has left, so the limit is independent of the deadline."""
 MIN_ELECTION_SECONDS = 0.25
 """Clients assume no shorter election timeout: they may be further away than the members."""
 UPLOAD_BYTES_PER_SECOND = 1024 * 1024
@@ -105,8 +114,10 @@ class Failover:
         self.is_open = False
         self.info: ClusterInfo | None = None
         """From the latest successful response."""
+        self.response_seconds = 0.0
+        """How long the latest successful change, read or start of a stream took."""
+        self.cluster = cluster
         self._info_header: str | None = None
-        self._cluster = cluster
         self._accept = accept
         self._current = 0
 
@@ -125,6 +136,16 @@ class Failover:
         if self.address == address:
             self._current = (self._current + 1) % len(self.addresses)
 
+    def prefer(self, address: str) -> None:
+        """Send the next requests to a member that has responded."""
+        if self.address != address:
+            self._current = self.addresses.index(address)
+
+    def first_among(self, candidates: Container[str]) -> str:
+        """Return the current member if it is a candidate, and otherwise the next that is."""
+        order = (*self.addresses[self._current :], *self.addresses[: self._current])
+        return next(address for address in order if address in candidates)
+
     def check_open(self) -> None:
         """Raise ``ParticipantClosedError`` before the client is opened and after it is closed."""
         if not self.is_open:
@@ -142,15 +163,15 @@ class Failover:
         *,
         patience: float = math.inf,
         idempotent: bool = False,
-        after_loss: Callable[[], Call] | None = None,
+        repetition: Callable[[], Call] | None = None,
     ) -> Answer:
         """Try the members until one responds or the deadline passes. Errors cover all attempts.
 
         Arguments:
-            patience: Election timeouts that one attempt may take. It doubles after a slow round, so
-                that a slow cluster still makes progress.
+            patience: Election timeouts of silence after which the next member is tried too. It
+                doubles after a slow round, and shrinks if the deadline would leave one untried.
             idempotent: Whether a submit without a session may be repeated.
-            after_loss: Returns the call to send in place of one whose response was lost.
+            repetition: Returns the call to send once an earlier attempt may have been executed.
 
         Raises:
             ConsensusError: as the corresponding method of ``Participant``.
@@ -160,7 +181,7 @@ class Failover:
         self.check_open()
         moves = self.moves
         try:
-            return await self._try_members(call, deadline, patience, idempotent, after_loss)
+            return await _Request(self, call, deadline, patience, idempotent, repetition).run()
         except WrongClusterError:
             if self.moves == moves:
                 self._follow_restore()
@@ -177,79 +198,19 @@ class Failover:
         if other is None or self.on_restored is None:
             return
         self.moves += 1
-        logger.warning("%s: %s", self._cluster, RESTORED)
+        logger.warning("%s: %s", self.cluster, RESTORED)
         self.cluster_id, self.era = other.cluster_id, other.era
         self.info, self._info_header = other, None
         self.on_restored(WrongClusterError(RESTORED))
-
-    async def _try_members(
-        self,
-        call: Call,
-        deadline: float,
-        patience: float,
-        idempotent: bool,
-        after_loss: Callable[[], Call] | None,
-    ) -> Answer:
-        # All attempts name the same cluster, even if the client moves to a restored one meanwhile.
-        pinned = {paths.CLUSTER_ID_HEADER: self.cluster_id} if self.cluster_id else {}
-        endpoint = paths.ENDPOINT_OF[type(call)]
-        headers, body = _encode(call)
-        clock = asyncio.get_running_loop().time
-        stays = isinstance(call, MEMBER_CALLS)
-        is_once = stays or (isinstance(call, calls.Submit) and not (call.number or idempotent))
-        limit = patience * self.election_seconds + len(body) / UPLOAD_BYTES_PER_SECOND
-        failures: dict[str, Exception] = {}  # each member's last error, or why it sent none
-        last: Exception
-        was_lost = False
-        pause = PAUSE_SECONDS
-        while True:
-            began = clock()
-            for untried in range(len(self.addresses), 0, -1):
-                address = self.address
-                seconds = max(0.001, deadline - clock()) / (1 if is_once else untried)
-                if seconds > 1.25 * limit:  # else the remainder would be too short for an attempt
-                    seconds = limit
-                is_final = False
-                try:
-                    return await self.post(
-                        address, endpoint, headers | pinned, body, seconds, deadline
-                    )
-                except ConnectError as failure:
-                    last = failure
-                except ResponseLostError as failure:
-                    last, was_lost = failure, calls.permission(call) is not Permission.READ
-                    if after_loss is not None:
-                        headers, body = _encode(after_loss())
-                except ConsensusError as failure:
-                    last = _of_this_call(failure, was_lost)
-                    is_final = stays or not (last.retryable or isinstance(last, MEMBER_ERRORS))
-                    if is_final and not (was_lost and last.outcome is Outcome.NOT_APPLIED):
-                        raise last from None
-                    was_lost = was_lost or last.outcome is Outcome.UNKNOWN
-                if isinstance(last, ConsensusError) or address not in failures:
-                    failures.pop(address, None)
-                    failures[address] = last  # the newest goes last
-                if not self.is_open:
-                    kind = OutcomeUnknownError if was_lost else ParticipantClosedError
-                    raise kind("the client was closed during the call")
-                self.leave(address)
-                if is_final or clock() >= deadline or (is_once and was_lost):
-                    raise self.summarize(endpoint, failures, was_lost)
-            if clock() + pause >= deadline or self.are_all_foreign(failures):
-                raise self.summarize(endpoint, failures, was_lost)
-            if clock() - began >= limit * MEMBER_PART:
-                limit *= 2
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, MAX_PAUSE_SECONDS)
 
     def are_all_foreign(self, failures: Mapping[str, Exception]) -> bool:
         """Return whether every address has turned out to belong to another cluster."""
         return all(isinstance(failures.get(each), WrongClusterError) for each in self.addresses)
 
     def summarize(
-        self, endpoint: str, failures: Mapping[str, Exception], was_lost: bool
+        self, endpoint: str, failures: Mapping[str, Exception], was_lost: bool, seconds: float
     ) -> ConsensusError:
-        """Return the most informative error for the failures at each address."""
+        """Return the most informative error for the failures of the last ``seconds``."""
         errors = [failure for failure in failures.values() if isinstance(failure, ConsensusError)]
         # A closed member can restart, and a removed one says nothing about the others. Their errors
         # would make an outage look permanent, and end the waits that should outlast it.
@@ -259,10 +220,12 @@ class Failover:
         errors.sort(key=lambda error: not isinstance(error, WrongClusterError))
         if errors and (errors[-1].outcome is Outcome.UNKNOWN or not was_lost):
             return errors[-1]
-        reasons = "; ".join(f"{address}: {failure}" for address, failure in failures.items())
+        reasons = "; ".join(
+            f"{address}: {_reason(failure, seconds)}" for address, failure in failures.items()
+        )
         if was_lost:
             return OutcomeUnknownError(f"{endpoint!r} was sent, but no result arrived: {reasons}")
-        return NotAppliedError(f"no member of {self._cluster!r} answers: {reasons}")
+        return NotAppliedError(f"no member of {self.cluster!r} answers: {reasons}")
 
     # -- one attempt
 
@@ -274,8 +237,15 @@ class Failover:
         body: bytes,
         seconds: float,
         deadline: float,
+        *,
+        member_seconds: float = math.inf,
+        on_progress: Callable[[], None] = lambda: None,
     ) -> Answer:
         """Send a request to one member, which may be silent for ``seconds`` at a time.
+
+        Arguments:
+            member_seconds: A lower limit than ``seconds`` for the member's own waits.
+            on_progress: Called for each chunk of the response.
 
         Raises:
             ConsensusError: the member's error.
@@ -287,8 +257,11 @@ class Failover:
         size = 0
         try:
             async with asyncio.timeout(seconds) as timeout:
-                response = await self.send(address, endpoint, headers, body, seconds)
+                response = await self.send(
+                    address, endpoint, headers, body, min(seconds, member_seconds)
+                )
                 while chunk := await response.read():
+                    on_progress()
                     if chunks:
                         now = asyncio.get_running_loop().time()
                         timeout.reschedule(min(deadline, now + seconds))
@@ -301,7 +274,7 @@ class Failover:
             return self.check(address, response, content)
         except TimeoutError:
             kind = ConnectError if response is None else ResponseLostError
-            raise kind(f"timed out after {seconds:.3g} s{lookup_note(address)}") from None
+            raise kind(f"{TIMED_OUT}{lookup_note(address)}") from None
         finally:
             if response is not None:
                 response.close()
@@ -333,9 +306,189 @@ class Failover:
             self.cluster_id = self.cluster_id or info.cluster_id
             if info.cluster_id not in ("", self.cluster_id):  # sent before the id was known
                 raise ResponseLostError("the response came from another cluster")
+            if header and self.info is not None and info.feature_level <= OLDEST_LEVEL:
+                # The member does not know the level: it has no master, or one of an earlier
+                # version that lacks a member's report.
+                level = max(info.feature_level, self.info.feature_level)
+                info = msgspec.structs.replace(info, feature_level=level)
             self.info, self._info_header = info, header
             self.era = max(self.era, info.era)
         return Answer(body, _is_frames(response), not header)
+
+
+class _Request:
+    """One call on its way through the members; see ``Failover.ask``.
+
+    Attempts stay open until the deadline, at enough members that one of them belongs to any
+    majority. One further attempt at a time ends with the patience, and replaces connections that
+    are silently broken. This bounds the load that a call adds to a slow cluster.
+    """
+
+    def __init__(
+        self,
+        failover: Failover,
+        call: Call,
+        deadline: float,
+        patience: float,
+        idempotent: bool,
+        repetition: Callable[[], Call] | None,
+    ) -> None:
+        self._failover = failover
+        self._deadline = deadline
+        self._repetition = repetition
+        self._clock = asyncio.get_running_loop().time
+        self._began = self._clock()
+        self._endpoint = paths.ENDPOINT_OF[type(call)]
+        self._permission = calls.permission(call)
+        self._headers, self._body = _encode(call)
+        # All attempts name the same cluster, even if the client moves to a restored one meanwhile.
+        self._pinned = {paths.CLUSTER_ID_HEADER: failover.cluster_id} if failover.cluster_id else {}
+        self._stays = isinstance(call, MEMBER_CALLS)
+        self._is_once = self._stays or (
+            isinstance(call, calls.Submit) and not (call.number or idempotent)
+        )
+        self._patience_seconds = (
+            patience * failover.election_seconds + len(self._body) / UPLOAD_BYTES_PER_SECOND
+        )
+        self._attempts = Attempts[Answer](self._on_failure)
+        self._failures: dict[str, Exception] = {}
+        """Each member's last error, or why it sent none. The newest is last."""
+        self._was_lost = False
+        """Whether an attempt that has ended may have had an effect."""
+        self._final: ConsensusError | None = None
+        """An error that another attempt would not avoid."""
+
+    async def run(self) -> Answer:
+        try:
+            found = await self._try_members() or await self._await_open_attempts()
+        finally:
+            await self._attempts.aclose()
+        if found is None:
+            raise self._error() from None
+        return found[1]
+
+    async def _try_members(self) -> tuple[str, Answer] | None:
+        """Start attempts until one succeeds, or until another would be useless."""
+        failover, pause = self._failover, PAUSE_SECONDS
+        while True:
+            began, untried = self._clock(), set(failover.addresses)
+            while untried:
+                address = failover.first_among(untried)
+                if found := await self._try(address, len(untried)):
+                    return found
+                untried.remove(address)
+                if self._final is None or self._was_lost:
+                    failover.leave(address)
+                if self._is_over():
+                    return None
+            resume_at = self._clock() + pause
+            if resume_at + PAUSE_SECONDS >= self._deadline:
+                return None
+            if self._clock() - began >= self._patience_seconds * MEMBER_PART:
+                self._patience_seconds *= 2
+            if found := await self._first(pause):
+                return found
+            await asyncio.sleep(max(0.0, resume_at - self._clock()))
+            if self._is_over():
+                return None
+            pause = min(2 * pause, MAX_PAUSE_SECONDS)
+
+    async def _try(self, address: str, untried: int) -> tuple[str, Answer] | None:
+        """Start an attempt, and wait for a success until it is the next member's turn."""
+        if self._repetition is not None and (self._was_lost or self._attempts):
+            self._headers, self._body = _encode(self._repetition())
+        left = max(0.001, self._deadline - self._clock())
+        turn = left if self._is_once else min(left / untried, self._patience_seconds)
+        stays_open = turn < left and len(self._attempts) <= len(self._failover.addresses) // 2
+        attempt = self._attempts.start(address, self._post(address, left if stays_open else turn))
+        return await self._first(turn if stays_open else math.inf, attempt)
+
+    async def _post(self, address: str, seconds: float) -> Answer:
+        began, member_seconds = self._clock(), self._patience_seconds + HOLD_SECONDS
+        if address in self._failures:  # a late refusal would turn into an unknown outcome
+            member_seconds = min(member_seconds, max(seconds / 2, seconds - REFUSAL_SECONDS))
+        answer = await self._failover.post(
+            address,
+            self._endpoint,
+            self._headers | self._pinned,
+            self._body,
+            seconds,
+            self._deadline,
+            member_seconds=member_seconds,
+            on_progress=self._attempts.on_progress,
+        )
+        if self._patience_seconds < math.inf:
+            self._failover.response_seconds = self._clock() - began
+        return answer
+
+    async def _first(
+        self, seconds: float, awaited: asyncio.Task[Answer] | None = None
+    ) -> tuple[str, Answer] | None:
+        has_rivals = len(self._attempts) > 1 or awaited is None or bool(self._failures)
+        found = await self._attempts.first(seconds, awaited)
+        if found is not None and has_rivals:
+            self._failover.prefer(found[0])
+        return found
+
+    async def _await_open_attempts(self) -> tuple[str, Answer] | None:
+        """Wait for the attempts that may still succeed, or show that they had no effect."""
+        if self._final is not None and self._permission is Permission.READ:
+            return None
+        seconds = math.inf if self._final is None else self._patience_seconds + HOLD_SECONDS
+        found = await self._first(seconds)
+        if found is None:
+            self._attempts.abandon()
+        return found
+
+    def _is_over(self) -> bool:
+        return (
+            self._final is not None
+            or not self._failover.is_open
+            or self._clock() >= self._deadline
+            or (self._is_once and self._was_lost)
+            or self._failover.are_all_foreign(self._failures)
+        )
+
+    def _on_failure(self, address: str, failure: Exception) -> None:
+        if not isinstance(failure, ConsensusError):
+            if isinstance(failure, ResponseLostError) and self._permission is not Permission.READ:
+                self._was_lost = True
+            self._failures.setdefault(address, failure)
+            return
+        # A member must assume that there were other attempts. The client knows.
+        refusal = failure.refusal if isinstance(failure, OutcomeUnknownError) else None
+        if refusal is None:
+            self._was_lost |= failure.outcome is Outcome.UNKNOWN
+        elif not isinstance(failure, SessionExpiredError):
+            failure = refusal
+        self._failures.pop(address, None)
+        self._failures[address] = failure
+        if self._stays or not (failure.retryable or isinstance(failure, MEMBER_ERRORS)):
+            self._final = self._final or failure
+
+    def _error(self) -> ConsensusError:
+        """Return the error that covers all attempts."""
+        final, was_lost = self._final, self._was_lost
+        if isinstance(final, SessionExpiredError) and final.refusal is not None and was_lost:
+            return SessionExpiredError(str(final))
+        if final is not None and not (was_lost and final.outcome is Outcome.NOT_APPLIED):
+            return final
+        if not self._failover.is_open:
+            kind = OutcomeUnknownError if was_lost else ParticipantClosedError
+            return kind("the client was closed during the call")
+        seconds = self._clock() - self._began
+        return self._failover.summarize(self._endpoint, self._failures, was_lost, seconds)
+
+
+def is_timeout(failure: Exception) -> bool:
+    """Return whether an attempt failed because the client stopped waiting for it."""
+    return not isinstance(failure, ConsensusError) and str(failure).startswith(TIMED_OUT)
+
+
+def _reason(failure: Exception, seconds: float) -> str:
+    if not is_timeout(failure):
+        return str(failure)
+    return f"{TIMED_OUT} after {round(seconds, 2):g} s{str(failure).removeprefix(TIMED_OUT)}"
 
 
 def _is_frames(response: Response) -> bool:
@@ -377,13 +530,3 @@ def _error_of(address: str, status: int, body: bytes) -> Exception:
             return ConnectError(text)
         return (InvalidChangeError if is_too_large else ConsensusError)(f"{address} {text}")
     return InvalidChangeError(failure.detail) if is_too_large else calls.error(failure)
-
-
-def _of_this_call(failure: ConsensusError, was_lost: bool) -> ConsensusError:
-    """Narrow a member's error to the attempt that it answers. The member must assume that there
-    were earlier attempts; the client knows."""
-    if not isinstance(failure, OutcomeUnknownError) or failure.refusal is None:
-        return failure
-    if isinstance(failure, SessionExpiredError):
-        return SessionExpiredError(str(failure)) if was_lost else failure
-    return failure.refusal

@@ -2,11 +2,16 @@
 
 Opening a session ends the previous one with the same name. A client therefore keeps its configured
 name only while nothing suggests that the name is contested, and adds a random suffix otherwise.
+
+The cluster remembers the outcomes of a session's latest numbers only. Before a new number would
+displace a submit whose outcome is unknown, the client *retires* the session: it continues in a new
+one, and keeps the old one for ``retry``.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -28,6 +33,8 @@ from clusterconsensus.errors import (
 
 WINDOW = 64
 """The submits of one session that may be in flight; the cluster remembers this many numbers."""
+MAX_RETIRED = 16
+"""The sessions that are kept for ``retry``; older ones are closed."""
 CLOSE_SECONDS = 0.5
 """How long a closing client tries to end its session."""
 SESSION_IDLE_SECONDS = 60.0
@@ -66,8 +73,9 @@ class ClientSession:
         self._in_flight: set[int] = set()
         self._queue = asyncio.Lock()
         self._has_room = asyncio.Event()
-        self._unknown: dict[int, tuple[int, list[Any]]] = {}
-        """The session and changes of submits with an unknown outcome, by number."""
+        self._unknown: dict[int, dict[int, list[Any]]] = {}
+        """The changes of submits with an unknown outcome, by session and number. A session stays
+        listed until it ends."""
         self._identity = object()
         """Marks this session's errors, whose numbers mean nothing to another session."""
 
@@ -76,10 +84,14 @@ class ClientSession:
         self._name = None
 
     async def close(self) -> None:
-        """End the session. If that fails, it expires later."""
-        session, self.id = self.id, 0
+        """End the session and the retired ones. If that fails, they expire later."""
+        sessions, self.id = dict.fromkeys([self.id, *self._unknown]), 0
+        await asyncio.gather(*map(self._end, sessions))
+
+    async def _end(self, session: int, deadline: float = math.inf) -> None:
+        self._unknown.pop(session, None)
         if session >= FIRST_SECRET_NUMBER:  # clusters that issue lower numbers cannot close them
-            deadline = asyncio.get_running_loop().time() + CLOSE_SECONDS
+            deadline = min(deadline, asyncio.get_running_loop().time() + CLOSE_SECONDS)
             with suppress(ConsensusError):
                 await self._failover.ask(calls.CloseSession(session=session), deadline)
 
@@ -106,9 +118,10 @@ class ClientSession:
     async def retry(self, error: OutcomeUnknownError, deadline: float) -> Answer:
         """Repeat a submit in its original session; see ``Client.retry``."""
         number = error.request or 0
-        if number not in self._unknown or error.asked not in (None, self._identity):
+        session = next((each for each, held in self._unknown.items() if number in held), 0)
+        if not session or error.asked not in (None, self._identity):
             raise SessionExpiredError("this client does not remember the changes of that request")
-        session, changes = self._unknown[number]
+        changes = self._unknown[session][number]
         try:
             return await self._send(session, number, changes, deadline)
         except SessionExpiredError as expired:
@@ -125,8 +138,13 @@ class ClientSession:
     async def ensure_open(self, deadline: float) -> int:
         """Return the session's number, after opening a session if necessary."""
         now = asyncio.get_running_loop().time()
-        is_alone = len(self._in_flight) <= 1 and not self._unknown
-        if is_alone and now - self._used_at > SESSION_IDLE_SECONDS:
+        is_idle = len(self._in_flight) <= 1 and now - self._used_at > SESSION_IDLE_SECONDS
+        if unknown := self._unknown.get(self.id):
+            if self._last_number - min(unknown) >= WINDOW:
+                self.id = 0
+                self.rename()  # the same name would end the retired session
+        elif is_idle:
+            self._unknown.pop(self.id, None)
             self.id = 0
         self._used_at = now
         if self.id:
@@ -138,6 +156,8 @@ class ClientSession:
             raise NoMasterError("timed out waiting for this client's session to open") from None
         try:
             if not self.id:  # unless another task opened it meanwhile
+                while len(self._unknown) > MAX_RETIRED:
+                    await self._end(next(iter(self._unknown)), deadline)
                 self.id = await self._open(deadline)
             return self.id
         finally:
@@ -152,13 +172,14 @@ class ClientSession:
 
         call = calls.OpenSession(client=self._name) if self._name else renamed()
         try:
-            answer = await self._failover.ask(call, deadline, patience=PATIENCE, after_loss=renamed)
+            answer = await self._failover.ask(call, deadline, patience=PATIENCE, repetition=renamed)
         except asyncio.CancelledError:
             self.rename()
             raise
         except OutcomeUnknownError as error:  # the error concerns the session, not a change
+            self.rename()
             raise NoMasterError(f"no session was opened: {error}") from error
-        if answer.is_legacy and self._name == self._given_name:
+        if answer.is_legacy and call.client == self._given_name:
             self.rename()  # such a member gives one session to all who open that name at once
             return await self._open(deadline)
         return msgspec.json.decode(answer.body, type=int)
@@ -183,28 +204,22 @@ class ClientSession:
         self._in_flight.add(self._last_number)
         return self._last_number
 
-    def _unknown_in(self, session: int) -> list[int]:
-        return [number for number, (its, _) in self._unknown.items() if its == session]
-
     async def _send(self, session: int, number: int, changes: list[Any], deadline: float) -> Answer:
-        acked_below = min([number, *self._in_flight, *self._unknown_in(session)])
+        acked_below = min([number, *self._in_flight, *self._unknown.get(session, ())])
         call = calls.Submit(
             changes=changes, session=session, number=number, acked_below=acked_below
         )
         try:
             answer = await self._failover.ask(call, deadline, patience=PATIENCE)
         except SessionExpiredError:
-            for lost in self._unknown_in(session):
-                del self._unknown[lost]
+            self._unknown.pop(session, None)
             if session == self.id:
                 self.id = 0
                 self.rename()  # another client may have taken the name
             raise
         except OutcomeUnknownError as error:
             error.request, error.asked = number, self._identity
-            self._unknown[number] = (session, changes)
-            while len(self._unknown) > WINDOW:
-                del self._unknown[next(iter(self._unknown))]
+            self._unknown.setdefault(session, {})[number] = changes
             raise
-        self._unknown.pop(number, None)
+        self._unknown.get(session, {}).pop(number, None)
         return answer

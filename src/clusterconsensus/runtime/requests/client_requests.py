@@ -59,7 +59,6 @@ class _Waiting:
     """A pending submit or session opening, with the futures of its callers."""
 
     __slots__ = (
-        "deadline",
         "futures",
         "made_at",
         "number",
@@ -75,8 +74,9 @@ class _Waiting:
         """Sends the request to a member under a number."""
         self.number = number
         self.size = size
-        self.futures: list[asyncio.Future[bytes]] = []
-        self.made_at = self.deadline = self.since = -math.inf
+        self.futures: dict[asyncio.Future[bytes], float] = {}
+        """With their deadlines. A client may have several attempts open at one member."""
+        self.made_at = self.since = -math.inf
         """``since`` is the time of sending, or after a refusal the time of the next attempt."""
         self.was_sent = False
         self.was_skipped = False
@@ -210,10 +210,9 @@ class ClientRequests:
             waiting.made_at = self._clock()
             self.pending_bytes += size
         future: asyncio.Future[bytes] = self._loop.create_future()
-        waiting.futures.append(future)
         seconds = settings.submit_timeout_seconds if timeout is None else timeout
-        waiting.deadline = max(waiting.deadline, self._clock() + seconds)
-        self._next_deadline = min(self._next_deadline, waiting.deadline)
+        deadline = waiting.futures[future] = self._clock() + seconds
+        self._next_deadline = min(self._next_deadline, deadline)
         self._wake()
         return future
 
@@ -366,14 +365,20 @@ class ClientRequests:
         return soonest
 
     def on_tick(self, now: float) -> None:
-        """Fail the requests that have timed out."""
+        """Fail the attempts that have timed out. A request ends with its last attempt."""
         if now < self._next_deadline:
             return
         for key, waiting in tuple(self._waiting.items()):
-            if now >= waiting.deadline:
+            late = [future for future, deadline in waiting.futures.items() if now >= deadline]
+            if len(late) == len(waiting.futures):
                 self._end(key, self._late(key, waiting))
+                continue
+            for future in late:
+                del waiting.futures[future]
+                if not future.done():
+                    future.set_exception(self._late(key, waiting))
         self._next_deadline = min(
-            (waiting.deadline for waiting in self._waiting.values()), default=math.inf
+            (min(waiting.futures.values()) for waiting in self._waiting.values()), default=math.inf
         )
 
     def _late(self, key: tuple[int, int] | str, waiting: _Waiting) -> ConsensusError:

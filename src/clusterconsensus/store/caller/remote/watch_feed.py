@@ -3,6 +3,9 @@
 One task holds one stream while there are watches. It moves to the next member if the stream fails
 or misses its heartbeats. A member of an earlier version has no streams, and is long-polled instead.
 So is an address that answers polls but no stream, as a proxy that buffers responses does.
+
+Silence may also mean that all members are slow. After a timeout, a ping therefore finds the member
+that responds first, and its response time extends the patience.
 """
 
 from __future__ import annotations
@@ -11,13 +14,14 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Callable, Coroutine
-from contextlib import closing
+from contextlib import closing, suppress
 from http import HTTPStatus
 from typing import Any
 
 import msgspec
 
 from clusterconsensus import calls
+from clusterconsensus.client.attempts import TIMED_OUT
 from clusterconsensus.client.connector import ConnectError, Response, ResponseLostError
 from clusterconsensus.client.failover import (
     MAX_ERROR_BYTES,
@@ -27,6 +31,7 @@ from clusterconsensus.client.failover import (
     PAUSE_SECONDS,
     UPLOAD_BYTES_PER_SECOND,
     Failover,
+    is_timeout,
 )
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.store import wire
@@ -42,6 +47,8 @@ MAX_UNWANTED_FRAMES = 16
 """Frames for closed watches after which their removal is worth a request of its own."""
 MAX_FIRST_WAITERS = 64
 """If more waiters are admitted at once, the others read their positions."""
+RESPONSE_MARGIN = 1.5
+"""The patience begins after this multiple of the latest response time."""
 POLL_SECONDS = 300.0
 """How long an address without streams is polled before a stream is tried again."""
 
@@ -68,7 +75,7 @@ class WatchFeed:
         self._failures: dict[str, Exception] = {}
         """By address, since a member was last current."""
         self._attempts = 0
-        self._report_at = 0.0
+        self._current_at = self._report_at = 0.0
         self._has_reported = False
         self._poll_until: dict[str, float] = {}
         """The addresses whose last stream did not start; each gets at least one poll."""
@@ -96,7 +103,8 @@ class WatchFeed:
     def _on_current(self) -> None:
         self._failures.clear()
         self._attempts = 0
-        self._report_at = asyncio.get_running_loop().time() + self._outage_seconds
+        self._current_at = asyncio.get_running_loop().time()
+        self._report_at = self._current_at + self._outage_seconds
         if self._has_reported:
             self._has_reported = False
             self.subscriptions.report_outage(None)
@@ -104,8 +112,10 @@ class WatchFeed:
     @property
     def _patience_seconds(self) -> float:
         """How long a member may be silent; twice as long once all members have failed twice."""
-        factor = 2 if self._attempts >= 2 * len(self._failover.addresses) else 1
-        return factor * PATIENCE * self._failover.election_seconds
+        failover = self._failover
+        factor = 2 if self._attempts >= 2 * len(failover.addresses) else 1
+        usual = RESPONSE_MARGIN * failover.response_seconds
+        return usual + factor * PATIENCE * failover.election_seconds
 
     async def _run(self) -> None:
         self._on_current()
@@ -116,7 +126,7 @@ class WatchFeed:
                     self._restart.clear()
                     await _race(self._follow(address), self._restart.wait())
                 except TimeoutError:
-                    await self._on_failure(address, ResponseLostError("the stream timed out"))
+                    await self._on_failure(address, ResponseLostError(TIMED_OUT))
                 except (ConnectError, ResponseLostError, ConsensusError) as failure:
                     await self._on_failure(address, failure)
                 self.subscriptions.remove_abandoned()
@@ -124,7 +134,7 @@ class WatchFeed:
             self.subscriptions.end_all(ParticipantClosedError("the watch stream has stopped"))
 
     async def _on_failure(self, address: str, failure: Exception) -> None:
-        failover, now = self._failover, asyncio.get_running_loop().time()
+        failover, clock = self._failover, asyncio.get_running_loop().time
         self._failures[address] = failure
         self._attempts += 1
         failover.leave(address)
@@ -134,8 +144,12 @@ class WatchFeed:
             if not may_pass or failover.are_all_foreign(self._failures):
                 self.subscriptions.end_all(failure)
                 return
-        if now >= self._report_at:
-            error = failover.summarize(WATCH_ENDPOINT, self._failures, was_lost=False)
+        if is_timeout(failure) and clock() < self._report_at:
+            with suppress(ConsensusError):  # the next stream reports what is wrong
+                await failover.ask(calls.Ping(), self._report_at, patience=PATIENCE)
+        if (now := clock()) >= self._report_at:
+            seconds = now - self._current_at
+            error = failover.summarize(WATCH_ENDPOINT, self._failures, False, seconds)
             self.subscriptions.report_outage(error)
             self._report_at, self._has_reported = now + self._outage_seconds, True
         rounds, rest = divmod(self._attempts, len(failover.addresses))
@@ -151,7 +165,8 @@ class WatchFeed:
             return
         subscriptions.added, subscriptions.removed = dict(subscriptions.active), []
         name, seconds = f"{self._random_bits(128):032x}", self._patience_seconds
-        request = self._request(name, open=True)
+        request, clock = self._request(name, open=True), asyncio.get_running_loop().time
+        began = clock()
         async with asyncio.timeout(seconds):
             response = await failover.send(address, WATCH_ENDPOINT, {}, request, seconds)
         with closing(response):
@@ -162,10 +177,11 @@ class WatchFeed:
                 if polled != address:  # it may just be frozen
                     self._poll_until[address] = 0.0
                     raise
-                self._poll_until[address] = asyncio.get_running_loop().time() + POLL_SECONDS
+                self._poll_until[address] = clock() + POLL_SECONDS
                 return
             if response.status != HTTPStatus.BAD_REQUEST:
                 failover.check(address, response, chunk)
+                failover.response_seconds = clock() - began
                 await _race(self._receive(response, chunk), self._send_updates(address, name))
                 return
         await self._poll(address)
