@@ -15,9 +15,16 @@ from clusterconsensus.admin import Admin
 from clusterconsensus.store import Store, StoreClient
 from tests.participant import helpers
 from tests.patience import until
+from tests.remote.rig import simulate
+from tests.searches import IS_FULL
 from tests.store import contract, virtual
 
-ASYNCHRONOUS = ("virtual", "fallback", "embedded", "remote")
+IMPAIRED_CLIENTS = ("degraded-remote", "distant-remote")
+IMPAIRED_MEMBERS = ("degraded-embedded", "distant-embedded")
+"""Three members in virtual time, for ``make search``. A degraded cluster's former master stays
+down. In a distant one, each round trip between members, or to a client, takes 50 ms."""
+IMPAIRED = (*IMPAIRED_CLIENTS, *IMPAIRED_MEMBERS)
+ASYNCHRONOUS = ("virtual", "fallback", "embedded", "remote", *IMPAIRED)
 ALL = (*ASYNCHRONOUS, "blocking")
 
 _FACTORIES = {"lock", "semaphore", "read_lock", "write_lock", "election", "lead", "queue", "take"}
@@ -114,7 +121,25 @@ def run(kind, directory, test):
                 await stack.enter_async_context(store)
             await checked(store, member, member.state)
 
-    if kind in ("virtual", "fallback"):
+    async def impaired(rig):
+        condition, _, side = kind.partition("-")
+        rig.wall_clock = lambda: 1e9 + rig.world.now
+        await rig.cluster("abc")
+        await rig.stores["a"].participant.transfer_master("a")
+        if condition == "degraded":
+            await rig.stop("a")
+        else:
+            rig.network.delay_seconds = 0.025
+        name = min(rig.stores.keys() - {await rig.master()})
+        store = member = rig.stores[name]
+        if side == "remote":
+            store = await rig.client(dict.fromkeys([name, *"abc"]))
+            store.delay = lambda _: 0.05 * (condition == "distant")
+        await checked(store, member, member.state)
+
+    if kind in IMPAIRED:
+        simulate(impaired, seconds=3000)
+    elif kind in ("virtual", "fallback"):
         level = 4 if kind == "virtual" else 3
         virtual.run(lambda each: checked(each.process(), each.process(), each.state), level)
     else:
@@ -165,8 +190,14 @@ TTL = 900
 
 
 def on(*kinds):
+    selected = [
+        pytest.param(kind, marks=pytest.mark.search) if kind in IMPAIRED else kind
+        for kind in kinds
+        if IS_FULL or kind not in IMPAIRED
+    ]
+
     def decorate(test):
-        @pytest.mark.parametrize("kind", kinds)
+        @pytest.mark.parametrize("kind", selected)
         def wrapper(kind, tmp_path):
             contract.run(kind, tmp_path, test)
 

@@ -25,8 +25,10 @@ EXCLUSIVE = {
 
 
 @pytest.fixture(autouse=True)
-def patient(monkeypatch):
+def patient(kind, monkeypatch):
     """Keep a slow machine from looking like a cluster that does not respond."""
+    if kind in contract.IMPAIRED:
+        return
     monkeypatch.setattr("clusterconsensus.store.recipes.waiting.ATTEMPT_SECONDS", PATIENCE)
     monkeypatch.setattr("clusterconsensus.store.caller.base.CLOSE_SECONDS", PATIENCE)
 
@@ -230,7 +232,8 @@ async def test_closing_ends_holders_before_their_locks_are_released(setup):
     assert still_locked == [True]
 
 
-@on("virtual", "fallback", "remote", "blocking")  # an embedded store is also the other one
+# An embedded store is also the other one.
+@on("virtual", "fallback", "remote", "blocking", *contract.IMPAIRED_CLIENTS)
 async def test_closing_ends_every_wait(setup):
     store = setup.store
     async with contextlib.AsyncExitStack() as held:
@@ -244,7 +247,7 @@ async def test_closing_ends_every_wait(setup):
         assert list(map(type, errors)) == 5 * [ParticipantClosedError]
 
 
-@on("embedded", "remote")
+@on("embedded", "remote", *contract.IMPAIRED)
 async def test_loops_that_retry_at_once_neither_block_closing_nor_acquire(setup):
     store, entered, attempts = setup.store, [], itertools.count()
 
