@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
 from clusterconsensus.client.connector import ConnectError, ResponseLostError
@@ -12,6 +12,8 @@ from clusterconsensus.errors import ConsensusError
 
 TIMED_OUT = "timed out"
 """Begins the text of an attempt's timeout. The call's error adds how long the call has waited."""
+
+_FAILURES = (ConnectError, ResponseLostError, ConsensusError)
 
 ResultT = TypeVar("ResultT")
 
@@ -25,47 +27,95 @@ class Attempts(Generic[ResultT]):
 
     def __init__(self, on_failure: Callable[[str, Exception], None]) -> None:
         self._on_failure = on_failure
-        self._clock = asyncio.get_running_loop().time
-        self._open: dict[asyncio.Task[ResultT], str] = {}
-        self._active_at = -math.inf
+        self._loop = asyncio.get_running_loop()
+        self._open: dict[asyncio.Future[ResultT], str] = {}
+        self._others: asyncio.Task[tuple[str, ResultT] | None] | None = None
+        self._active_at = self._loop.time()
 
     def __len__(self) -> int:
         return len(self._open)
 
     def on_progress(self) -> None:
         """Note that a part of a response has arrived, so that ``first`` waits for the rest."""
-        self._active_at = self._clock()
+        self._active_at = self._loop.time()
 
-    def start(self, address: str, request: Coroutine[Any, Any, ResultT]) -> asyncio.Task[ResultT]:
-        """Begin an attempt, and leave the earlier ones open."""
+    async def lead(
+        self,
+        address: str,
+        request: Awaitable[ResultT],
+        seconds: float,
+        others: Callable[
+            [asyncio.Future[ResultT]], Coroutine[Any, Any, tuple[str, ResultT] | None]
+        ],
+    ) -> tuple[str, ResultT] | None:
+        """Make the first attempt, and return its address and result, or what ``others`` returns.
+
+        Most calls need no second attempt, so this one runs in the caller's task: a task of its own
+        would make a small request a third slower.
+
+        Arguments:
+            others: Gets this attempt once it has failed or taken ``seconds``, and starts more.
+        """
+        attempt: asyncio.Future[ResultT] = self._loop.create_future()
+        scope = asyncio.timeout(None)
+
+        def interrupt(_: object) -> None:
+            if not attempt.done():
+                scope.reschedule(self._loop.time())
+
+        def start_others() -> None:
+            self._open[attempt] = address
+            self._others = asyncio.create_task(others(attempt), name="request attempts")
+            self._others.add_done_callback(interrupt)
+
+        timer = None if seconds == math.inf else self._loop.call_later(seconds, start_others)
+        try:
+            async with scope:
+                return address, await request
+        except _FAILURES as failure:
+            attempt.set_exception(failure)
+        except TimeoutError:
+            if not scope.expired():
+                raise
+        finally:
+            attempt.cancel()
+            if timer is not None:
+                timer.cancel()
+        if self._others is not None:
+            return await self._others
+        self._open[attempt] = address
+        return await others(attempt)
+
+    def start(self, address: str, request: Coroutine[Any, Any, ResultT]) -> asyncio.Future[ResultT]:
+        """Begin another attempt, and leave the earlier ones open."""
         task = asyncio.create_task(request, name=f"request to {address}")
         self._open[task] = address
+        self.on_progress()
         return task
 
     async def first(
-        self, seconds: float, awaited: asyncio.Task[ResultT] | None = None
+        self, seconds: float, awaited: asyncio.Future[ResultT] | None = None
     ) -> tuple[str, ResultT] | None:
         """Return the address and the result of the first attempt that succeeds.
 
         Returns None once ``awaited`` has failed, all have failed, or all were silent for
-        ``seconds``.
+        ``seconds``. The silence counts from the start of ``awaited``, or else from now.
         """
-        self.on_progress()
+        if awaited is None:
+            self.on_progress()
         while self._open and (awaited is None or awaited in self._open):
-            left = self._active_at + seconds - self._clock()
             active_at = self._active_at
+            timeout = None if seconds == math.inf else active_at + seconds - self._loop.time()
             done, _ = await asyncio.wait(
-                self._open,
-                timeout=None if left == math.inf else left,
-                return_when=asyncio.FIRST_COMPLETED,
+                self._open, timeout=timeout, return_when=asyncio.FIRST_COMPLETED
             )
             if not done and active_at == self._active_at:
                 break
-            for task in [each for each in self._open if each.done()]:  # in a reproducible order
-                address = self._open.pop(task)
+            for attempt in [each for each in self._open if each.done()]:  # in a reproducible order
+                address = self._open.pop(attempt)
                 try:
-                    return address, task.result()
-                except (ConnectError, ResponseLostError, ConsensusError) as failure:
+                    return address, attempt.result()
+                except _FAILURES as failure:
                     self._on_failure(address, failure)
         return None
 
@@ -76,7 +126,8 @@ class Attempts(Generic[ResultT]):
 
     async def aclose(self) -> None:
         """Cancel the open attempts, and wait until they have released their connections."""
-        if self._open:
-            for task in self._open:
-                task.cancel()
-            await asyncio.gather(*self._open, return_exceptions=True)
+        pending: list[asyncio.Future[Any]] = [*filter(None, [self._others]), *self._open]
+        if pending:
+            for each in pending:
+                each.cancel()
+            await asyncio.gather(*pending, return_exceptions=True)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from typing import Any
@@ -357,51 +357,64 @@ class _Request:
         """Whether an attempt that has ended may have had an effect."""
         self._final: ConsensusError | None = None
         """An error that another attempt would not avoid."""
+        self._has_moved_on = False
 
     async def run(self) -> Answer:
+        address = self._failover.address
+        request, seconds = self._prepare(address, len(self._failover.addresses))
+
+        async def others(attempt: asyncio.Future[Answer]) -> tuple[str, Answer] | None:
+            found = await self._try_members(address, attempt, seconds)
+            return found or await self._await_open_attempts()
+
         try:
-            found = await self._try_members() or await self._await_open_attempts()
+            found = await self._attempts.lead(address, request, seconds, others)
         finally:
             await self._attempts.aclose()
         if found is None:
             raise self._error() from None
+        if self._has_moved_on:
+            self._failover.prefer(found[0])
         return found[1]
 
-    async def _try_members(self) -> tuple[str, Answer] | None:
-        """Start attempts until one succeeds, or until another would be useless."""
+    async def _try_members(
+        self, address: str, attempt: asyncio.Future[Answer], seconds: float
+    ) -> tuple[str, Answer] | None:
+        """Follow the first attempt with others, until one succeeds or another would be useless."""
         failover, pause = self._failover, PAUSE_SECONDS
-        while True:
-            began, untried = self._clock(), set(failover.addresses)
-            while untried:
-                address = failover.first_among(untried)
-                if found := await self._try(address, len(untried)):
-                    return found
-                untried.remove(address)
-                if self._final is None or self._was_lost:
-                    failover.leave(address)
-                if self._is_over():
+        began, untried = self._began, set(failover.addresses)
+        while not (found := await self._attempts.first(seconds, attempt)):
+            untried.remove(address)
+            if self._final is None or self._was_lost:
+                failover.leave(address)
+                self._has_moved_on = True
+            if not untried and not self._is_over():
+                resume_at = self._clock() + pause
+                if resume_at + PAUSE_SECONDS >= self._deadline:
                     return None
-            resume_at = self._clock() + pause
-            if resume_at + PAUSE_SECONDS >= self._deadline:
-                return None
-            if self._clock() - began >= self._patience_seconds * MEMBER_PART:
-                self._patience_seconds *= 2
-            if found := await self._first(pause):
-                return found
-            await asyncio.sleep(max(0.0, resume_at - self._clock()))
+                if self._clock() - began >= self._patience_seconds * MEMBER_PART:
+                    self._patience_seconds *= 2
+                if found := await self._attempts.first(pause):
+                    break
+                await asyncio.sleep(max(0.0, resume_at - self._clock()))
+                began, untried = self._clock(), set(failover.addresses)
+                pause = min(2 * pause, MAX_PAUSE_SECONDS)
             if self._is_over():
                 return None
-            pause = min(2 * pause, MAX_PAUSE_SECONDS)
+            address = failover.first_among(untried)
+            request, seconds = self._prepare(address, len(untried))
+            attempt = self._attempts.start(address, request)
+        return found
 
-    async def _try(self, address: str, untried: int) -> tuple[str, Answer] | None:
-        """Start an attempt, and wait for a success until it is the next member's turn."""
+    def _prepare(self, address: str, untried: int) -> tuple[Coroutine[Any, Any, Answer], float]:
+        """Return an attempt, and after how much silence the next may start beside it."""
         if self._repetition is not None and (self._was_lost or self._attempts):
             self._headers, self._body = _encode(self._repetition())
         left = max(0.001, self._deadline - self._clock())
         turn = left if self._is_once else min(left / untried, self._patience_seconds)
-        stays_open = turn < left and len(self._attempts) <= len(self._failover.addresses) // 2
-        attempt = self._attempts.start(address, self._post(address, left if stays_open else turn))
-        return await self._first(turn if stays_open else math.inf, attempt)
+        if turn < left and len(self._attempts) <= len(self._failover.addresses) // 2:
+            return self._post(address, left), turn
+        return self._post(address, turn), math.inf
 
     async def _post(self, address: str, seconds: float) -> Answer:
         began, member_seconds = self._clock(), self._patience_seconds + HOLD_SECONDS
@@ -421,21 +434,12 @@ class _Request:
             self._failover.response_seconds = self._clock() - began
         return answer
 
-    async def _first(
-        self, seconds: float, awaited: asyncio.Task[Answer] | None = None
-    ) -> tuple[str, Answer] | None:
-        has_rivals = len(self._attempts) > 1 or awaited is None or bool(self._failures)
-        found = await self._attempts.first(seconds, awaited)
-        if found is not None and has_rivals:
-            self._failover.prefer(found[0])
-        return found
-
     async def _await_open_attempts(self) -> tuple[str, Answer] | None:
         """Wait for the attempts that may still succeed, or show that they had no effect."""
         if self._final is not None and self._permission is Permission.READ:
             return None
         seconds = math.inf if self._final is None else self._patience_seconds + HOLD_SECONDS
-        found = await self._first(seconds)
+        found = await self._attempts.first(seconds)
         if found is None:
             self._attempts.abandon()
         return found
