@@ -36,9 +36,12 @@ def misspelled() -> None:
     SharedStore("a", members=M, directory="d", quota_byts=1)  # type: ignore[call-arg]
     sync.Store("a", members=M, directory="d", quota_byts=1)  # type: ignore[call-arg]
     sync.StoreClient("127.0.0.1:8001", timout=1)  # type: ignore[call-arg]
+    sync.Stor()  # type: ignore[attr-defined]
 
 
 async def blocks(store: Store, blocking: sync.StoreClient) -> None:
+    assert_type(await store.map("m", int).get("k"), int | None)
+    blocking.map("m", int | None)
     async with store.lock("x") as held:
         assert_type(held, Lock)
     with blocking.lock("x").holding() as view, blocking.lease(10) as lease:

@@ -76,12 +76,15 @@ def test_watch_reports_a_write_that_follows_its_entry_at_once(is_remote):
     simulate(main)
 
 
-def test_watch_that_was_entered_during_an_outage_raises_on_its_first_read():
+@pytest.mark.parametrize("timeout", [None, 0.5])
+def test_watch_that_was_entered_during_an_outage_raises_on_its_first_read(timeout):
     async def main(rig):
         [member] = await rig.cluster("a")
         client = await rig.client(timeout=2)
         client.route = lambda address: "nowhere"
-        async with client.watch("k") as watch:
+        began = rig.world.now
+        async with client.watch("k", timeout=timeout) as watch:
+            assert rig.world.now - began == pytest.approx(timeout or 2, abs=0.3)
             client.route = lambda address: address
             await member.put("k", "missed")
             with pytest.raises(ConsensusError):

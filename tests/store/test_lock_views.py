@@ -155,3 +155,22 @@ async def test_wait_lost_times_out(cluster):
                 await lease.wait_lost(timeout=timeout)
         lease.internals.lose("the test ended it")
         await lease.wait_lost(timeout=0)
+
+
+@at_levels(4)
+async def test_view_shows_a_later_acquisition_only_to_the_caller_that_made_it(cluster):
+    store = cluster.process()
+    lock = store.lock("x")
+    await lock.acquire()
+    async with lock.holding() as view:
+        context = contextvars.copy_context()
+        assert view.lease is lock.lease is store.leases[view.lease.id]
+        await lock.release()
+        await lock.acquire()
+        assert view.token == await token_in_thread(view, contextvars.copy_context()) == lock.token
+        assert await token_in_thread(view) is await token_in_thread(view, context) is None
+        await view.release()
+    successor = await started(hold(view))
+    assert not view.held
+    assert await token_in_thread(view) is await token_in_thread(view, context) is None
+    await stop(successor)

@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import gc
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -52,14 +54,15 @@ def test_wait_lost_blocks_until_the_lease_is_over(store, helper, ending):
 
 def test_ending_a_lease_deletes_its_keys(store):
     made = store.lease(TTL)
-    for _ in range(2):
+    for number in range(2):
         with made as lease:
-            assert made.id == lease.id
+            assert (lease is made) == (number == 0)
             store.put("k", "v", lease=lease)
             lease.end()
             assert (store.get("k"), lease.alive) == (None, False)
     with store.lock("x", ttl=TTL) as held:
         assert isinstance(held.lease, sync.Lease)
+        assert held.lease is held.lease
         store.put("k", "v", lease=held.lease)
     assert store.get("k") is None
 
@@ -173,3 +176,67 @@ def test_closed_mirror_can_be_entered_again(store):
             assert mirror["k"] == number
         with pytest.raises(ParticipantClosedError):
             mirror.get("k")
+
+
+def test_lease_object_describes_only_its_first_lease(store, helper):
+    lease = store.lease(TTL)
+    with lease:
+        store.expire_leases()
+    other = helper.submit(lease.__enter__).result()
+    lease.wait_lost()
+    lease.end()
+    assert (lease.was_lost, other.alive) == (True, True)
+    helper.submit(lease.__exit__, None, None, None).result()
+    with pytest.raises(RuntimeError, match="only once"), store.lease(TTL).start():
+        pass
+
+
+def test_on_lost_can_be_called_in_an_event_loop(store):
+    async def register():
+        lease.on_lost(lost.set)
+
+    with store.lease(TTL) as lease:
+        lost = threading.Event()
+        asyncio.run(register())
+        store.expire_leases()
+        assert lost.is_set()
+
+
+def test_view_that_is_used_as_a_lock_shows_each_thread_only_its_own_result(store, helper):
+    with store.lock("x", ttl=TTL) as view:
+        assert not helper.submit(view.acquire, timeout=0).result()
+        assert helper.submit(token, view).result() is None
+    with view as again, ThreadPoolExecutor(1) as former_helper:
+        assert view.token == again.token
+        assert former_helper.submit(token, view).result() is None
+
+
+def test_view_of_an_exit_stack_follows_its_block(store):
+    lock = store.lock("x", ttl=TTL)
+    with contextlib.ExitStack() as stack:
+        held = stack.enter_context(lock)
+        lock.release()
+        lock.acquire()
+        assert held.token == lock.token
+    lock.acquire()
+    assert not held.held
+
+
+def test_exception_from_before_the_acquisition_is_no_interruption(store, helper):
+    lock = store.lock("x", ttl=TTL)
+    try:
+        raise TimeoutError
+    except TimeoutError:
+        lock.acquire()
+        lock.release()
+    with lock:
+        assert helper.submit(token, lock).result() == lock.token
+
+
+def test_entering_a_view_repeatedly_keeps_no_earlier_views(store):
+    lock, views = store.lock("x", ttl=TTL), weakref.WeakSet()
+    for _ in range(20):
+        with lock as lock:
+            views.add(lock)
+    gc.collect()
+    assert len(views) <= 3

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
+from typing import Any, TypeVar, overload
 from zoneinfo import ZoneInfo
 
 from clusterconsensus.store.caller.arguments import Duration
@@ -102,7 +102,13 @@ class BaseStore(KeyStore):
         """Return a shared integer. With a ``ttl`` it resets that long after its first addition."""
         return Counter(self, name, ttl=ttl)
 
-    def map(self, name: Text, value_type: type[ValueT]) -> Map[ValueT]:
+    @overload
+    def map(self, name: Text, value_type: type[ValueT]) -> Map[ValueT]: ...
+
+    @overload  # such as a union
+    def map(self, name: Text, value_type: object) -> Map[Any]: ...
+
+    def map(self, name: Text, value_type: Any) -> Map[Any]:
         """Return a shared dictionary with values of one type."""
         return Map(self, name, value_type)
 

@@ -325,6 +325,7 @@ class StoreOnParticipant(BaseStore):
         prefix: bool = False,
         revision: int = 0,
         max_staleness_seconds: float | None = None,
+        timeout: float | None = None,
     ) -> WatchStream:
         """Iterate over the revisions that change a key, as ``(revision, events)``.
 
@@ -334,6 +335,7 @@ class StoreOnParticipant(BaseStore):
             revision: The first revision to report; by default the next one.
             max_staleness_seconds: How far this member may lag behind the cluster before the watch
                 raises. By default a watch on a partitioned member waits until the member is back.
+            timeout: Limits the wait on entering a client's watch. That of a member does not wait.
 
         Raises:
             CompactedError: while iterating: the history no longer has the next revision.
@@ -341,7 +343,7 @@ class StoreOnParticipant(BaseStore):
                 without a gap.
             RemovedError, ParticipantClosedError: while iterating: this member no longer serves.
         """
-        watch = super().watch(key, prefix=prefix, revision=revision)
+        watch = super().watch(key, prefix=prefix, revision=revision, timeout=timeout)
         if max_staleness_seconds is None:
             return watch
         assert isinstance(watch, Watch)

@@ -41,10 +41,12 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> Any:
-    """Import the clients on first use, because they need an extra."""
-    if name in ("Client", "StoreClient"):
-        from clusterconsensus.sync import client
+if not TYPE_CHECKING:  # or type checkers would accept any name
 
-        return getattr(client, name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    def __getattr__(name: str) -> Any:
+        """Import the clients on first use, because they need an extra."""
+        if name in ("Client", "StoreClient"):
+            from clusterconsensus.sync import client
+
+            return getattr(client, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

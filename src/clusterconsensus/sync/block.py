@@ -56,6 +56,7 @@ class Hold(Generic[ValueT]):
 
     async def _run(self) -> bool:
         manager = self._make()
+        del self._make  # it may refer to a view, and through that to all earlier holds
         self.value = await manager.__aenter__()
         self.has_entered = True
         self._entered.set()

@@ -136,9 +136,10 @@ class Bridge(Generic[ServiceT]):
         self._post(call)
 
     def begin_from_event_loop(self, call: Call[Any]) -> None:
-        """Like ``begin``, for a caller that accepts blocking an event loop of the application."""
-        if self.loop_thread.is_current:
-            self.check_caller()
+        """Like ``begin``, for a caller that accepts blocking an event loop of the application.
+
+        The caller must not be in the loop thread.
+        """
         self.check_process()
         self._post(call)
 

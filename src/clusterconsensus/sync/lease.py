@@ -7,55 +7,52 @@ from typing import Any, Self
 
 from clusterconsensus.store.caller import lease
 from clusterconsensus.store.caller.acquisition import Acquisition
-from clusterconsensus.sync.block import Block
+from clusterconsensus.sync.block import BaseBlock, Hold
 from clusterconsensus.sync.bridge import described_by
+from clusterconsensus.sync.call_queue import Call
 from clusterconsensus.sync.wrapper import AnyBridge, BlockingWrapper
 
 
 @described_by(lease.Lease)
-class Lease(BlockingWrapper[lease.Lease], Block[Any], lease.BaseLease):
+class Lease(BlockingWrapper[lease.Lease], BaseBlock[lease.Lease], lease.BaseLease):
     """A lease that is kept alive from ``start`` until ``end``, or for a ``with`` block.
 
-    Each ``with`` statement requests a lease of its own, and yields it.
+    If an object is entered more than once, each further block yields another lease.
     """
 
     def __init__(self, bridge: AnyBridge[Any], make: Callable[[], lease.Lease]) -> None:
         BlockingWrapper.__init__(self, bridge, make)
-        Block.__init__(self, lambda call: bridge.current().begin(call), make)
-
-    @property
-    def _current(self) -> lease.Lease:
-        hold = self._own_hold() or self._foreign_hold()
-        return self._async if hold is None else hold.value
+        BaseBlock.__init__(self, lambda call: bridge.current().begin(call))
+        self._was_started = False
 
     @property
     def internals(self) -> Acquisition:
-        return self._current.internals
+        return self._async.internals
 
     @property
     def _is_over(self) -> bool:
         return self.internals.is_stopped or self.internals.is_inherited
 
     def start(self, *, timeout: float | None = None) -> Self:
-        current = self._current
-        self._bridge.current().wait_for(lambda: current.start(timeout=timeout))
+        self._bridge.current().wait_for(lambda: self._async.start(timeout=timeout))
+        self._was_started = True
         return self
 
     def end(self, *, timeout: float | None = None) -> None:
-        current, bridge = self._current, self._bridge.current()
-        if not (bridge.is_closing or self.internals.is_inherited):
-            self._call(lambda: current.end(timeout=timeout))
+        if not (self._bridge.current().is_closing or self.internals.is_inherited):
+            self._call(lambda: self._async.end(timeout=timeout))
 
     def on_lost(self, call: Callable[[], None]) -> None:
-        current = self._current
-
         async def register() -> None:
-            current.on_lost(call)
+            self._async.on_lost(call)
 
-        if self._is_over:
-            call()
+        bridge = self._bridge.current()
+        if self._is_over or bridge.loop_thread.is_current:
+            self._async.on_lost(call)
         else:
-            self._call(register)
+            registration = Call(register)
+            bridge.begin_from_event_loop(registration)
+            registration.done.wait()
 
     def wait_lost(self, *, timeout: float | None = None) -> None:
         """Wait until the lease is lost or, because a thread cannot be cancelled, until it is ended.
@@ -71,6 +68,15 @@ class Lease(BlockingWrapper[lease.Lease], Block[Any], lease.BaseLease):
                 lambda: lease.wait_for_callback(state, state.on_stop, timeout)
             )
 
+    def _unused(self) -> lease.Lease:
+        is_reused = self.internals.requested_id and not self._was_started
+        return self._make() if is_reused else self._async
+
     def __enter__(self) -> Lease:
-        started = Block.__enter__(self)  # if a signal handler raises now, the statement ends it
-        return Lease(self._bridge, lambda: started)
+        hold = Hold(self._unused)
+        try:
+            entered = self._enter(hold)
+            return self if entered is self._async else Lease(self._bridge, lambda: entered)
+        except BaseException:
+            hold.abandon()
+            raise

@@ -13,7 +13,9 @@ import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import AbstractContextManager
+from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
+from weakref import WeakKeyDictionary
 
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store.caller.arguments import wait_timeout
@@ -38,13 +40,16 @@ class _NotAcquiredError(Exception):
 class _Grant:
     """An acquired async lock, with copies of the values that any thread may read."""
 
-    def __init__(self, lock: BaseLock, made_through: Lock) -> None:
+    def __init__(self, lock: BaseLock, bridge: AnyBridge[Any]) -> None:
         self.token = lock.token
         self.key = lock.key
-        self.lease = lock.lease
+        lease = lock.lease
+        self.lease = Lease(bridge, lambda: lease)
         self.block = lock.holding()
-        self.made_through = made_through
-        """The lock object or view that acquired it."""
+        self.made_through: list[object] = []
+        """The identities of the lock object and of the views that have acquired it."""
+        self.outer_error: BaseException | None = None
+        """An exception that was being handled before, and so cannot have interrupted it."""
         self.was_interrupted = True
         """False once the thread has released it in good order."""
 
@@ -54,8 +59,10 @@ class _Threads:
 
     def __init__(self) -> None:
         self.contenders: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
-        self.failed: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
-        """Those whose latest attempt has not succeeded."""
+        self.failed: WeakKeyDictionary[threading.Thread, object] = WeakKeyDictionary()
+        """Those whose latest attempt has not succeeded, with the identity of the object."""
+        self.open_views: WeakKeyDictionary[threading.Thread, object] = WeakKeyDictionary()
+        """Those in a block, with the identity of the view that it has yielded."""
         self.was_interrupted = False
         """Whether a former holder's helpers may still be running."""
 
@@ -86,17 +93,16 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
         self._name = f"{kind} {encoded(name).decode(errors='backslashreplace')!r}"
         self._is_exclusive = kind != "semaphore"
         self._threads = _Threads()
+        self._identity = object()
         self._viewed: Hold[_Grant] | None = None
-        """The acquisition that this object is a view of. A view shares all other attributes."""
-        self._statement: weakref.ref[Any] | None = None
-        """In a view, alive as long as its ``with`` statement runs."""
+        """The acquisition that this object is a view of. It shares the lock's holds and threads."""
 
     @contextlib.asynccontextmanager
     async def _acquired(self, timeout: float | None) -> AsyncIterator[_Grant]:
         lock = self._make()
         if not await lock.acquire(timeout=timeout):
             raise _NotAcquiredError
-        grant = _Grant(lock, self)
+        grant = _Grant(lock, self._bridge)
         try:
             yield grant
         finally:
@@ -105,7 +111,7 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
     @contextlib.asynccontextmanager
     async def _entered(self) -> AsyncIterator[_Grant]:
         async with self._make() as lock:
-            yield _Grant(lock, self)
+            yield _Grant(lock, self._bridge)
 
     def _enter(self, hold: Hold[_Grant]) -> _Grant:
         identity = (
@@ -122,9 +128,12 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
             earlier.abandon()  # it was lost and never released
         _exclusive[identity] = hold
         self._threads.contenders.add(hold.thread)
-        self._threads.failed.add(hold.thread)
+        self._threads.failed[hold.thread] = self._identity
         grant = super()._enter(hold)
-        self._threads.failed.discard(hold.thread)
+        del self._threads.failed[hold.thread]
+        # The body of a block may release the lock and acquire it again.
+        grant.made_through = [self._identity, self._threads.open_views.get(hold.thread)]
+        grant.outer_error = sys.exception()
         return grant
 
     def acquire(self, *, timeout: float | None = None) -> bool:
@@ -141,7 +150,8 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
     def release(self, *, timeout: float | None = None) -> None:
         self._bridge.current().check_caller()
         seconds, hold = wait_timeout(timeout), self._releasable()
-        hold.value.was_interrupted = not _is_held(hold) or is_interruption(sys.exception())
+        error = None if sys.exception() is hold.value.outer_error else sys.exception()
+        hold.value.was_interrupted = not _is_held(hold) or is_interruption(error)
         with contextlib.suppress(LeaseLostError, ParticipantClosedError):
             hold.leave(None, seconds)
 
@@ -163,7 +173,7 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
         """
         self._bridge.current().check_caller()
         acquired = self._releasable()
-        return _Holding(self._view(acquired), acquired)
+        return _Holding(self, acquired)
 
     def contenders(self, *, timeout: float | None = None) -> list[bytes]:
         return self._call(lambda: self._async.contenders(timeout=timeout))
@@ -173,18 +183,13 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
 
     def _view(self, hold: Hold[_Grant]) -> Self:
         view = copy.copy(self)
-        view._viewed = hold
-        view._statement = hold.statement and weakref.ref(hold.statement())
+        view._identity, view._viewed = object(), hold
+        self._threads.open_views[threading.current_thread()] = view._identity
         return view
 
     def _describes(self, hold: Hold[_Grant]) -> bool:
         """Return whether this object is the lock, or a view that an acquisition belongs to."""
-        viewed = self._viewed
-        if viewed is None or viewed is hold or hold.value.made_through is self:
-            return True
-        # The body of the view's block may have released the lock and acquired it again.
-        is_in_block = self._statement is not None and self._statement() is not None
-        return is_in_block and viewed.is_over and hold.thread is viewed.thread
+        return self._viewed in (None, hold) or self._identity in hold.value.made_through
 
     def _forget(self, hold: Hold[_Grant]) -> None:
         if hold.value.was_interrupted and not hold.call.is_inherited:
@@ -192,15 +197,19 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
         super()._forget(hold)
 
     def _visible_hold(self) -> Hold[_Grant] | None:
-        thread, viewed = threading.current_thread(), self._viewed
-        if thread in self._threads.contenders:
-            hold = self._own_hold()
-        else:
-            hold = self._foreign_hold()
-            hold = None if self._threads.was_interrupted else hold
-        if viewed is None or (hold is not None and self._describes(hold)):
-            return hold
-        return None if viewed.is_over else viewed
+        thread, viewed, threads = threading.current_thread(), self._viewed, self._threads
+        own = self._own_hold()
+        if own is not None and self._describes(own):
+            return own
+        if viewed is not None:
+            has_failed = (
+                threads.failed.get(thread) is self._identity and thread is not viewed.thread
+            )
+            return None if viewed.is_over or has_failed else viewed
+        if thread in threads.contenders:
+            return None
+        only = self._foreign_hold()
+        return None if threads.was_interrupted else only
 
     def _grant(self) -> _Grant:
         hold = self._visible_hold()
@@ -214,8 +223,7 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
 
     @property
     def lease(self) -> Lease:
-        lease = self._grant().lease
-        return Lease(self._bridge, lambda: lease)
+        return self._grant().lease
 
     @property
     def key(self) -> bytes:
@@ -235,6 +243,16 @@ class Lock(BlockingWrapper[BaseLock], BaseBlock[_Grant]):
         except BaseException:
             hold.abandon()
             raise
+
+    def _exit(
+        self,
+        entered: list[Hold[_Grant]],
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool:
+        self._threads.open_views.pop(threading.current_thread(), None)
+        return super()._exit(entered, kind, error, traceback)
 
     def _leave(self, hold: Hold[_Grant], error: BaseException | None) -> bool:
         was_held = _is_held(hold)
@@ -258,9 +276,9 @@ LockT = TypeVar("LockT", bound=Lock)
 class _Holding(BaseBlock[_Grant], Generic[LockT]):
     """The block of ``Lock.holding``. However it ends, it ends the acquisition."""
 
-    def __init__(self, view: LockT, acquired: Hold[_Grant]) -> None:
-        super().__init__(view._begin)
-        self._view = view
+    def __init__(self, lock: LockT, acquired: Hold[_Grant]) -> None:
+        super().__init__(lock._begin)
+        self._lock = lock
         self._acquired = acquired
         self._was_entered = False
 
@@ -278,16 +296,17 @@ class _Holding(BaseBlock[_Grant], Generic[LockT]):
         self._was_entered, hold = True, Hold(self._guarded)
         try:
             self._enter(hold)
-            return self._view
+            return self._lock._view(self._acquired)
         except BaseException:
             hold.abandon()
             self._acquired.abandon()
             raise
 
     def _leave(self, hold: Hold[_Grant], error: BaseException | None) -> bool:
+        self._lock._threads.open_views.pop(hold.thread, None)
         if self._acquired.is_over and not hold.value.lease.was_lost:  # the body has released it
             return hold.leave(None)
-        return self._view._leave(hold, error)
+        return self._lock._leave(hold, error)
 
 
 def _is_held(hold: Hold[_Grant]) -> bool:

@@ -31,7 +31,7 @@ class Mirror(BlockingWrapper[mirror.Mirror[ValueT]], mirror.BaseMirror[ValueT]):
     def _readable(self) -> MapReplica[ValueT]:
         internals = self._async.internals
         if internals.is_new:
-            if is_in_event_loop():
+            if is_in_event_loop() and not self._bridge.current().loop_thread.is_current:
                 self._load_from_event_loop(internals)
             else:
                 self.refresh()

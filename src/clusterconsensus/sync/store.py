@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from os import PathLike
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar, overload
 from zoneinfo import ZoneInfo
 
 from clusterconsensus.errors import OutcomeUnknownError, SettingsError
@@ -204,7 +204,13 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
     def counter(self, name: Text, *, ttl: Duration | None = None) -> Counter:
         return Counter(self._bridge, lambda: self._async.counter(name, ttl=ttl))
 
-    def map(self, name: Text, value_type: type[ValueT]) -> Map[ValueT]:
+    @overload
+    def map(self, name: Text, value_type: type[ValueT]) -> Map[ValueT]: ...
+
+    @overload  # such as a union
+    def map(self, name: Text, value_type: object) -> Map[Any]: ...
+
+    def map(self, name: Text, value_type: Any) -> Map[Any]:
         return Map(self._bridge, lambda: self._async.map(name, value_type))
 
     def group(self, name: Text, *, ttl: Duration = 10.0) -> Group:
@@ -232,10 +238,16 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
         return Lease(self._bridge, lambda: self._async.lease(ttl))
 
     def watch(
-        self, key: Text = b"", *, prefix: bool = False, revision: int = 0
+        self,
+        key: Text = b"",
+        *,
+        prefix: bool = False,
+        revision: int = 0,
+        timeout: float | None = None,
     ) -> Stream[tuple[int, tuple[Event, ...]]]:
         return Stream(
-            self._bridge, lambda: self._async.watch(key, prefix=prefix, revision=revision)
+            self._bridge,
+            lambda: self._async.watch(key, prefix=prefix, revision=revision, timeout=timeout),
         )._open()
 
     # -- lifecycle
@@ -343,10 +355,15 @@ class Store(BaseStore[embedded.Store]):
         prefix: bool = False,
         revision: int = 0,
         max_staleness_seconds: float | None = None,
+        timeout: float | None = None,
     ) -> Stream[tuple[int, tuple[Event, ...]]]:
         return Stream(
             self._bridge,
             lambda: self._async.watch(
-                key, prefix=prefix, revision=revision, max_staleness_seconds=max_staleness_seconds
+                key,
+                prefix=prefix,
+                revision=revision,
+                max_staleness_seconds=max_staleness_seconds,
+                timeout=timeout,
             ),
         )._open()

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any, Generic, Self, TypeVar
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
+from clusterconsensus.store.caller.arguments import ATTEMPT_SECONDS
 from clusterconsensus.store.closing import AsyncClosing
 from clusterconsensus.sync.call_queue import Call
 from clusterconsensus.sync.threads import Latch, check_timeout, unlocks_on_error
@@ -32,6 +33,8 @@ class _Reader(Generic[ValueT]):
         self._make = stream._make
         self._wanted = asyncio.Event()
         self.opened = Latch()
+        self.entered = Latch()
+        """Set when a watch has fixed its start, or has failed to."""
         self.request: Latch | None = None
         self.items: list[ValueT | ConsensusError] = []
         self.call = Call(self._run, self._wake)
@@ -40,9 +43,10 @@ class _Reader(Generic[ValueT]):
         source = self._make()
         self._check_stream()
         try:
-            if isinstance(source, AsyncClosing):
-                await source.__aenter__()  # a watch is current from here on
             self.opened.set()
+            if isinstance(source, AsyncClosing):
+                await source.__aenter__()
+            self.entered.set()
             while True:
                 await self._until_requested()
                 try:
@@ -68,6 +72,7 @@ class _Reader(Generic[ValueT]):
 
     def _wake(self) -> None:
         self.opened.set()
+        self.entered.set()
         if (request := self.request) is not None:
             request.set()
 
@@ -103,11 +108,12 @@ class Stream(Generic[ValueT]):
                 self._bridge.current().begin(self._reader.call)
             return self._reader
 
-    def _open(self) -> Self:
-        """Start now instead of on the first read, and return this stream."""
+    def _open(self, timeout: float | None = ATTEMPT_SECONDS) -> Self:
+        """Start now instead of on the first read, and wait for a watch to fix its start."""
         try:
             reader = self._start()
             reader.opened.wait()
+            reader.entered.wait(timeout)
             if reader.call.done.is_set:
                 reader.call.wait()
             return self
@@ -179,7 +185,9 @@ class Stream(Generic[ValueT]):
             self._reader.call.cancel()
 
     def __enter__(self) -> Self:
-        return self
+        reader = self._reader
+        is_starting = reader is not None and not (reader.entered.is_set or reader.call.is_inherited)
+        return self._open(None) if is_starting else self
 
     def __exit__(self, *details: object) -> None:
         self.close()

@@ -66,6 +66,8 @@ class Acquisition(LeaseState):
         """The id that requests must name. It becomes ``id`` with the grant."""
         self.undo: Undo | None = None
         """The change that ends the lease. ``request`` sets it, and a holder may replace it."""
+        self.wrapper: Callable[[], object] = lambda: None
+        """Returns the public ``Lease`` of this acquisition, while a program refers to it."""
         self._store = store
         self._in_flight: asyncio.Task[Any] | None = None
         """The latest request, unless it is known that the lease was never granted."""

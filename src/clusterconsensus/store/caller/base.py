@@ -13,7 +13,12 @@ from typing import Any, Self
 from msgspec.structs import replace
 
 from clusterconsensus.store.caller.acquisition import Acquisition
-from clusterconsensus.store.caller.arguments import Duration, key_ttl, positive_count
+from clusterconsensus.store.caller.arguments import (
+    Duration,
+    key_ttl,
+    positive_count,
+    request_timeout,
+)
 from clusterconsensus.store.caller.connection import Connection, Consistency, WatchStream
 from clusterconsensus.store.caller.keeper import CLOSED, NotGranted
 from clusterconsensus.store.caller.lease import BaseLease, Lease, lease_of
@@ -224,18 +229,27 @@ class KeyStore(Connection):
         """Return a lease that is kept alive for the duration of its ``async with`` block."""
         return Lease(self, ttl)
 
-    def watch(self, key: Text = b"", *, prefix: bool = False, revision: int = 0) -> WatchStream:
+    def watch(
+        self,
+        key: Text = b"",
+        *,
+        prefix: bool = False,
+        revision: int = 0,
+        timeout: float | None = None,
+    ) -> WatchStream:
         """Iterate over the revisions that change a key, each with its events.
 
         With ``prefix``, watch every key that begins with ``key``. The watch starts at ``revision``,
         by default at the next one. It reports every write that is made after ``async with`` has
-        entered it, or else its first read raises an error.
+        entered it, or else its first read raises an error. On a client, entering takes a request,
+        which ``timeout`` limits.
 
         Raises:
             CompactedError: during iteration, if the history no longer holds the next revision.
         """
         if revision and not hasattr(revision, "__int__"):
             raise TypeError(f"revision must be an integer, got {revision!r:.80}")
+        request_timeout(timeout)
         keys = prefix_range(key) if prefix or not key else Range(encoded(key))
         return self.watch_range(Range(keys.key, keys.range_end, revision=revision))
 
@@ -258,5 +272,5 @@ def _lease_id(lease: BaseLease | int | None) -> int:
 def _check_granted(id: int) -> None:
     if isinstance(id, NotGranted):
         raise LeaseNotFoundError(
-            "the lease was not started: enter it with 'async with', or pass ttl= instead"
+            "the lease was not started: enter its block or start it, or pass ttl= instead"
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from types import TracebackType
@@ -65,7 +66,11 @@ class Lease(BaseLease):
 
     def __init__(self, verbs: Connection, ttl: Duration) -> None:
         self._store = verbs
-        self._acquisition = Acquisition(verbs, lease_ttl(ttl))
+        self._wrap(Acquisition(verbs, lease_ttl(ttl)))
+
+    def _wrap(self, acquisition: Acquisition) -> None:
+        self._acquisition = acquisition
+        acquisition.wrapper = weakref.ref(self)
 
     @property
     def internals(self) -> Acquisition:
@@ -86,7 +91,7 @@ class Lease(BaseLease):
         except BaseException as error:
             acquisition.end_soon()
             # The lease was never in use, so the caller may try again.
-            self._acquisition = Acquisition(self._store, self.ttl)
+            self._wrap(Acquisition(self._store, self.ttl))
             if isinstance(error, LeaseNotFoundError):
                 raise LeaseLostError(str(error)) from None
             raise
@@ -103,7 +108,7 @@ class Lease(BaseLease):
     def on_lost(self, call: Callable[[], None]) -> None:
         """Call a function when the lease is lost; at once if it is lost or ended already.
 
-        The function runs in the store's event loop, so it must not block.
+        On a later loss the function runs in the store's event loop, so it must not block.
         """
         self._acquisition.on_lost(call)
 
@@ -129,8 +134,10 @@ class Lease(BaseLease):
 
 def lease_of(store: Connection, acquisition: Acquisition) -> Lease:
     """Return the public form of a recipe's lease."""
-    lease = Lease(store, acquisition.ttl)
-    lease._acquisition = acquisition
+    lease = acquisition.wrapper()
+    if not isinstance(lease, Lease):
+        lease = Lease(store, acquisition.ttl)
+        lease._wrap(acquisition)
     return lease
 
 

@@ -15,6 +15,7 @@ that ``async with`` yields needs none of them.
 from __future__ import annotations
 
 import asyncio
+import sys
 from contextvars import ContextVar
 from typing import Any
 from weakref import WeakSet
@@ -56,8 +57,10 @@ class Hold:
         self.is_over = False
         self.was_interrupted = False
         """Whether it was lost, cancelled or timed out, so that its work may still be running."""
-        self.made_through: object = None
-        """The lock object or view that acquired it."""
+        self.made_through: list[object] = []
+        """The identities of the lock object and of the views that have acquired it."""
+        self.outer_error = sys.exception()
+        """An exception that was being handled before, and so cannot have interrupted it."""
         self.failures_before = holders.failures
 
     def add_owner(self) -> None:
@@ -107,11 +110,11 @@ class Holders:
             if task not in self._suspects and not all(has_blocks):
                 self._suspects.update(asyncio.all_tasks(task.get_loop()))
         self._outsiders.update(hold.owners)
-        hold.is_over, hold.owners = True, []
+        hold.is_over, hold.owners, hold.outer_error = True, [], None
 
     def remove(self, hold: Hold, error: BaseException | None = None) -> None:
         """Record a release. ``error`` is the exception that caused it."""
-        if hold.lease.was_lost or is_interruption(error):
+        if hold.lease.was_lost or (is_interruption(error) and error is not hold.outer_error):
             hold.was_interrupted = self._was_interrupted = True
         del self._holds[hold]
         self._outsiders.update(hold.owners)
@@ -119,16 +122,21 @@ class Holders:
             self._owned[task].remove(hold)
             if not self._owned[task]:
                 del self._owned[task]
-        hold.is_over, hold.owners, hold.heirs = True, [], []
+        hold.is_over, hold.owners, hold.heirs, hold.outer_error = True, [], [], None
 
     def owned(self, task: asyncio.Task[Any] | None) -> list[Hold]:
         """Return the holds that a task owns, oldest first."""
         return self._owned.get(task, []) if task else []
 
-    def has_failed(self, task: asyncio.Task[Any] | None) -> bool:
-        """Return whether the latest ``acquire`` in the caller's context failed."""
-        inherited = [hold for hold in _inherited.get() if hold.holders is self]
-        return bool(inherited) and inherited[-1].has_failed and task in self._outsiders
+    def known(self, task: asyncio.Task[Any] | None) -> list[Hold]:
+        """Return the holds that certainly are the caller's, including failed ones, latest last."""
+        inherited = [
+            hold
+            for hold in _inherited.get()
+            if hold in self._holds or (hold.holders is self and hold.has_failed)
+        ]
+        orphans = [hold for hold in self._holds.copy() if task in hold.heirs and hold.is_orphaned]
+        return [*inherited, *orphans, *self.owned(task)]
 
     def visible(self, task: asyncio.Task[Any] | None) -> Hold | None:
         """Return the hold that ``held`` and ``token`` describe to a task, or to a thread (None)."""

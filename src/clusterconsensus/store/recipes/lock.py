@@ -99,8 +99,11 @@ class BaseLock:
         self._timeout = wait_timeout(timeout)
         self._holders = Holders()
         self._blocks: dict[asyncio.Task[Any] | None, list[HeldLock[Self]]] = {}
+        self._open_views: dict[asyncio.Task[Any] | None, object] = {}
+        """By task: the identity of the view that its running block has yielded."""
+        self._identity = object()
         self._viewed: Hold | None = None
-        """The acquisition that this object is a view of. A view shares all other attributes."""
+        """The acquisition that this object is a view of. A view shares the lock's holders."""
 
     # -- acquiring
 
@@ -116,10 +119,8 @@ class BaseLock:
         """
         hold = Hold(self._holders)
         hold.add_owner()  # now, because the coroutine may run in another task
-        hold.made_through = self
-        for block in self._blocks.get(current_task(), [])[-1:]:
-            if block.hold.is_over:  # the body has released the lock, and acquires it again
-                hold.made_through = block.view
+        # The body of a block may release the lock and acquire it again.
+        hold.made_through = [self._identity, self._open_views.get(current_task())]
         return self._acquire(hold, self._timeout if timeout is None else timeout)
 
     async def _acquire(self, hold: Hold, timeout: float | None) -> bool:
@@ -245,11 +246,13 @@ class BaseLock:
 
     def _visible(self, task: asyncio.Task[Any] | None) -> Hold | None:
         """Return the acquisition that this object describes to a task, or to a thread (None)."""
-        hold, viewed = self._holders.visible(task), self._viewed
-        if viewed is None or (hold is not None and hold.made_through is self):
-            return hold
-        has_failed = task not in viewed.owners and self._holders.has_failed(task)
-        return None if viewed.is_over or has_failed else viewed
+        hold = self._viewed
+        if hold is None:
+            return self._holders.visible(task)
+        if task not in hold.owners:  # the caller may have used this view as a lock
+            known = reversed(self._holders.known(task))
+            hold = next((each for each in known if self._identity in each.made_through), hold)
+        return None if hold.is_over else hold
 
     def _hold(self) -> Hold:
         hold = self._visible(current_task())
@@ -272,8 +275,10 @@ class BaseLock:
     def token(self) -> int:
         """The fencing token: a number that is higher for each later holder.
 
+        It stays readable after a loss, until the lock is released or its block ends.
+
         Raises:
-            LeaseLostError: the lock is not held.
+            LeaseLostError: the lock was not acquired, or is released.
         """
         return self._hold().token
 
@@ -288,7 +293,7 @@ class BaseLock:
 
     @property
     def key(self) -> bytes:
-        """The holder's key in the store; empty if the lock is not held."""
+        """The holder's key in the store; empty if the lock was not acquired, or is released."""
         hold = self._visible(current_task())
         return b"" if hold is None else hold.key
 
@@ -348,10 +353,9 @@ class HeldLock(AbstractAsyncContextManager[LockT]):
 
     def __init__(self, lock: LockT, hold: Hold) -> None:
         self.hold = hold
-        self.view = copy.copy(lock)
-        self.view._viewed = hold
         self._lock = lock
         self._guard = LeaseGuard(hold.lease, lock._label)
+        self._task: asyncio.Task[Any] | None = None
         self._was_entered = False
 
     async def __aenter__(self) -> LockT:
@@ -363,7 +367,10 @@ class HeldLock(AbstractAsyncContextManager[LockT]):
         except LeaseLostError:
             await self._lock.end(self.hold)
             raise
-        return self.view
+        view = copy.copy(self._lock)
+        view._identity, view._viewed, self._task = object(), self.hold, current_task()
+        view._open_views[self._task] = view._identity
+        return view
 
     async def __aexit__(
         self,
@@ -371,6 +378,7 @@ class HeldLock(AbstractAsyncContextManager[LockT]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        self._lock._open_views.pop(self._task, None)
         try:
             self._guard.__exit__(kind, error, traceback)
         finally:

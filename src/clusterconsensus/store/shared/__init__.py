@@ -126,6 +126,7 @@ class SharedStore(StoreClient):
         prefix: bool = False,
         revision: int = 0,
         max_staleness_seconds: float | None = None,
+        timeout: float | None = None,
     ) -> WatchStream:
         """Watch as a ``StoreClient`` does. ``max_staleness_seconds`` must be None."""
         if max_staleness_seconds is not None:
@@ -133,7 +134,7 @@ class SharedStore(StoreClient):
                 "max_staleness_seconds must not be given with shared=True; the watch raises "
                 "an error by itself when the member is stale"
             )
-        return super().watch(key, prefix=prefix, revision=revision)
+        return super().watch(key, prefix=prefix, revision=revision, timeout=timeout)
 
     async def start(self) -> None:
         """Start the member if no other process runs it, and stay ready to take over."""

@@ -28,6 +28,7 @@ from clusterconsensus.store.caller.remote.requests import RENEWALS, Requests, en
 from clusterconsensus.store.caller.remote.watch_feed import WatchFeed
 from clusterconsensus.store.caller.remote.watches import RemoteWatch
 from clusterconsensus.store.model.codec import follow_result
+from clusterconsensus.store.model.keys import Text
 from clusterconsensus.store.model.operations import (
     Change,
     Follow,
@@ -165,6 +166,19 @@ class KeyClient(KeyStore):
         return 0 if failover.info is None else failover.info.feature_level
 
     # -- watches
+
+    def watch(
+        self,
+        key: Text = b"",
+        *,
+        prefix: bool = False,
+        revision: int = 0,
+        timeout: float | None = None,
+    ) -> WatchStream:
+        watch = super().watch(key, prefix=prefix, revision=revision)
+        if isinstance(watch, RemoteWatch):
+            watch.entry_timeout = request_timeout(timeout)
+        return watch
 
     def watch_range(self, question: Range) -> WatchStream:
         check_question(question)

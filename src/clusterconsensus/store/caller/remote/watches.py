@@ -13,7 +13,12 @@ from collections.abc import Callable
 from copy import copy
 from typing import Self
 
-from clusterconsensus.errors import ConsensusError, OverloadedError, ParticipantClosedError
+from clusterconsensus.errors import (
+    ConsensusError,
+    OverloadedError,
+    ParticipantClosedError,
+    ReadFailedError,
+)
 from clusterconsensus.store import wire
 from clusterconsensus.store.closing import AsyncClosing
 from clusterconsensus.store.model.operations import Event, Range
@@ -136,6 +141,7 @@ class RemoteWatch(AsyncClosing):
         find_start: Callable[[], asyncio.Task[int]],
         check: Callable[[], None],
     ) -> None:
+        self.entry_timeout: float | None = None
         self._subscriptions = subscriptions
         self._cursor = Cursor(keys)
         self._find_start = find_start
@@ -157,7 +163,10 @@ class RemoteWatch(AsyncClosing):
         """Wait until the start is known. If that fails, the first read raises the error."""
         if self._start is not None:
             self._check()
-            await asyncio.wait([self._start])
+            if not (await asyncio.wait([self._start], timeout=self.entry_timeout))[0]:
+                self._cursor.outage = ReadFailedError(
+                    f"the watch did not start within {self.entry_timeout:g} s; it may miss writes"
+                )
         return self
 
     def __aiter__(self) -> Self:
