@@ -124,3 +124,17 @@ def test_request_that_arrives_after_its_cleanup_leaves_nothing(operation, outage
             assert entry.tries == 1
 
     simulate(main)
+
+
+def test_cut_off_master_closes_soon_after_it_has_stepped_down():
+    async def main(rig):
+        a, *_ = await rig.cluster("abc", election_timeout_seconds=1.0)
+        await a.participant.transfer_master("a")
+        await asyncio.sleep(1)
+        rig.isolate("a")
+        began = rig.world.now
+        await a.aclose()
+        await a.participant.aclose()
+        assert rig.world.now - began < 3.5
+
+    simulate(main)

@@ -227,7 +227,8 @@ class Leadership:
         seconds = self._parts.settings.election_timeout_seconds
         try:
             # The core ends each phase of the transfer by its own deadline.
-            await self._requests.change(transfer, (COMPARE_TIMEOUTS + 2) * seconds)
+            request = self._requests.change(transfer, (COMPARE_TIMEOUTS + 2) * seconds)
+            await self._while_leading(asyncio.ensure_future(request), seconds / 4)
             async with asyncio.timeout(seconds):
                 await self.wait_for_master()
         except (ConsensusError, TimeoutError) as error:
@@ -238,6 +239,16 @@ class Leadership:
             # Do not warn if the remaining voters are too few to elect a master.
             level = logging.WARNING if left >= majority_size(len(voters)) else logging.INFO
             self._parts.logger.log(level, "closing without handing over: %s", why)
+
+    async def _while_leading(self, request: asyncio.Future[None], interval: float) -> None:
+        """Wait for a request, but give it up if this member has stepped down."""
+        try:
+            while self._local.leads and not request.done():
+                await asyncio.wait([request], timeout=interval)
+            if request.done():
+                request.result()
+        finally:
+            request.cancel()
 
     def resign(self, reason: str) -> None:
         """Publish ``LostMaster`` at shutdown. Exceptions from the handler are only logged."""
