@@ -11,6 +11,7 @@ import json
 import os
 import signal
 import sys
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from clusterconsensus import ConsensusError, Context, Member, Participant, Settings, TcpTransport
@@ -83,24 +84,32 @@ async def main(order: dict[str, Any]) -> None:
             segment_bytes=65_536,
         ),
     )
+    async with participant:
+        await serve(lambda command: obey(command, participant))
+
+
+async def serve(handle: Callable[[dict[str, Any]], Awaitable[dict[str, object]]]) -> None:
     reader = asyncio.StreamReader()
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-    async with participant:
-        say(ready=True)
-        while line := await reader.readline():
-            command = json.loads(line)
-            try:
-                found = await obey(command, participant)
-            except ConsensusError as error:
-                found = {"error": f"{error.code}: {error}"}
-            say(answer=command["number"], **found)
+    say(ready=True)
+    while line := await reader.readline():
+        command = json.loads(line)
+        try:
+            found = await handle(command)
+        except ConsensusError as error:
+            found = {"error": f"{error.code}: {error}"}
+        say(answer=command["number"], **found)
 
 
-if __name__ == "__main__":
+def launch(main: Callable[[dict[str, Any]], Coroutine[Any, Any, None]]) -> None:
     given = json.loads(sys.argv[1])
     if sys.platform == "linux":
         ctypes.CDLL(None, use_errno=True).prctl(1, signal.SIGKILL)  # die with the parent
         if os.getppid() != given["parent"]:
             os._exit(1)
     asyncio.run(main(given))
+
+
+if __name__ == "__main__":
+    launch(main)

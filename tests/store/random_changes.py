@@ -1,7 +1,7 @@
 """Seeded changes with boundary values in every field, and a digest of their outcomes.
 
-This module also runs with release 911e203: ``python tests/store/random_changes.py SEEDS`` prints
-the digest that ``test_legacy`` expects.
+This module also runs with the releases. ``python tests/store/random_changes.py LEVEL SEEDS`` prints
+the digest that ``test_legacy`` expects: for level 3 with 911e203, and for level 4 with 6d15076.
 """
 
 import enum
@@ -109,5 +109,35 @@ def legacy_digest(seeds, reload=lambda state: state):
     return digest.hexdigest()
 
 
+def level_4_digest(seeds, reload=lambda state: state):
+    """Return a digest of the results and snapshots of changes to leases under level 4."""
+    from clusterconsensus.store.atomic.layout import expiry_lease
+    from clusterconsensus.store.atomic.operations import Add, PutExpiring
+
+    digest = hashlib.sha256()
+    kinds = [ops.Put, ops.Delete, ops.Transaction, ops.GrantLease, ops.RenewLease, ops.RevokeLease]
+    for seed in range(seeds):
+        state, generator = StoreState(), Generator(seed)
+        for sequence in range(1, 150):
+            rng, generator.revision = generator.rng, state.space.revision
+            key = rng.choice(KEYS)
+            id = expiry_lease(key, sequence)
+            ages = [[k, v.granted, v.renewals, 9 * sequence] for k, v in state.leases.items()]
+            # The release ignores the fields of later levels.
+            checkpoint = ["checkpoint", sorted(ages)[::2], 10**6, 0, None]
+            expiring = [PutExpiring(key, b"1", id, 1), Add(key, "1", id, 2)]
+            other = [msgspec.convert(checkpoint, ops.CheckpointLeases)]
+            change = rng.choice([*expiring, *other, *map(generator.make, rng.sample(kinds, 3))])
+            context = SimpleNamespace(sequence=sequence, time=0.0, level=4, position=0)
+            try:
+                digest.update(msgspec.msgpack.encode(state.apply(change, context)))
+            except Exception as error:
+                digest.update(type(error).__name__.encode())
+            if sequence % 50 == 49:
+                digest.update(b"".join(state.snapshot()))
+                state = reload(state)
+    return digest.hexdigest()
+
+
 if __name__ == "__main__":
-    print(legacy_digest(int(sys.argv[1])))
+    print({"3": legacy_digest, "4": level_4_digest}[sys.argv[1]](int(sys.argv[2])))

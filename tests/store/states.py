@@ -31,9 +31,10 @@ def reloaded(state):
 
 
 def contents(state):
-    space = state.space
+    space, leases = state.space, state.leases
     return (
         (space.revision, space.current, space.compacted, state.size_bytes, space.history_bytes),
         (len(space.keys), list(space.keys.values()), list(space.history)),
-        (deepcopy(state.leases), dict(state.addresses), state.quota_bytes),
+        (deepcopy(dict(leases)), dict(state.addresses), state.quota_bytes),
+        deepcopy((leases.undated, list(leases.dated.items()), leases.clock_ms, leases.checkpoint)),
     )

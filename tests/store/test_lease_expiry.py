@@ -1,41 +1,63 @@
 """Leases expire although masters change and members restart, and never early."""
 
+import math
 from random import Random
 
 import pytest
 
-from clusterconsensus.state import Context
+from clusterconsensus.state import Context, whole
 from clusterconsensus.store import StoreState
 from clusterconsensus.store.member.lease_expiry import LeaseExpiry
+from clusterconsensus.store.model.atomic_operations import Add, PutExpiring
+from clusterconsensus.store.model.layout import expiry_lease
 from clusterconsensus.store.model.operations import (
     CheckpointLeases,
+    Delete,
     GrantLease,
+    Put,
     RenewLease,
     RevokeLease,
+    SetQuota,
+    Transaction,
 )
+from tests.searches import how_many
 from tests.store.states import reloaded
 
 
 class Cluster:
     """Members with unrelated clock origins that apply every change at once."""
 
-    def __init__(self, size):
-        self.now, self.log, self.members = 0.0, [], {}
+    def __init__(self, size, level=5):
+        self.now, self.log, self.members, self.level = 0.0, [], {}, level
         for number in range(size):
             self.restart(number)
 
     def restart(self, number, from_snapshot=False):
         state = reloaded(self.members[number][0]) if from_snapshot else StoreState()
         expiry = LeaseExpiry(state, lambda: self.now + 1000 * number)
-        state.on_lease = expiry.on_lease
+        state.on_lease, state.on_checkpoint = expiry.on_lease, expiry.on_checkpoint
         for entry in () if from_snapshot else self.log:
             state.apply(*entry)
         self.members[number] = state, expiry
 
     def apply(self, change):
-        self.log.append((change, Context(len(self.log) + 1, 0, 0.0, 1)))
-        for state, _ in self.members.values():
-            state.apply(*self.log[-1])
+        self.log.append((change, Context(len(self.log) + 1, 0, 0.0, 1, level=self.level)))
+        return [state.apply(*self.log[-1]) for state, _ in self.members.values()][0]  # noqa: RUF015
+
+    def run(self, master, until, step=0.01):
+        """Let a master work, with one round of proposals per step."""
+        while self.now < until:
+            self.now += step
+            for change in self.proposals(master):
+                self.apply(change)
+
+    def put(self, key, ttl):
+        id = expiry_lease(key, len(self.log))
+        self.apply(PutExpiring(key, b"", id, ttl))
+        return id
+
+    def add(self, key, ttl):
+        return self.apply(Add(key, "1", expiry_lease(key, len(self.log)), ttl)).value
 
     def proposals(self, master):
         for number, (_, expiry) in self.members.items():
@@ -44,17 +66,22 @@ class Cluster:
         return [*expiry.expired(), *expiry.checkpoints()]
 
     @property
+    def state(self):
+        return self.members[0][0]
+
+    @property
     def leases(self):
-        return self.members[0][0].leases
+        return self.state.leases
 
 
+@pytest.mark.parametrize("level", [4, 5])
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(
     ("size", "restarts", "term_ticks", "latest"),
     [(3, False, 2, 24), (3, False, 10, 28), (3, True, 16, 30), (1, True, 16, 46)],
 )
-def test_dead_lease_expires_and_renewed_lease_survives(seed, size, restarts, term_ticks, latest):
-    rng, cluster, master = Random(seed), Cluster(size), 0
+def test_dead_lease_expires_and_live_one_survives(level, seed, size, restarts, term_ticks, latest):
+    rng, cluster, master = Random(seed), Cluster(size, level), 0
     cluster.apply(GrantLease(1, 20))
     cluster.apply(GrantLease(2, 20))
     for tick in range(1, 200):
@@ -122,3 +149,268 @@ def test_burst_of_expiries_is_proposed_in_parts():
     cluster.now = 10
     _, expiry = cluster.members[0]
     assert [len(expiry.expired()) for _ in range(2)] == [256, 44]
+
+
+@pytest.fixture
+def small_slices(monkeypatch):
+    """Make a few leases take as many checkpoints as thousands do."""
+    for name in (
+        "member.lease_expiry.MAX_TIMERS",
+        "member.lease_expiry.MAX_CHECKPOINTED_LEASES",
+        "replicated.execution.MAX_SWEPT_KEYS",
+    ):
+        monkeypatch.setattr(f"clusterconsensus.store.{name}", 4)
+
+
+def fill(cluster, count, ttl, as_etcd=False):
+    """Write expiring keys, and let the master date them."""
+    for number in range(count):
+        key = b"session/%d" % number
+        if as_etcd:
+            cluster.apply(GrantLease(1000 + number, ttl))
+            cluster.apply(Put(key + b"/", lease=1000 + number))
+        else:
+            cluster.put(key, ttl)
+    cluster.run(0, cluster.now + 0.5)
+    assert len(cluster.leases.dated) > count - 4
+
+
+@pytest.mark.parametrize("as_etcd", [False, True])
+def test_new_master_logs_no_dated_lease_and_restarted_member_times_none(small_slices, as_etcd):
+    cluster = Cluster(2)
+    fill(cluster, 100, 3600, as_etcd)
+    cluster.restart(1, from_snapshot=True)
+    entries = len(cluster.log)
+    cluster.run(1, 60, step=0.25)
+    assert [change.ages for change, _ in cluster.log[entries:]] == [()] * 10
+    _, expiry = cluster.members[1]
+    assert not expiry._timers
+    assert 3540 <= expiry.seconds_left(max(cluster.leases)) <= 3541
+
+
+def test_level_4_ages_are_logged_in_parts_with_pauses(small_slices):
+    cluster = Cluster(1, level=4)
+    for id in range(1, 11):
+        cluster.apply(GrantLease(id, 60))
+    cluster.now, sizes = 1.0, []
+    for _ in range(7):
+        sizes.append([len(each.ages) for each in cluster.proposals(0)])
+        cluster.now += 0.03
+    assert sizes == [[4], [], [4], [], [2], [], []]
+
+
+def date_all(cluster):
+    ages = tuple((id, each.granted, each.renewals, 0) for id, each in cluster.leases.items())
+    cluster.apply(CheckpointLeases(ages, cluster.leases.clock_ms, cluster.leases.checkpoint))
+
+
+def advance(cluster, seconds):
+    """Apply one checkpoint that moves the lease clock."""
+    clock_ms = cluster.leases.clock_ms + int(1000 * seconds)
+    cluster.apply(CheckpointLeases((), clock_ms, cluster.leases.checkpoint))
+
+
+def test_leases_that_are_due_end_in_order_of_urgency(monkeypatch):
+    monkeypatch.setattr("clusterconsensus.store.replicated.execution.MAX_SWEPT_KEYS", 1)
+    cluster = Cluster(1)
+    long_key, short_key = cluster.put(b"long", 20), cluster.put(b"short", 1)
+    cluster.apply(GrantLease(1, 20))
+    cluster.apply(GrantLease(0xAB, 60))
+    date_all(cluster)
+    cluster.apply(Put(b"etcd-lock/ab", lease=0xAB))  # a session takes a lock after it was dated
+    cluster.apply(GrantLease(2, 2))
+    date_all(cluster)
+    order = []
+    while before := set(cluster.leases):
+        advance(cluster, 100)
+        order += before - set(cluster.leases)
+    assert order == [0xAB, 2, 1, short_key, long_key]
+
+
+@pytest.mark.parametrize("as_etcd", [False, True])
+def test_dead_lock_is_released_on_time_during_mass_expiry(small_slices, as_etcd):
+    cluster = Cluster(1)
+    cluster.apply(GrantLease(0xAB, 6))
+    cluster.apply(Put(b"lock/a/00ab", lease=0xAB))
+    fill(cluster, 199, 5, as_etcd)
+    cluster.run(0, 5.9, step=0.1)
+    assert 0xAB in cluster.leases
+    cluster.run(0, 6.1, step=0.1)
+    assert 0xAB not in cluster.leases
+    assert len(cluster.leases) > 100
+
+
+def test_addition_to_an_overdue_counter_starts_a_new_window(small_slices):
+    cluster = Cluster(1)
+    for number in range(20):
+        cluster.put(b"%d" % number, 1)
+    assert cluster.add(b"rate", 2) == 1
+    date_all(cluster)
+    advance(cluster, 2)
+    assert cluster.add(b"rate", 2) == 2
+    advance(cluster, 0.001)
+    assert cluster.state.space.keys.get(b"rate").value == b"2"  # the sweep has not reached it
+    assert [cluster.add(b"rate", 2) for _ in range(2)] == [1, 2]
+    assert len(cluster.leases) == len(cluster.state.space.keys) == 13
+
+
+@pytest.mark.parametrize("is_dated", [False, True])
+@pytest.mark.parametrize(
+    "removal",
+    [Delete(b"k"), Delete(b"a", b"z"), Put(b"k"), Transaction((), (Put(b"k", lease=1),))],
+)
+def test_deleted_or_overwritten_key_leaves_no_lease(removal, is_dated):
+    cluster = Cluster(1)
+    cluster.apply(GrantLease(1, 60))
+    cluster.put(b"k", 60)
+    if is_dated:
+        date_all(cluster)
+    cluster.apply(removal)
+    assert list(cluster.leases) == [1]
+    assert len(cluster.leases.dated) + len(cluster.leases.undated) == 1
+    assert set(cluster.members[0][1]._timers) <= {1}
+
+
+def test_lease_outlives_its_key_if_a_client_granted_it_or_attached_another_key():
+    cluster, lookalike = Cluster(1), expiry_lease(b"a", 5)
+    cluster.apply(GrantLease(lookalike, 60))
+    cluster.apply(Put(b"a", lease=lookalike))
+    shared = cluster.put(b"b", 60)
+    cluster.apply(Put(b"c", lease=shared))
+    date_all(cluster)
+    cluster.apply(Delete(b"a", b"c"))
+    assert set(cluster.leases) == {lookalike, shared}
+
+
+def test_expiring_key_can_be_refreshed_in_a_full_store():
+    cluster = Cluster(1)
+    cluster.put(b"k", 60)
+    date_all(cluster)
+    cluster.apply(SetQuota(1))
+    id = cluster.put(b"k", 60)
+    assert list(cluster.leases) == [id]
+
+
+def test_key_of_level_4_keeps_its_age_and_frees_its_quota_after_the_upgrade():
+    cluster = Cluster(1, level=4)
+    kept, _ = cluster.put(b"kept", 30), cluster.put(b"deleted", 30)
+    cluster.run(0, 16.1, step=0.25)
+    cluster.restart(0, from_snapshot=True)
+    cluster.level = 5
+    cluster.run(0, 17, step=0.25)
+    cluster.apply(Delete(b"deleted"))
+    cluster.run(0, 29.7, step=0.25)
+    assert list(cluster.leases) == [kept]
+    cluster.run(0, 33, step=0.25)
+    assert cluster.state.size_bytes == 0
+
+
+def test_restore_gives_every_lease_its_whole_ttl():
+    cluster = Cluster(1)
+    id = cluster.put(b"k", 30)
+    cluster.run(0, 29, step=0.25)
+    assert cluster.leases[id].deadline_ms
+    cluster.state.on_cluster_restored(10**6)
+    cluster.run(0, 58.9, step=0.25)
+    assert id in cluster.leases
+    cluster.run(0, 59.5, step=0.25)
+    assert not cluster.leases
+
+
+def test_new_master_spares_a_dated_lease_but_not_a_key_and_not_forever():
+    cluster = Cluster(1)
+    cluster.apply(GrantLease(1, 5))
+    cluster.put(b"k", 5)
+    cluster.run(0, 4.5, step=0.25)
+    while cluster.leases:  # each term is shorter than the grace period
+        cluster.restart(0, from_snapshot=True)
+        cluster.run(0, cluster.now + 1.5, step=0.25)
+        assert cluster.now < 15
+        assert list(cluster.leases) == [1] or cluster.now > 8
+
+
+def test_member_keeps_its_time_when_a_restarted_master_dates_other_leases():
+    cluster = Cluster(2)
+    old = cluster.put(b"old", 30)
+    cluster.run(0, 16.5, step=0.25)
+    cluster.now = 25
+    cluster.restart(1, from_snapshot=True)
+    cluster.run(1, 26, step=0.25)
+    assert cluster.members[0][1].seconds_left(old) == pytest.approx(4, abs=0.01)
+    new = cluster.put(b"new", 30)
+    cluster.proposals(0)
+    cluster.run(1, 27, step=0.25)
+    assert cluster.leases[new].deadline_ms
+    assert cluster.members[0][1].seconds_left(new) == pytest.approx(29, abs=0.01)
+
+
+class UnreliableCluster(Cluster):
+    """Members that lag, and proposals that arrive late, twice or never."""
+
+    def __init__(self, seed):
+        self.rng, self.applied, self.in_flight, self.ends_at = Random(seed), {}, [], {}
+        super().__init__(3)
+        self.reference = StoreState()
+
+    def restart(self, number, from_snapshot=False):
+        if not from_snapshot:
+            self.applied[number] = len(self.log)
+        super().restart(number, from_snapshot)
+
+    def apply(self, change):
+        self.log.append((change, Context(len(self.log) + 1, 0, 0.0, 1, level=self.level)))
+        self.reference.apply(*self.log[-1])
+        for id in [id for id in self.ends_at if id not in self.reference.leases]:
+            assert self.ends_at.pop(id) <= self.now + 1e-9
+
+    def catch_up(self, number):
+        for entry in self.log[self.applied[number] :]:
+            self.members[number][0].apply(*entry)
+        self.applied[number] = len(self.log)
+
+    def write(self):
+        id, ttl = len(self.log) + 1, self.rng.choice([1, 2, 5, 20])
+        if self.ends_at and self.rng.random() < 0.4:
+            id = self.rng.choice(list(self.ends_at))
+            self.apply(RenewLease(id))
+        elif self.rng.random() < 0.5:
+            self.apply(GrantLease(id, ttl))
+        else:
+            id = self.put(b"%d" % id, ttl)
+        self.ends_at[id] = self.now + self.reference.leases[id].ttl
+
+    def step(self, master):
+        rng = self.rng
+        self.now += rng.choice([0.0004, 0.03, 0.3])
+        for number in self.members:
+            if rng.random() < (0.9 if number == master else 0.3):
+                self.catch_up(number)
+            if rng.random() < 0.02:
+                self.restart(number, from_snapshot=rng.random() < 0.9)
+        self.in_flight += self.proposals(master)
+        for change in list(self.in_flight):
+            if rng.random() < 0.4:
+                self.apply(change)
+            if rng.random() < 0.2:
+                self.in_flight.remove(change)
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("seed", range(how_many(2, 30)))
+def test_nothing_ends_early_and_everything_ends_whatever_the_members_do(small_slices, seed):
+    cluster, master = UnreliableCluster(seed), 0
+    rng = cluster.rng
+    for step in range(1_500):
+        if rng.random() < 0.1:
+            master = rng.randrange(3)
+        if step < 400 and rng.random() < 0.5:
+            cluster.write()
+        if step < 400 and seed % 2 and rng.random() < 0.02:
+            cluster.level = 9 - cluster.level
+        cluster.step(master)
+        assert cluster.now < min(cluster.ends_at.values(), default=math.inf) + 60
+        if step % 100 == 99:
+            cluster.catch_up(master)
+            state = cluster.members[master][0]
+            assert whole(state.state_digest()) == whole(cluster.reference.state_digest())
+    assert not cluster.ends_at

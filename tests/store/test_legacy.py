@@ -1,4 +1,4 @@
-"""Log entries below feature level 4 keep the results that release 911e203 gave them."""
+"""Log entries of earlier feature levels keep the results that the releases gave them."""
 
 import tracemalloc
 from contextlib import suppress
@@ -10,7 +10,7 @@ from clusterconsensus.state import Context, hooks_of, whole
 from clusterconsensus.store import Delete, Put, Range, StoreState, Transaction
 from clusterconsensus.store.model.errors import InvalidOperationError, UnsupportedOperationError
 from clusterconsensus.store.model.operations import CheckpointLeases, GrantLease, SetQuota
-from tests.store.random_changes import legacy_digest
+from tests.store.random_changes import legacy_digest, level_4_digest
 from tests.store.states import reloaded
 
 OLD, NEW = Context(1, 0, 0.0, 1, level=3), Context(2, 0, 0.0, 1)
@@ -24,6 +24,11 @@ def snapshot_format(state):
 def test_random_changes_have_the_results_of_the_release_even_across_snapshots():
     printed_by_911e203 = "aae01f4b08b9e5a4e4bc5399777f369e4e767d2afed6535f29ca4849cbd4e894"
     assert legacy_digest(40, reloaded) == printed_by_911e203
+
+
+def test_random_changes_of_level_4_have_the_results_and_snapshots_of_the_release():
+    printed_by_6d15076 = "69fdd73f43f3b71c0a0def69db6ee0c3daeed58ce0ac5067f9e25f40e1544ae1"
+    assert level_4_digest(20, reloaded) == printed_by_6d15076
 
 
 def test_entry_with_a_gigabyte_result_replays_without_building_it():
@@ -78,6 +83,8 @@ def test_snapshot_keeps_the_old_format_while_older_members_may_read_it():
     state = StoreState()
     assert snapshot_format(state) == 1
     state.apply(GrantLease(1, 5), NEW)
+    assert snapshot_format(state) == 3
+    state.apply(Put(b"a"), Context(3, 0, 0.0, 1, level=4))
     assert snapshot_format(state) == 2
     state.apply(Put(b"a", b"value"), OLD)
     state.apply(Delete(b"none"), OLD)

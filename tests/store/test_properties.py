@@ -11,11 +11,14 @@ import pytest
 from clusterconsensus.state import Context, whole
 from clusterconsensus.store import StoreCodec, StoreError, StoreState
 from clusterconsensus.store.model import operations as ops
+from clusterconsensus.store.model.atomic_operations import PutExpiring
+from clusterconsensus.store.model.layout import expiry_lease
 from tests.searches import how_many
 from tests.store.random_changes import KEYS, RELEASED_KINDS, Generator
 from tests.store.states import Store, contents, reloaded
 
 KINDS = [*RELEASED_KINDS, *typing.get_args(ops.Change)]
+CHECKPOINT = len(KEYS) + 6
 SEEDS = range(how_many(12, 300))
 
 
@@ -110,6 +113,9 @@ def failing_at_call(number):
         ops.GrantLease(3, 1),
         ops.RenewLease(1),
         ops.RevokeLease(1),
+        ops.CheckpointLeases(((1, 1, 0, 5000), (2, 2, 0, 0)), 9000, CHECKPOINT),
+        ops.Delete(b"x", b"y"),
+        PutExpiring(b"x0", b"", 7, 1),
         ops.Compact(5),
         ops.SetQuota(5),
         ops.Announce("a", ("b",)),
@@ -119,6 +125,11 @@ def test_unexpected_exception_in_any_call_changes_nothing(change):
     store = Store()
     for setup in (ops.GrantLease(1, 5), ops.GrantLease(2, 5), *(ops.Put(k, k, 1) for k in KEYS)):
         store(setup)
+    for key in (b"x0", b"x1", b"x2"):
+        store(PutExpiring(key, b"", expiry_lease(key, 1), 5))
+    dated = list(store.state.leases.values())[2:4]
+    store(ops.CheckpointLeases(tuple((each.id, each.granted, 0, 0) for each in dated), 0))
+    assert store.state.leases.checkpoint == CHECKPOINT
     before, previous_trace = contents(store.state), sys.gettrace()
     for number in count():
         sys.settrace(failing_at_call(number))
@@ -146,7 +157,7 @@ def test_snapshot_stores_each_value_once_in_small_chunks():
     assert len({id(kv) for kv in (*entries, *copy.space.keys.values()) if kv and kv.value}) == 40
 
 
-@pytest.mark.parametrize("level", [3, 4])
+@pytest.mark.parametrize("level", [3, 4, 5])
 def test_corrupt_snapshot_is_rejected_cleanly_or_read(level):
     state, rng, rejected = StoreState(), Generator(level).rng, 0
     for change in (ops.GrantLease(1, 5), *[ops.Put(b"a", b"v", 1)] * 2, ops.Delete(b"a")):

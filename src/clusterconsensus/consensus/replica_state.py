@@ -52,7 +52,8 @@ FEATURE_LEVEL = 5
 
 Level 3 added the level to each entry, and secret session numbers for clients. Level 4 added the
 token counter (R11), and the store's atomic operations and limits. Level 5 added the
-comparison and repair of states (V1 to V7), and the reset of replicated time (R12).
+comparison and repair of states (V1 to V7), the reset of replicated time (R12), and the store's
+lease clock.
 """
 
 RECENT_SYNCS = 16

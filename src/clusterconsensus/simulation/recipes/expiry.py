@@ -94,8 +94,10 @@ class ExpiryActors(RecipeActors):
     def _on_written(self, kv: KeyValue) -> None:
         before = self._lifetimes.get(kv.key)
         keeps_ttl = before is not None and before.kv.lease == kv.lease
-        if before is not None and keeps_ttl != (kv.key == COUNTER):
-            self.broken("T11", f"writing {kv.key!r} {'kept' if keeps_ttl else 'restarted'} its TTL")
+        if keeps_ttl and kv.key != COUNTER:
+            self.broken("T11", f"writing {kv.key!r} kept its TTL")
+        if before is not None and not keeps_ttl and kv.key == COUNTER:
+            self._on_deleted(kv)  # an addition may start a new window only once the last is over
         if not keeps_ttl:
             earliest = self._absent_at.get(kv.lease, self._checked_at)
             self._lifetimes[kv.key] = _Lifetime(kv, earliest, self.now)

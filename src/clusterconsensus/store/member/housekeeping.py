@@ -75,7 +75,7 @@ class Housekeeping:
     ) -> None:
         self.leases = LeaseExpiry(state, clock)
         self._state = state
-        state.on_lease = self._on_lease
+        state.on_lease, state.on_checkpoint = self._on_lease, self._on_checkpoint
         self._propose = propose
         self._leads = leads
         self._clock = clock
@@ -91,7 +91,14 @@ class Housekeeping:
 
     def _on_lease(self, id: int) -> None:
         self.leases.on_lease(id)
-        if self.leases.next_due < self._wake_at:
+        self._wake_if_due()
+
+    def _on_checkpoint(self) -> None:
+        self.leases.on_checkpoint()
+        self._wake_if_due()
+
+    def _wake_if_due(self) -> None:
+        if not self._woken.is_set() and self.leases.next_due < self._wake_at:
             self._woken.set()
 
     def on_master_changed(self) -> None:

@@ -5,37 +5,46 @@ sent the renewal before that, so a lease that ends one TTL later never ends earl
 is master by then. The proposal names the number of renewals, so a renewal that precedes it in the
 log makes it void.
 
-A member that restarts or installs a snapshot does not know those times. The master therefore writes
-the age of unrenewed leases to the log, and such a member continues from there.
+Such timers are lost in a restart, and are too expensive in large numbers. The master therefore logs
+the age of leases that are old or numerous, in checkpoints. From feature level 5, that replaces the
+timer with a deadline on the lease clock (see ``replicated.leases``). Each member then keeps one
+estimate of that clock, which reaches no deadline before the lease's timer would have run out.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
+
+import msgspec
 
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.operations import CheckpointLeases, RevokeLease
 from clusterconsensus.store.model.validation import MAX_CHECKPOINTED_LEASES
-from clusterconsensus.store.replicated.draft import LeaseRecord
+from clusterconsensus.store.replicated.leases import Kind, LeaseRecord, Leases
 
 RETRY_SECONDS = 1.0
 """The delay before an expiry is proposed again."""
 
-MAX_CONCURRENT_EXPIRIES = 256
+MAX_TIMERS = 256
+"""From this many timers on, all leases are dated. At most this many timers expire together."""
 
 GRACE_SECONDS = 3.0
-"""How long a new master lets holders renew. Each member grants this only once per renewal."""
+"""How long a new master lets holders renew."""
 
-CHECKPOINT_SECONDS = 300.0
+CHECKPOINT_SECONDS = 10.0
 """The longest interval between checkpoints. A new master starts at a second and doubles it."""
 
+LEVEL_4_CHECKPOINT_SECONDS = 300.0
+"""The same below feature level 5, where each round logs the age of every old lease again."""
 
-@dataclass(slots=True)
-class _Timer:
-    """The local timing of one renewal of a lease."""
+PAUSE_SECONDS = 0.05
+"""The minimum time between checkpoints, unless the last one left a backlog."""
+
+
+class _Timer(msgspec.Struct, gc=False):
+    """The local timing of one renewal of an undated lease."""
 
     lease: LeaseRecord
     renewed_at: float
@@ -45,9 +54,12 @@ class _Timer:
     def ends_at(self) -> float:
         return max(self.renewed_at + self.lease.ttl, self.grace_until)
 
+    def is_for(self, lease: LeaseRecord) -> bool:
+        return self.lease.renewals == lease.renewals and self.lease.granted == lease.granted
+
 
 class LeaseExpiry:
-    """The lease timers of one member.
+    """The lease timers of one member, and its estimate of the lease clock.
 
     Arguments:
         state: The member's state.
@@ -57,100 +69,168 @@ class LeaseExpiry:
     def __init__(self, state: StoreState, clock: Callable[[], float]) -> None:
         self._state = state
         self._clock = clock
-        self._leases: dict[int, LeaseRecord] | None = None
+        self._leases = Leases()
         """The table that the timers belong to; installing a snapshot replaces it."""
         self._timers: dict[int, _Timer] = {}
+        self._origin = 0.0
+        """The local time at which the lease clock was 0. A later one only delays expiry."""
         self._due: list[tuple[float, int]] = []
-        """On the master, a heap of the earliest time at which each lease can expire."""
+        """On the master, a heap of the earliest time at which each timer can run out."""
         self._master_since: float | None = None
-        self._checkpoint_at = math.inf
+        self._grace_until = -math.inf
+        self._spare_after_ms = 0
+        """Dated leases up to this deadline have had their grace period under earlier masters."""
+        self._round: list[int] = []
+        """The leases that the current round of checkpoints has yet to consider."""
+        self._round_at = self._sweep_at = math.inf
+        self._pause_until = -math.inf
 
     @property
     def next_due(self) -> float:
-        """When ``expired`` should be called next."""
+        """When ``expired`` and ``checkpoints`` should be called next."""
+        if self._master_since is None:
+            return math.inf
+        checkpoint_at = -math.inf if self._round or self._is_crowded else self._sweep_at
+        return min(self._next_timer, max(checkpoint_at, self._pause_until))
+
+    @property
+    def _next_timer(self) -> float:
         return self._due[0][0] if self._due else math.inf
+
+    @property
+    def _is_crowded(self) -> bool:
+        return len(self._timers) >= MAX_TIMERS and self._leases.uses_deadlines
 
     def seconds_left(self, id: int) -> float:
         """Return how long a lease lasts without another renewal, as far as this member knows."""
         self._follow_install()
-        timer = self._timers.get(id)
-        return 0.0 if timer is None else max(0.0, timer.ends_at - self._clock())
+        lease, timer = self._leases.get(id), self._timers.get(id)
+        if lease is None:
+            return 0.0
+        ends_at = self._ends_at(lease) if timer is None else timer.ends_at
+        return max(0.0, min(lease.ttl, ends_at - self._clock()))
+
+    def _ends_at(self, dated: LeaseRecord) -> float:
+        ends_at = self._origin + dated.deadline_ms / 1000
+        is_spared = dated.kind is not Kind.KEY and dated.deadline_ms > self._spare_after_ms
+        return max(ends_at, self._grace_until) if is_spared else ends_at
+
+    # -- following the state
 
     def on_lease(self, id: int) -> None:
         """Update the timer of a lease that was granted, renewed, checkpointed or revoked."""
         self._follow_install()
-        lease, timer = self._state.leases.get(id), self._timers.get(id)
-        if lease is None:
+        lease, timer = self._leases.get(id), self._timers.get(id)
+        if lease is None or lease.deadline_ms:
             self._timers.pop(id, None)
+            if lease is not None and timer is not None:
+                # The master that dated the lease may have lost time that this member has counted.
+                origin = timer.renewed_at + lease.ttl - lease.deadline_ms / 1000
+                self._origin = max(self._origin, origin)
             return
         renewed_at = self._clock() - lease.age_ms / 1000
         ended_at = math.inf if timer is None else timer.ends_at
-        if timer is not None and lease.age_ms:  # a checkpoint: a renewal resets the age
+        if timer is not None and timer.is_for(lease):
             timer.lease, timer.renewed_at = lease, min(timer.renewed_at, renewed_at)
         else:
             timer = self._timers[id] = _Timer(lease, renewed_at)
         if self._master_since is not None and timer.ends_at < ended_at:
             heappush(self._due, (timer.ends_at, id))
-            if len(self._due) > 2 * len(self._timers) + MAX_CONCURRENT_EXPIRIES:
-                self._schedule_all()  # drops the entries of revoked leases
+            if len(self._due) > 2 * len(self._timers) + MAX_TIMERS:
+                self._schedule_all()  # drops the entries of revoked and dated leases
+
+    def on_checkpoint(self) -> None:
+        """Follow the lease clock, after ``on_lease`` for the leases that a checkpoint dated."""
+        self._follow_install()
+        self._origin = min(self._origin, self._clock() - self._leases.clock_ms / 1000)
+        if self._master_since is not None:
+            self._schedule_sweep()
+            proposed_at = self._pause_until - PAUSE_SECONDS
+            if self._round or self._is_crowded or self._sweep_at < proposed_at:
+                self._pause_until = -math.inf
 
     def set_master(self, is_master: bool) -> None:
         """Note whether this member is the master."""
         self._follow_install()
         if not is_master:
-            self._master_since, self._due = None, []
+            self._resign()
         elif self._master_since is None:
-            self._master_since = self._checkpoint_at = now = self._clock()
-            for timer in self._timers.values():
+            self._master_since = self._round_at = now = self._clock()
+            self._grace_until = now + GRACE_SECONDS
+            self._spare_after_ms = self._leases.clock_ms - int(1000 * GRACE_SECONDS)
+            for timer in self._timers.values():  # each member grants this once per renewal
                 grace_until = now + min(timer.lease.ttl, GRACE_SECONDS)
                 if timer.grace_until == -math.inf and timer.ends_at < grace_until:
                     timer.grace_until = grace_until
             self._schedule_all()
+            self._schedule_sweep()
+
+    def _resign(self) -> None:
+        self._master_since, self._due, self._round = None, [], []
+        self._grace_until = self._pause_until = -math.inf
 
     def _schedule_all(self) -> None:
         self._due = [(timer.ends_at, id) for id, timer in self._timers.items()]
         heapify(self._due)
+
+    def _schedule_sweep(self) -> None:
+        self._sweep_at = min(map(self._ends_at, self._leases.heads()), default=math.inf)
 
     def _follow_install(self) -> None:
         leases = self._state.leases
         if leases is not self._leases:
             now, self._leases = self._clock(), leases
             self._timers = {
-                id: _Timer(lease, now - lease.age_ms / 1000) for id, lease in leases.items()
+                id: _Timer(lease, now - lease.age_ms / 1000) for id, lease in leases.undated.items()
             }
-            self._master_since, self._due = None, []
+            self._origin = now - leases.clock_ms / 1000
+            self._resign()
+
+    # -- the master's proposals
 
     def expired(self) -> list[RevokeLease]:
-        """Return the changes that end the leases whose time is up."""
+        """Return the changes that end the undated leases whose time is up."""
         now = self._clock()
         changes: dict[int, RevokeLease] = {}
-        while self.next_due <= now and len(changes) < MAX_CONCURRENT_EXPIRIES:
+        while self._next_timer <= now and len(changes) < MAX_TIMERS:
             _, id = heappop(self._due)
-            timer, lease = self._timers.get(id), self._state.leases.get(id)
-            if timer is None or lease is None or id in changes:
+            timer = self._timers.get(id)
+            if timer is None or id in changes:
                 continue
             if timer.ends_at > now:
                 heappush(self._due, (timer.ends_at, id))
             else:
-                granted = timer.lease.granted if lease.granted else 0  # 0 after a legacy entry
-                changes[id] = RevokeLease(id, timer.lease.renewals, granted)
+                changes[id] = RevokeLease(id, timer.lease.renewals, timer.lease.granted)
                 heappush(self._due, (now + RETRY_SECONDS, id))
         return list(changes.values())
 
     def checkpoints(self) -> list[CheckpointLeases]:
-        """Return the changes that record the age of unrenewed leases, if that is due."""
-        now, since = self._clock(), self._master_since
-        if since is None or now < self._checkpoint_at:
+        """Return the next checkpoint, if one is due. It also ends dated leases whose time is up."""
+        now, since, leases = self._clock(), self._master_since, self._leases
+        if since is None or now < self._pause_until:
             return []
-        self._checkpoint_at = now + min(max(1.0, now - since), CHECKPOINT_SECONDS)
+        interval = CHECKPOINT_SECONDS if leases.uses_deadlines else LEVEL_4_CHECKPOINT_SECONDS
+        starts_round = not self._round and (now >= self._round_at or self._is_crowded)
+        if starts_round:
+            self._round_at = now + min(max(1.0, now - since), interval)
+            self._round = list(reversed(self._timers))
         # A lease that was recently renewed under this master probably has a live holder.
-        cutoff = max(since, now - CHECKPOINT_SECONDS)
-        ages = [
-            (id, timer.lease.granted, timer.lease.renewals, int(1000 * (now - timer.renewed_at)))
-            for id, timer in self._timers.items()
-            if timer.renewed_at <= cutoff
-        ]
-        return [
-            CheckpointLeases(tuple(ages[start : start + MAX_CHECKPOINTED_LEASES]))
-            for start in range(0, len(ages), MAX_CHECKPOINTED_LEASES)
-        ]
+        ages = self._next_ages(now, now if self._is_crowded else max(since, now - interval))
+        if self._sweep_at <= now:
+            self._schedule_sweep()  # that lease may be gone
+        if not (ages or self._sweep_at <= now or (starts_round and leases.dated)):
+            return []
+        self._pause_until = now + PAUSE_SECONDS
+        spare_after_ms = self._spare_after_ms if now < self._grace_until else None
+        clock_ms = int(1000 * (now - self._origin))
+        return [CheckpointLeases(ages, clock_ms, leases.checkpoint, spare_after_ms)]
+
+    def _next_ages(self, now: float, cutoff: float) -> tuple[tuple[int, int, int, int], ...]:
+        """Return the ages in the next part of the round, of leases last renewed by ``cutoff``."""
+        timers = map(self._timers.get, self._round[-MAX_CHECKPOINTED_LEASES:])
+        del self._round[-MAX_CHECKPOINTED_LEASES:]
+        return tuple(
+            (t.lease.id, t.lease.granted, t.lease.renewals, int(1000 * (now - t.renewed_at)))
+            for t in timers
+            if t is not None and t.renewed_at <= cutoff
+        )

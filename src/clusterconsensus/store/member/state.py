@@ -52,6 +52,8 @@ class StoreState(ReplicatedState):
         self.watches = WatchHub(lambda: self.space)
         self.on_lease: Callable[[int], None] = lambda id: None
         """Called on this member after a lease was granted, renewed, checkpointed or revoked."""
+        self.on_checkpoint: Callable[[], None] = lambda: None
+        """Called on this member after a checkpoint has set the lease clock."""
         hooks = Hooks(
             admit=_admit,
             permissions_for=_permissions_for,
@@ -69,6 +71,8 @@ class StoreState(ReplicatedState):
             if draft is not None:
                 for id in draft.saved_leases:
                     self.on_lease(id)
+                if draft.saved_clock is not None:
+                    self.on_checkpoint()
             if committed is not None:
                 self.watches.on_revision(committed)
         except Exception as error:

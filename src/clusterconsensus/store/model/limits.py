@@ -24,6 +24,9 @@ MIB = 1024 * 1024
 LIMITS_LEVEL = 4
 """The feature level from which these limits and the quota apply; see ``legacy`` for older ones."""
 
+DEADLINES_LEVEL = 5
+"""The feature level from which leases get deadlines; see ``replicated.leases``."""
+
 MAX_KEY_BYTES = 64 * 1024
 MAX_VALUE_BYTES = 3 * MIB // 2
 
@@ -41,6 +44,9 @@ MAX_TTL_SECONDS = 9_000_000_000
 
 MAX_LEASE_KEYS = 1_000_000
 """Keys attached to one lease. An expiry cannot be refused, so its cost is bounded in advance."""
+
+MAX_SWEPT_KEYS = 1_000
+"""A checkpoint ends no further lease after this many keys. A lease without keys counts as one."""
 
 MAX_STEPS = 1_000_000
 """The work of one request. One step is about the work of examining one key."""

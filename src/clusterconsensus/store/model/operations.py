@@ -204,10 +204,20 @@ class Announce(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="anno
 
 
 class CheckpointLeases(msgspec.Struct, frozen=True, array_like=True, tag="checkpoint"):
-    """Record how long leases have gone without a renewal, for members that restart."""
+    """Record how long leases have gone without a renewal.
+
+    From feature level 5, this also gives those leases a deadline, advances the lease clock, and
+    ends a bounded number of leases that are due. Below it, members ignore all fields but ``ages``.
+    """
 
     ages: tuple[tuple[int, int, int, int], ...]
     """``(id, granted, renewals, milliseconds)`` for each lease."""
+    clock_ms: int | None = None
+    """The lease clock at the moment when the leases had these ages."""
+    follows: int = 0
+    """The sequence of the previous checkpoint. If another one has come between, this is void."""
+    spare_after_ms: int | None = None
+    """During a new master's grace period: holders may still renew leases with a later deadline."""
 
 
 class SetQuota(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="quota"):

@@ -150,11 +150,16 @@ def _check_maintenance(change: Change) -> None:
             raise InvalidOperationError(
                 f"the quota must be 1 to 2**63 - 1 bytes, got {change.size_bytes}"
             )
-    elif isinstance(change, CheckpointLeases) and len(change.ages) > MAX_CHECKPOINTED_LEASES:
-        raise TooManyOperationsError(
-            f"a checkpoint of {len(change.ages)} leases exceeds the limit of "
-            f"{MAX_CHECKPOINTED_LEASES}"
-        )
+    elif isinstance(change, CheckpointLeases):
+        if len(change.ages) > MAX_CHECKPOINTED_LEASES:
+            raise TooManyOperationsError(
+                f"a checkpoint of {len(change.ages)} leases exceeds the limit of "
+                f"{MAX_CHECKPOINTED_LEASES}"
+            )
+        if not 0 <= (change.clock_ms or 0) <= MAX_INTEGER:
+            raise InvalidOperationError(
+                f"the lease clock must be 0 to 2**63 - 1 milliseconds, got {change.clock_ms}"
+            )
 
 
 def check_duplicates(transaction: Transaction) -> None:

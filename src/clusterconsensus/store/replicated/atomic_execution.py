@@ -35,6 +35,7 @@ from clusterconsensus.store.model.errors import InvalidOperationError
 from clusterconsensus.store.model.layout import QueueKeys, end_of_directory
 from clusterconsensus.store.model.limits import CONSUMER_RESERVE_BYTES
 from clusterconsensus.store.replicated.draft import Draft
+from clusterconsensus.store.replicated.leases import Kind
 
 MAX_WAITERS = 100_000
 """Keys below the prefix of a wait queue. This bounds the time that it takes to index them."""
@@ -49,22 +50,25 @@ MAX_TIMERS = 128
 def add(draft: Draft, change: Add) -> AddResult:
     """Execute an ``Add``."""
     current = draft.get(change.key)
+    if current and draft.leases.is_overdue_key(current.lease):
+        current = None  # a new window starts, although the sweep has not reached the counter
     digits = layout.summed(current, change.amount)
     lease = current.lease if current else 0
     if change.ttl and not lease:
         lease = change.lease
-        draft.grant(lease, change.ttl)
+        draft.grant(lease, change.ttl, change.key)
     draft.put(change.key, digits, lease)
     return AddResult(draft.revision, digits.decode())
 
 
 def put_expiring(draft: Draft, change: PutExpiring) -> Applied:
     """Execute a ``PutExpiring``. A key that is refreshed often keeps one lease, not one per put."""
-    draft.grant(change.lease, change.ttl)
+    draft.grant(change.lease, change.ttl, change.key)
     previous = draft.put(change.key, change.value, change.lease)
-    replaced = previous.lease if previous else 0
-    if replaced == layout.expiry_lease(change.key, replaced) and not draft.leases[replaced].keys:
-        draft.revoke(replaced)
+    if previous and previous.lease == layout.expiry_lease(change.key, previous.lease):
+        replaced = draft.leases[previous.lease]
+        if replaced.kind is Kind.UNKNOWN and not replaced.keys:  # the draft ends a ``Kind.KEY``
+            draft.revoke(replaced.id)
     return Applied(draft.revision)
 
 

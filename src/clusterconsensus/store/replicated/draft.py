@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from copy import copy
-from dataclasses import dataclass, field
+
+from msgspec.structs import replace
 
 from clusterconsensus.state import Context
 from clusterconsensus.store.model.errors import (
@@ -18,7 +18,9 @@ from clusterconsensus.store.model.errors import (
     LeaseNotFoundError,
     QuotaExceededError,
 )
+from clusterconsensus.store.model.layout import expiry_lease
 from clusterconsensus.store.model.limits import (
+    DEADLINES_LEVEL,
     DELETE_STEPS,
     ENTRY_BYTES,
     LIMITS_LEVEL,
@@ -29,6 +31,7 @@ from clusterconsensus.store.model.limits import (
 )
 from clusterconsensus.store.model.operations import Compare, KeyValue, Range, RangeResult
 from clusterconsensus.store.replicated.keyspace import BULK_DELETE_KEYS, Keyspace
+from clusterconsensus.store.replicated.leases import Kind, LeaseRecord, Leases
 from clusterconsensus.store.replicated.queries import holds, payload_bytes
 from clusterconsensus.store.replicated.sorted_map import SortedMap
 
@@ -36,34 +39,34 @@ MIN_ENCODED_ENTRY_BYTES = 9
 """The least that encoding adds to a key and its value."""
 
 
-@dataclass(slots=True)
-class LeaseRecord:
-    """A lease and the keys that are attached to it."""
-
-    id: int
-    ttl: int
-    renewals: int = 0
-    granted: int = 0
-    """The sequence of the grant, which distinguishes leases that reuse an id; 0 if unknown."""
-    age_ms: int = 0
-    """A replicated lower bound for the time since the last renewal."""
-    keys: set[bytes] = field(default_factory=set)
-
-
 class Draft:
     """The uncommitted effects of one change."""
 
-    __slots__ = ("_has_put", "_reserve", "context", "cost", "leases", "saved_leases", "space")
+    __slots__ = (
+        "_has_put",
+        "_lease_count",
+        "_reserve",
+        "_vacated",
+        "context",
+        "cost",
+        "leases",
+        "saved_clock",
+        "saved_leases",
+        "space",
+    )
 
-    def __init__(
-        self, space: Keyspace, leases: dict[int, LeaseRecord], context: Context, cost: Cost
-    ) -> None:
+    def __init__(self, space: Keyspace, leases: Leases, context: Context, cost: Cost) -> None:
         self.space = space
         self.leases = leases
         self.context = context
         self.cost = cost
         self.saved_leases: dict[int, LeaseRecord | None] = {}
         """The original of each lease that was changed; None for a new lease."""
+        self.saved_clock: tuple[int, int] | None = None
+        """The lease clock and its checkpoint, if they were changed."""
+        self._vacated: dict[int, LeaseRecord] = {}
+        """The leases of expiring keys that have lost a key."""
+        self._lease_count = len(leases)
         self._has_put = False
         self._reserve = 0.0
 
@@ -123,26 +126,37 @@ class Draft:
     def put(self, key: bytes, value: bytes, lease: int = 0) -> KeyValue | None:
         """Set a key and return its previous entry."""
         self.cost.charge(OPERATION_STEPS)
-        attached = self.lease(lease).keys if lease else None
+        attached = self.lease(lease) if lease else None
         self._has_put = True
         previous = self.space.keys.get(key)
         self.space.put(key, value, lease, previous)
         if previous is not None and previous.lease and previous.lease != lease:
-            self.leases[previous.lease].keys.discard(key)
-        if attached is not None and key not in attached:
-            if len(attached) >= MAX_LEASE_KEYS and self.context.level >= LIMITS_LEVEL:
-                raise CostLimitError(
-                    f"lease {lease} has reached the limit of {MAX_LEASE_KEYS} keys; use another one"
-                )
-            attached.add(key)
+            self._detach(previous)
+        if attached is not None and key not in attached.keys:
+            self._attach(attached, key)
         return previous
+
+    def _attach(self, lease: LeaseRecord, key: bytes) -> None:
+        if len(lease.keys) >= MAX_LEASE_KEYS and self.context.level >= LIMITS_LEVEL:
+            raise CostLimitError(
+                f"lease {lease.id} has reached the limit of {MAX_LEASE_KEYS} keys; use another one"
+            )
+        lease.attach(key)
+        if lease.kind is Kind.GENERAL and lease.names(key):
+            self.set_lease(replace(lease, kind=Kind.LOCK))
+
+    def _detach(self, kv: KeyValue) -> None:
+        lease = self.leases[kv.lease]
+        lease.detach(kv.key)
+        if lease.kind is Kind.KEY:
+            self._vacated[lease.id] = lease
 
     def delete(self, key: bytes) -> KeyValue | None:
         """Remove a key and return its entry, if it exists."""
         self.cost.charge(OPERATION_STEPS)
         previous = self.space.delete(key)
         if previous is not None and previous.lease:
-            self.leases[previous.lease].keys.discard(key)
+            self._detach(previous)
         return previous
 
     def delete_range(self, first: bytes, end: bytes | None) -> list[KeyValue]:
@@ -151,7 +165,7 @@ class Draft:
         entries = self.space.delete_range(first, end)
         for kv in entries:
             if kv.lease:
-                self.leases[kv.lease].keys.discard(kv.key)
+                self._detach(kv)
         return entries
 
     # -- leases
@@ -163,12 +177,15 @@ class Draft:
             raise LeaseNotFoundError(f"lease {id} does not exist; it may have expired")
         return lease
 
-    def grant(self, id: int, ttl: int) -> None:
-        """Create a lease, or raise ``LeaseExistsError``."""
+    def grant(self, id: int, ttl: int, key: bytes = b"") -> None:
+        """Create a lease, possibly only to expire ``key``, or raise ``LeaseExistsError``."""
         if id in self.leases:
             raise LeaseExistsError(f"lease {id} already exists")
         granted = self.context.sequence if self.context.level >= LIMITS_LEVEL else 0
-        self._replace(LeaseRecord(id, ttl, 0, granted))
+        kind = Kind.UNKNOWN
+        if self.context.level >= DEADLINES_LEVEL:
+            kind = Kind.KEY if key and id == expiry_lease(key, id) else Kind.GENERAL
+        self.set_lease(LeaseRecord(id, ttl, 0, granted, 0, kind))
 
     def renew(self, id: int) -> int:
         """Renew a lease and return its TTL, or 0 if it does not exist."""
@@ -176,14 +193,19 @@ class Draft:
         lease = self.leases.get(id)
         if lease is None:
             return 0
-        self._replace(LeaseRecord(id, lease.ttl, lease.renewals + 1, lease.granted, 0, lease.keys))
+        self.set_lease(replace(lease, renewals=lease.renewals + 1, age_ms=0, deadline_ms=0))
         return lease.ttl
 
-    def set_age(self, id: int, age_ms: int) -> None:
-        """Record how long a lease has gone without a renewal."""
-        lease = copy(self.lease(id))
-        lease.age_ms = age_ms
-        self._replace(lease)
+    def set_lease(self, lease: LeaseRecord) -> None:
+        """Add a lease, or replace it with a record that has the same keys."""
+        self.saved_leases.setdefault(lease.id, self.leases.get(lease.id))
+        self.leases.set(lease.id, lease)
+
+    def set_clock(self, clock_ms: int) -> None:
+        """Set the lease clock."""
+        leases = self.leases
+        self.saved_clock = self.saved_clock or (leases.clock_ms, leases.checkpoint)
+        leases.clock_ms, leases.checkpoint = clock_ms, self.context.sequence
 
     def revoke(self, id: int) -> None:
         """Remove a lease and its keys. No cost limit refuses this: every lease must be able to end.
@@ -193,7 +215,7 @@ class Draft:
         """
         lease = self.lease(id)
         self.saved_leases.setdefault(id, lease)
-        del self.leases[id]
+        self.leases.set(id, None)
         keys = sorted(lease.keys)
         if len(keys) >= BULK_DELETE_KEYS and self.count(keys[0], keys[-1]) == len(keys) - 1:
             self.space.delete_range(keys[0], keys[-1] + b"\0")  # no other key lies between them
@@ -204,11 +226,20 @@ class Draft:
         self.cost.steps += steps  # still counts against the batch
         self.cost.max_steps += steps
 
-    def _replace(self, lease: LeaseRecord) -> None:
-        self.saved_leases.setdefault(lease.id, self.leases.get(lease.id))
-        self.leases[lease.id] = lease
-
     # -- finishing
+
+    def end_vacated_leases(self) -> None:
+        """End the leases of expiring keys that were deleted or overwritten."""
+        if not self._vacated:
+            return
+        self.cost.steps += DELETE_STEPS * len(self._vacated)
+        leases = self.leases
+        ended = [each for id, each in self._vacated.items() if not each.keys and id in leases]
+        for lease in ended:
+            if not lease.deadline_ms:
+                self.revoke(lease.id)
+        # Observers have no timers for the others, so a large deletion need not report each one.
+        leases.remove_dated({lease.id for lease in ended if lease.deadline_ms})
 
     def ignore_quota(self, up_to_bytes: float = math.inf) -> None:
         """Allow this change to exceed the quota, because emptying a full store depends on it."""
@@ -218,14 +249,12 @@ class Draft:
         """Raise ``QuotaExceededError`` if this change makes the store grow beyond its quota."""
         space = self.space
         size = space.size_bytes + space.growth_bytes + ENTRY_BYTES * len(self.leases)
-        if size > quota + self._reserve:
-            saved = self.saved_leases.items()
-            new_leases = sum((id in self.leases) - (lease is not None) for id, lease in saved)
-            if space.growth_bytes + ENTRY_BYTES * new_leases > 0:
-                raise QuotaExceededError(
-                    f"the store would grow to {size} bytes, above its quota of {quota}; delete "
-                    "keys or raise the quota"
-                )
+        growth = space.growth_bytes + ENTRY_BYTES * (len(self.leases) - self._lease_count)
+        if size > quota + self._reserve and growth > 0:
+            raise QuotaExceededError(
+                f"the store would grow to {size} bytes, above its quota of {quota}; delete "
+                "keys or raise the quota"
+            )
         if self._reserve:
             return
         history = space.history.compactable_bytes
@@ -238,14 +267,13 @@ class Draft:
     def roll_back(self) -> None:
         """Undo all writes."""
         leases = self.leases
-        for id, saved in self.saved_leases.items():
-            if saved is None:
-                leases.pop(id, None)
-            else:
-                leases[id] = saved
+        for id, saved in (*self._vacated.items(), *self.saved_leases.items()):
+            leases.set(id, saved)
+        if self.saved_clock is not None:
+            leases.clock_ms, leases.checkpoint = self.saved_clock
         for event in reversed(self.space.pending):
             if event.kv.lease in leases:
-                leases[event.kv.lease].keys.discard(event.kv.key)
+                leases[event.kv.lease].detach(event.kv.key)
             if event.previous is not None and event.previous.lease in leases:
-                leases[event.previous.lease].keys.add(event.kv.key)
+                leases[event.previous.lease].attach(event.kv.key)
         self.space.roll_back()

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from clusterconsensus.store.model.errors import KeyNotFoundError
 from clusterconsensus.store.model.keys import end_of
-from clusterconsensus.store.model.limits import LIMITS_LEVEL
+from clusterconsensus.store.model.limits import DEADLINES_LEVEL, LIMITS_LEVEL, MAX_SWEPT_KEYS
 from clusterconsensus.store.model.operations import (
     CheckpointLeases,
     Delete,
@@ -27,7 +29,8 @@ from clusterconsensus.store.model.operations import (
     TransactionResult,
 )
 from clusterconsensus.store.replicated.atomic_execution import ATOMIC_EXECUTORS
-from clusterconsensus.store.replicated.draft import Draft, LeaseRecord
+from clusterconsensus.store.replicated.draft import Draft
+from clusterconsensus.store.replicated.leases import LeaseRecord
 
 
 def _put(draft: Draft, put: Put) -> PutResult:
@@ -148,11 +151,36 @@ def _revoke(draft: Draft, revoke: RevokeLease) -> LeaseResult:
 
 
 def _checkpoint(draft: Draft, checkpoint: CheckpointLeases) -> Done:
-    for id, granted, renewals, age_ms in checkpoint.ages:
-        lease = draft.leases.get(id)
-        if lease is not None and _is_unchanged(lease, granted, renewals) and age_ms > lease.age_ms:
-            draft.set_age(id, min(age_ms, 1000 * lease.ttl))
+    if checkpoint.clock_ms is None or draft.context.level < DEADLINES_LEVEL:
+        for lease, age_ms in _current_ages(draft, checkpoint):
+            if age_ms > lease.age_ms:
+                draft.set_lease(replace(lease, age_ms=min(age_ms, 1000 * lease.ttl)))
+    elif checkpoint.follows == draft.leases.checkpoint:
+        # Otherwise there may be deadlines that the proposer's clock does not allow for (T2).
+        draft.set_clock(checkpoint.clock_ms)
+        for lease, age_ms in _current_ages(draft, checkpoint):
+            draft.set_lease(lease.dated(checkpoint.clock_ms, age_ms))
+        _sweep(draft, checkpoint.spare_after_ms)
     return Done(draft.revision)
+
+
+def _current_ages(draft: Draft, checkpoint: CheckpointLeases) -> Iterator[tuple[LeaseRecord, int]]:
+    for id, granted, renewals, age_ms in checkpoint.ages:
+        lease = draft.leases.undated.get(id)
+        if lease is not None and _is_unchanged(lease, granted, renewals):
+            yield lease, age_ms
+
+
+def _sweep(draft: Draft, spare_after_ms: int | None) -> None:
+    """End the most urgent of the leases that are due."""
+    ids, keys = [], 0
+    for lease in draft.leases.due(spare_after_ms):
+        ids.append(lease.id)
+        keys += len(lease.keys) or 1
+        if keys >= MAX_SWEPT_KEYS:
+            break
+    for id in ids:
+        draft.revoke(id)
 
 
 def _is_unchanged(lease: LeaseRecord, granted: int | None, renewals: int) -> bool:

@@ -41,8 +41,9 @@ from clusterconsensus.store.model.operations import (
     Transaction,
 )
 from clusterconsensus.store.model.validation import check_duplicates, check_fields, walk
-from clusterconsensus.store.replicated.draft import Draft, LeaseRecord
+from clusterconsensus.store.replicated.draft import Draft
 from clusterconsensus.store.replicated.keyspace import Keyspace
+from clusterconsensus.store.replicated.leases import Leases
 from clusterconsensus.store.replicated.queries import has_filter
 
 CHANGES = frozenset(
@@ -101,7 +102,7 @@ class LegacyDraft(Draft):
 
     __slots__ = ("_comparisons",)
 
-    def __init__(self, space: Keyspace, leases: dict[int, LeaseRecord], context: Context) -> None:
+    def __init__(self, space: Keyspace, leases: Leases, context: Context) -> None:
         super().__init__(space, leases, context, Cost(math.inf, math.inf))
         self._comparisons: dict[Compare, bool] = {}
 

@@ -1,19 +1,21 @@
 """The snapshot formats of a store.
 
-A snapshot is a series of length-prefixed MessagePack chunks: a header and two sections, each of
+A snapshot is a series of length-prefixed MessagePack chunks: a header and some sections, each of
 which ends with an empty chunk.
 
 * Format 1 has the history, oldest first, and then the keys. It repeats values. A store writes it as
   long as members below feature level 4 may have to read it.
 * Format 2 has the keys, and then the events, newest first. An event omits the entry that it wrote,
   because that is either the current entry or the one that the key's next event replaced. So each
-  value is stored once.
+  value is stored once. A store writes it until leases are changed at feature level 5.
+* Format 3 is format 2 with the leases in a section of their own, before the keys.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -21,9 +23,9 @@ import msgspec
 from clusterconsensus.state import Readable
 from clusterconsensus.store.model.limits import ENTRY_BYTES
 from clusterconsensus.store.model.operations import Event, KeyValue
-from clusterconsensus.store.replicated.draft import LeaseRecord
 from clusterconsensus.store.replicated.history import Revision, by_revision, events_bytes
 from clusterconsensus.store.replicated.keyspace import Keyspace
+from clusterconsensus.store.replicated.leases import Kind, LeaseRecord, Leases
 from clusterconsensus.store.replicated.sorted_map import SortedMap
 
 T = TypeVar("T")
@@ -36,7 +38,7 @@ class Contents(NamedTuple):
     """The replicated data of a store. A quota of 0 means the rules below feature level 4."""
 
     space: Keyspace
-    leases: dict[int, LeaseRecord]
+    leases: Leases
     addresses: dict[str, tuple[str, ...]]
     quota_bytes: int
 
@@ -55,6 +57,17 @@ class _Header(msgspec.Struct, frozen=True, array_like=True):
     """The uncommitted writes of a failed transaction; see ``legacy``."""
 
 
+class _Clock(msgspec.Struct, frozen=True, array_like=True):
+    """The second chunk of format 3."""
+
+    clock_ms: int
+    checkpoint: int
+
+
+_StoredLease = tuple[int, int, int, int, int, Kind, int]
+"""The fields of a ``LeaseRecord`` without its keys."""
+
+
 class _StoredEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     kv: KeyValue | bytes
     """Only the key, if the reader already has the entry."""
@@ -64,6 +77,8 @@ class _StoredEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_header = msgspec.msgpack.Decoder(_Header).decode
+_decode_clock = msgspec.msgpack.Decoder(_Clock).decode
+_decode_leases = msgspec.msgpack.Decoder(list[_StoredLease]).decode
 _decode_revisions = msgspec.msgpack.Decoder(list[Revision]).decode
 _decode_events = msgspec.msgpack.Decoder(list[_StoredEvent]).decode
 _decode_keys = msgspec.msgpack.Decoder(list[KeyValue]).decode
@@ -74,9 +89,9 @@ _decode_keys = msgspec.msgpack.Decoder(list[KeyValue]).decode
 
 def write(contents: Contents) -> Iterator[bytes]:
     """Copy a store cheaply, and return an iterator that encodes the copy in any thread."""
-    space, quota = contents.space, contents.quota_bytes
+    space, leases, quota = contents.space, contents.leases, contents.quota_bytes
     header = _Header(
-        2 if quota else 1,
+        3 if leases.uses_deadlines else 2 if quota else 1,
         space.revision,
         space.compacted,
         [],
@@ -85,20 +100,29 @@ def write(contents: Contents) -> Iterator[bytes]:
         tuple(space.pending),
     )
     # A change replaces a lease record instead of modifying the fields that are saved here.
-    return _chunks(header, contents.leases.copy(), list(space.history), space.keys.copy())
+    clock = _Clock(leases.clock_ms, leases.checkpoint)
+    return chain(
+        _lease_chunks(header, clock, leases.undated.copy(), leases.dated.copy()),
+        _key_chunks(header, list(space.history), space.keys.copy()),
+    )
 
 
-def _chunks(
-    header: _Header,
-    leases: dict[int, LeaseRecord],
-    history: list[Revision],
-    keys: SortedMap[KeyValue],
+def _lease_chunks(
+    header: _Header, clock: _Clock, undated: dict[int, LeaseRecord], dated: SortedMap[LeaseRecord]
 ) -> Iterator[bytes]:
-    for id in sorted(leases):
-        lease = leases[id]
-        fields = (id, lease.ttl, lease.renewals, lease.granted, lease.age_ms)
-        header.leases.append(fields[:3] if header.format == 1 else fields)
+    leases = chain(map(undated.__getitem__, sorted(undated)), dated.values())
+    stored = (msgspec.structs.astuple(lease)[:-1] for lease in leases)
+    if header.format < 3:
+        header.leases.extend(fields[: 3 if header.format == 1 else 5] for fields in stored)
     yield _framed(_encode(header))
+    if header.format == 3:
+        yield _framed(_encode(clock))
+        yield from _section(stored, lambda _: ENTRY_BYTES)
+
+
+def _key_chunks(
+    header: _Header, history: list[Revision], keys: SortedMap[KeyValue]
+) -> Iterator[bytes]:
     if header.format == 1:
         yield from _section(history, lambda revision: events_bytes(revision[1]))
         yield from _section(keys.values(), _size)
@@ -144,29 +168,43 @@ def _framed(chunk: bytes) -> bytes:
 
 
 def read(snapshot: Readable) -> Contents:
-    """Decode a snapshot of either format.
+    """Decode a snapshot of any format.
 
     Raises:
         ValueError: the snapshot is truncated, corrupt or of an unknown format.
     """
     header = _decode_header(_read_chunk(snapshot))
-    if header.format not in (1, 2):
+    if header.format not in (1, 2, 3):
         raise ValueError(f"the store snapshot has the unknown format {header.format}")
     space = Keyspace()
     space.revision, space.compacted = header.revision, header.compacted
     space.pending = list(header.pending)
+    leases = _read_leases(snapshot, header)
     (_read_format_1 if header.format == 1 else _read_format_2)(snapshot, space)
-    leases = {}
-    for id, ttl, renewals, *rest in header.leases:
-        granted, age_ms = rest or (0, 0)
-        leases[id] = LeaseRecord(id, ttl, renewals, granted, age_ms)
     for kv in space.keys.values():
         space.size_bytes += _size(kv)
         if kv.lease:
             if kv.lease not in leases:
                 raise ValueError(f"the store snapshot is corrupt: lease {kv.lease} is missing")
-            leases[kv.lease].keys.add(kv.key)
+            leases[kv.lease].attach(kv.key)
     return Contents(space, leases, header.addresses, header.quota_bytes)
+
+
+def _read_leases(snapshot: Readable, header: _Header) -> Leases:
+    if header.format < 3:
+        records = []
+        for id, ttl, renewals, *rest in header.leases:
+            granted, age_ms = rest or (0, 0)
+            records.append(LeaseRecord(id, ttl, renewals, granted, age_ms))
+        return Leases(records)
+    clock = _decode_clock(_read_chunk(snapshot))
+    try:
+        leases = Leases(LeaseRecord(*fields) for fields in _read_section(snapshot, _decode_leases))
+    except struct.error as error:
+        raise ValueError(f"the store snapshot is corrupt: a lease is invalid: {error}") from None
+    leases.clock_ms, leases.checkpoint = clock.clock_ms, clock.checkpoint
+    leases.uses_deadlines = True
+    return leases
 
 
 def _read_format_1(snapshot: Readable, space: Keyspace) -> None:

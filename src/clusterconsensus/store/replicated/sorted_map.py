@@ -195,6 +195,10 @@ class SortedMap(Generic[V]):
         """Iterate over the values of a range in key order. The map must not change meanwhile."""
         return chain.from_iterable(self._slices(first, end, reverse))
 
+    def items(self) -> Iterator[tuple[bytes, V]]:
+        """Iterate over all entries in key order. The map must not change meanwhile."""
+        return chain.from_iterable(zip(b.keys, b.values, strict=True) for b in self._blocks)
+
     def _slices(self, first: bytes, end: bytes | None, reverse: bool) -> Iterator[Iterable[V]]:
         positions = self._overlapping(first, end)
         for position in reversed(positions) if reverse else positions:

@@ -1,8 +1,8 @@
 """The state machine of a store.
 
 Each change runs on a ``Draft``, which is committed only if the change succeeded within its cost
-limits and the quota. No local clock is read here: a lease ends through a ``RevokeLease`` in the
-log, which ``housekeeping`` proposes.
+limits and the quota. No local clock is read here: a lease ends through a ``RevokeLease`` or a
+``CheckpointLeases`` in the log, which ``housekeeping`` proposes.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from copy import copy
-from dataclasses import replace
 
 import msgspec
+from msgspec.structs import replace
 
 from clusterconsensus.state import Context, Readable
 from clusterconsensus.store.model.errors import (
@@ -22,6 +22,7 @@ from clusterconsensus.store.model.errors import (
 )
 from clusterconsensus.store.model.limits import (
     BYTES_PER_STEP,
+    DEADLINES_LEVEL,
     DEFAULT_QUOTA_BYTES,
     ENTRY_BYTES,
     LIMITS_LEVEL,
@@ -50,10 +51,11 @@ from clusterconsensus.store.model.operations import (
 from clusterconsensus.store.model.validation import changes_something, check
 from clusterconsensus.store.replicated import clock_reset, legacy
 from clusterconsensus.store.replicated import snapshot as snapshots
-from clusterconsensus.store.replicated.draft import Draft, LeaseRecord
+from clusterconsensus.store.replicated.draft import Draft
 from clusterconsensus.store.replicated.execution import EXECUTORS, run_transaction
 from clusterconsensus.store.replicated.history import History, Revision
 from clusterconsensus.store.replicated.keyspace import Keyspace
+from clusterconsensus.store.replicated.leases import Leases
 
 _READ_CONTEXT = Context(0, 0, 0.0, 0)
 _encode = msgspec.msgpack.Encoder().encode
@@ -64,7 +66,7 @@ class ReplicatedState(ABC):
 
     def __init__(self) -> None:
         self.space = Keyspace()
-        self.leases: dict[int, LeaseRecord] = {}
+        self.leases = Leases()
         self.addresses: dict[str, tuple[str, ...]] = {}
         """The client addresses of each member, by member id."""
         self.quota_bytes = DEFAULT_QUOTA_BYTES
@@ -107,6 +109,8 @@ class ReplicatedState(ABC):
         Raises:
             StoreError: the store refused the change.
         """
+        if context.level < DEADLINES_LEVEL and self.leases.uses_deadlines:
+            self.leases = self.leases.without_deadlines()  # an older member has joined
         if context.level < LIMITS_LEVEL and type(change) in legacy.CHANGES:
             return self._apply_legacy(change, context)
         if not self.quota_bytes:
@@ -146,6 +150,7 @@ class ReplicatedState(ABC):
         try:
             check(change, cost)
             result = EXECUTORS[type(change)](draft, change)
+            draft.end_vacated_leases()
             if cost.result_bytes:  # a lower bound, which can save the encoding
                 self._budget.check_result(cost.result_bytes, context)
             size = len(_encode(result))
@@ -161,6 +166,8 @@ class ReplicatedState(ABC):
             raise
         finally:
             self._budget.steps += cost.steps
+        if context.level >= DEADLINES_LEVEL and (draft.saved_leases or draft.saved_clock):
+            self.leases.uses_deadlines = True
         self.on_committed(committed, draft)
         return result
 
@@ -180,8 +187,8 @@ class ReplicatedState(ABC):
         if self.quota_bytes:
             # Forget what the snapshot of an older member would lack, so that all members agree.
             self.quota_bytes = 0
-            for id, lease in self.leases.items():
-                self.leases[id] = replace(lease, granted=0, age_ms=0)
+            if leases := [replace(each, granted=0, age_ms=0) for each in self.leases.values()]:
+                self.leases = Leases(leases)
         legacy.check(change)
         if isinstance(change, (Compact, Announce)):
             return self._maintain(change)
@@ -207,7 +214,7 @@ class ReplicatedState(ABC):
         space.revision = space.compacted = max(space.revision + 2, floor)
         space.history = History()
         # Holders may have renewed their leases after the backup was taken.
-        self.leases = {id: replace(lease, age_ms=0) for id, lease in self.leases.items()}
+        self.leases = self.leases.restarted()
         self.space = space
         self.on_replaced()
 
@@ -267,7 +274,7 @@ class ReplicatedState(ABC):
     def snapshot(self) -> Iterator[bytes]:
         """Return the whole state in chunks, which another thread may consume."""
         # An unused store may not know the feature level yet, so older members must understand it.
-        is_unused = self.space.revision == 1 and not self.leases
+        is_unused = self.space.revision == 1 and not (self.leases or self.leases.uses_deadlines)
         quota = 0 if is_unused and self.quota_bytes == DEFAULT_QUOTA_BYTES else self.quota_bytes
         return snapshots.write(snapshots.Contents(self.space, self.leases, self.addresses, quota))
 

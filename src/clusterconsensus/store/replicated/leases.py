@@ -1,0 +1,192 @@
+"""The leases of a store, and the index of their deadlines.
+
+A lease starts *undated*: each member times it locally. From feature level 5, a checkpoint of the
+master *dates* it, once per renewal, with a deadline on the *lease clock*. That clock counts elapsed
+milliseconds, has nothing to do with the time of day, and advances only through checkpoints. So one
+number in the log ages all dated leases, however many there are.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Collection, Iterable, Iterator
+from enum import IntEnum
+
+import msgspec
+from msgspec.structs import replace
+
+from clusterconsensus.store.model.layout import expiry_lease
+from clusterconsensus.store.replicated.sorted_map import SortedMap
+
+REBUILD_RATIO = 10
+"""Removing one dated lease costs about as much as rebuilding the index for this many."""
+
+_TTL_CLASSES = 64
+_pack_slot = struct.Struct(">BQq").pack
+
+
+class Kind(IntEnum):
+    """What a lease is for. Of the leases that are due, those of a lower kind end first."""
+
+    LOCK = 0
+    """It has had a key that is named after it, as in the wait queues of locks and elections."""
+    GENERAL = 1
+    KEY = 2
+    """It exists only to expire a key or a counter, and ends when it has no key left."""
+    UNKNOWN = 3
+    """It was granted below feature level 5, and has not been dated yet."""
+
+
+class LeaseRecord(msgspec.Struct, gc=False):
+    """A lease and the keys that are attached to it.
+
+    Only ``keys`` is ever modified, because snapshots read the other fields in another thread.
+    """
+
+    id: int
+    ttl: int
+    renewals: int = 0
+    granted: int = 0
+    """The sequence of the grant, which distinguishes leases that reuse an id; 0 if unknown."""
+    age_ms: int = 0
+    """While the lease is undated, a replicated lower bound for the time since the last renewal."""
+    kind: Kind = Kind.UNKNOWN
+    deadline_ms: int = 0
+    """The end of the lease on the lease clock; 0 while it is undated."""
+    keys: set[bytes] | tuple[bytes, ...] = ()
+    """A set only from two keys on: a set per expiring key would slow the garbage collector."""
+
+    def attach(self, key: bytes) -> None:
+        """Add a key, unless it is attached already."""
+        if isinstance(self.keys, set):
+            self.keys.add(key)
+        elif key not in self.keys:
+            self.keys = {*self.keys, key} if self.keys else (key,)
+
+    def detach(self, key: bytes) -> None:
+        """Remove a key, if it is attached."""
+        if isinstance(self.keys, set):
+            self.keys.discard(key)
+            if len(self.keys) < 2:
+                self.keys = tuple(self.keys)
+        elif key in self.keys:
+            self.keys = ()
+
+    def names(self, key: bytes) -> bool:
+        """Return whether a key ends in this lease's id, as that of a waiter for a lock does."""
+        return key.endswith(b"%x" % self.id)
+
+    def dated(self, clock_ms: int, age_ms: int) -> LeaseRecord:
+        """Return a copy with the deadline that follows from an age at a time."""
+        left_ms = 1000 * self.ttl - min(max(0, age_ms), 1000 * self.ttl)
+        kind = self._inferred_kind() if self.kind is Kind.UNKNOWN else self.kind
+        # The clock was rounded down, which must not make the deadline earlier.
+        return replace(self, age_ms=0, kind=kind, deadline_ms=clock_ms + 1 + left_ms)
+
+    def _inferred_kind(self) -> Kind:
+        keys = self.keys if len(self.keys) <= 2 else ()  # a waiter has a key and an owner record
+        if not self.renewals and any(self.id == expiry_lease(key, self.id) for key in keys):
+            return Kind.KEY
+        return Kind.LOCK if any(map(self.names, keys)) else Kind.GENERAL
+
+
+def _lane(lease: LeaseRecord) -> int:
+    """Return the priority of a lease. Within a kind, a delay matters more to a short TTL."""
+    return _TTL_CLASSES * lease.kind + lease.ttl.bit_length()
+
+
+def _slot(lease: LeaseRecord) -> bytes:
+    return _pack_slot(_lane(lease), lease.deadline_ms, lease.id)
+
+
+class Leases(dict[int, LeaseRecord]):
+    """All leases by id. Modify it only through ``set`` and ``remove_dated``.
+
+    Arguments:
+        records: The leases; those with a deadline in the order of ``dated``.
+    """
+
+    def __init__(self, records: Iterable[LeaseRecord] = ()) -> None:
+        super().__init__((lease.id, lease) for lease in records)
+        self.undated = {id: lease for id, lease in self.items() if not lease.deadline_ms}
+        self.dated = SortedMap((_slot(each), each) for each in self.values() if each.deadline_ms)
+        """The other leases, by lane and then by deadline."""
+        self.clock_ms = 0
+        """The lease clock."""
+        self.checkpoint = 0
+        """The sequence of the checkpoint that set the clock."""
+        self.uses_deadlines = False
+        """Whether leases were changed by the rules of feature level 5."""
+
+    def set(self, id: int, lease: LeaseRecord | None) -> None:
+        """Add or replace a lease; None removes it."""
+        previous = self.get(id)
+        if lease is None:
+            self.pop(id, None)
+        else:
+            self[id] = lease
+        if previous is not None and previous.deadline_ms:
+            try:  # noqa: SIM105 - ``suppress`` would double the cost
+                self.dated.remove(_slot(previous))
+            except KeyError:
+                pass  # a rollback after this method was interrupted
+        if lease is not None and not lease.deadline_ms:
+            self.undated[id] = lease
+        else:
+            self.undated.pop(id, None)
+            if lease is not None:
+                self.dated.set(_slot(lease), lease)
+
+    def remove_dated(self, ids: Collection[int]) -> None:
+        """Remove leases that have a deadline."""
+        if REBUILD_RATIO * len(ids) > len(self.dated):
+            self.dated = SortedMap(each for each in self.dated.items() if each[1].id not in ids)
+            for id in ids:
+                del self[id]
+        else:
+            for id in ids:
+                self.set(id, None)
+
+    def is_overdue_key(self, id: int) -> bool:
+        """Return whether a lease is that of an expiring key, and only awaits the sweep."""
+        lease = self.get(id)
+        if lease is None or lease.kind is not Kind.KEY:
+            return False
+        return 0 < lease.deadline_ms <= self.clock_ms
+
+    def heads(self) -> Iterator[LeaseRecord]:
+        """Iterate over the lease with the earliest deadline of each lane, by priority."""
+        lane = 0
+        while (head := next(self.dated.values(bytes([lane])), None)) is not None:
+            yield head
+            lane = _lane(head) + 1
+
+    def due(self, spare_after_ms: int | None) -> Iterator[LeaseRecord]:
+        """Iterate over the leases whose deadline the clock has reached, by priority.
+
+        Leases that a holder may renew are omitted if their deadline is after ``spare_after_ms``.
+        """
+        for head in self.heads():
+            until_ms = self.clock_ms
+            if spare_after_ms is not None and head.kind is not Kind.KEY:
+                until_ms = min(until_ms, spare_after_ms)
+            if head.deadline_ms <= until_ms:
+                yield from self.dated.values(_slot(head), _pack_slot(_lane(head), until_ms + 1, 0))
+
+    def without_deadlines(self) -> Leases:
+        """Return the same leases as members below feature level 5 keep them."""
+        return Leases(
+            replace(lease, age_ms=self._age_ms(lease), kind=Kind.UNKNOWN, deadline_ms=0)
+            for lease in self.values()
+        )
+
+    def _age_ms(self, lease: LeaseRecord) -> int:
+        if not lease.deadline_ms:
+            return lease.age_ms
+        return max(0, 1000 * lease.ttl - max(0, lease.deadline_ms - self.clock_ms))
+
+    def restarted(self) -> Leases:
+        """Return the same leases, each with its whole TTL ahead."""
+        leases = Leases(replace(lease, age_ms=0, deadline_ms=0) for lease in self.values())
+        leases.uses_deadlines = self.uses_deadlines
+        return leases
