@@ -16,7 +16,7 @@ from typing import NoReturn
 
 import msgspec
 
-from bench import etcd, growth, limits, many, ours, restart, theirs
+from bench import etcd, expiry, growth, limits, many, ours, restart, theirs
 from bench.figures import Figures
 from bench.processes import BenchError
 from bench.report import build_report, console, print_table
@@ -39,6 +39,7 @@ STAGES = (
     "many",
     "growth",
     "restart",
+    "expiry",
 )
 
 
@@ -95,6 +96,8 @@ class Benchmark:
             self._attempt("growth", self._growth)
         if "restart" in self._stages:
             self._attempt("restart", self._restart)
+        if "expiry" in self._stages:
+            self._attempt("expiry", self._expiry)
 
     def _store(self, path: Path) -> None:
         seconds = self._plan.load_seconds / 3
@@ -128,6 +131,9 @@ class Benchmark:
 
     def _restart(self) -> None:
         restart.measure(self.figures, self._directory / "restart", quick=self._plan.rounds == 1)
+
+    def _expiry(self) -> None:
+        expiry.measure(self.figures, self._directory / "expiry", quick=self._plan.rounds == 1)
 
     def _with_cluster(self, path: Path, stages: tuple[str, ...]) -> None:
         """Run the selected ones of these stages in order, on one fresh cluster."""

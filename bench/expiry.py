@@ -1,0 +1,66 @@
+"""Measures what many expiring keys cost a store of three embedded members.
+
+Each cluster is filled with keys of one kind: plain, with a TTL, or each on a lease of its own, as
+etcd's clients write them. The members' lease clocks then skip the TTL, so that all keys are due at
+the same moment, however long the filling took.
+"""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import ExitStack
+from pathlib import Path
+
+from bench.figures import Figures
+from bench.network import free_ports
+from bench.processes import Child, Command
+
+SIZES = {200_000: ("plain", "ttl", "leased"), 1_000_000: ("plain", "ttl")}
+QUICK_SIZES = {50_000: ("plain", "ttl", "leased")}
+"""The kinds of keys that are measured with each number of keys."""
+
+TTL_SECONDS = 3_000
+PATIENCE_SECONDS = 900.0
+
+
+def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
+    """Measure the ``expiry.*`` figures."""
+    for count, kinds in (QUICK_SIZES if quick else SIZES).items():
+        for kind in kinds:
+            measure_kind(figures, directory, kind, count, 5.0 if quick else 60.0)
+        for kind in kinds[1:]:
+            above, below = ([f"expiry.{count}.{each}.longest_write"] for each in (kind, "plain"))
+            figures.ratio(f"ratio.expiry.{count}.longest_write.{kind}_vs_plain", above, below)
+
+
+def measure_kind(figures: Figures, directory: Path, kind: str, count: int, seconds: float) -> None:
+    """Measure one cluster. ``seconds`` is how long writes are timed after a change of master."""
+    name = f"expiry.{count}.{kind}"
+    directory.mkdir(parents=True)
+    peers = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    with ExitStack() as stack:
+        stack.callback(shutil.rmtree, directory)
+        members = []
+        for id in "abc":
+            arguments = [kind, id, str(directory / id), *peers]
+            members.append(
+                Child(f"member {id}", "expiry_child", arguments, directory / f"{id}.log")
+            )
+            stack.callback(members[-1].kill)
+        first, second, _ = members
+        first.do(Command("lead"))
+        first.do(Command("fill", count=count), PATIENCE_SECONDS)
+        second.do(Command("lead"), PATIENCE_SECONDS)
+        longest = second.call(Command("longest_write", seconds=seconds), float, PATIENCE_SECONDS)
+        figures.add(f"{name}.longest_write", 1000 * longest, "ms")
+        if kind == "ttl":
+            left = second.call(Command("quota_of_deleted_keys", count=1_000), int)
+            figures.add(f"{name}.quota_of_1000_deleted_keys", left, "bytes")
+        if kind != "plain":
+            for member in members:
+                member.send(Command("skip_ttl"))
+            for member in members:
+                member.receive(object)
+            times = second.call(Command("mass_expiry"), dict[str, float], PATIENCE_SECONDS)
+            for what, value in times.items():
+                figures.add(f"{name}.mass_expiry.{what}", value, "s")
