@@ -8,7 +8,7 @@ import functools
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from os import PathLike
-from typing import TYPE_CHECKING, Any, Literal, Self, overload
+from typing import TYPE_CHECKING, Any, Literal, Required, Self, TypedDict, Unpack, overload
 
 from clusterconsensus.affinity import LoopAffinity
 from clusterconsensus.clock import boot_seconds
@@ -350,6 +350,21 @@ class StoreOnParticipant(BaseStore):
         return BoundedStalenessWatch(watch, self.participant, max_staleness_seconds)
 
 
+class _Options(TypedDict, total=False):
+    """The arguments of ``Store`` whose types do not depend on ``shared``."""
+
+    members: Required[Mapping[str, str]]
+    directory: Required[str | PathLike[str]]
+    cluster: str
+    window: HistoryRetention | None
+    quota_bytes: int | None
+    tls: Tls | None
+    settings: Settings | None
+    event_handler: EventHandler | None
+    environment: Environment | None
+    directory_timeout: float
+
+
 class _StoreWithOwnMember(StoreOnParticipant):
     """The constructor of ``Store``. In one class, mypy would prefer it to ``__new__``."""
 
@@ -436,54 +451,25 @@ class Store(_StoreWithOwnMember):
             cls,
             member: str,
             *,
-            members: Mapping[str, str],
-            directory: str | PathLike[str],
-            cluster: str = "store",
-            window: HistoryRetention | None = None,
-            quota_bytes: int | None = None,
-            tls: Tls | None = None,
             transport: Transport | None = None,
-            settings: Settings | None = None,
-            event_handler: EventHandler | None = None,
-            environment: Environment | None = None,
-            directory_timeout: float = 0.0,
             shared: Literal[False] = False,
+            **options: Unpack[_Options],
         ) -> Self: ...
 
         @overload
-        def __new__(  # type: ignore[misc]
+        def __new__(  # type: ignore[misc]  # the result is not a Store
             cls,
             member: str,
             *,
-            members: Mapping[str, str],
-            directory: str | PathLike[str],
-            cluster: str = "store",
-            window: HistoryRetention | None = None,
-            quota_bytes: int | None = None,
-            tls: Tls | None = None,
             transport: Callable[[], Transport] | None = None,
-            settings: Settings | None = None,
-            event_handler: EventHandler | None = None,
-            environment: Environment | None = None,
             beside: Beside | None = None,
             shared: Literal[True],
+            **options: Unpack[_Options],
         ) -> SharedStore: ...
 
         @overload
         def __new__(  # type: ignore[misc]
-            cls,
-            member: str,
-            *,
-            members: Mapping[str, str],
-            directory: str | PathLike[str],
-            cluster: str = "store",
-            window: HistoryRetention | None = None,
-            quota_bytes: int | None = None,
-            tls: Tls | None = None,
-            settings: Settings | None = None,
-            event_handler: EventHandler | None = None,
-            environment: Environment | None = None,
-            shared: bool,
+            cls, member: str, *, shared: bool, **options: Unpack[_Options]
         ) -> Self | SharedStore: ...
 
         def __new__(cls, *arguments: Any, **options: Any) -> Any: ...

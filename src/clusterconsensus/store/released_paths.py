@@ -17,58 +17,30 @@ from clusterconsensus.lazy import lazy_attributes
 
 PACKAGE = "clusterconsensus.store."
 
+_BY_PACKAGE = {
+    "model": "atomic.layout codec errors inspection.rows keys limits operations permissions"
+    " recipes.schedule_record validation",
+    "replicated": "atomic.indexes draft execution history keyspace legacy queries snapshot"
+    " sorted_map",
+    "member": "housekeeping inspection.inspector inspection.scans interval_tree lease_expiry pacing"
+    " remote.json_results remote.service remote.watch_server staleness state watch",
+    "caller": "arguments atomic.fallback background base connection keeper lag lease",
+    "caller.remote": "remote.batching remote.key_client remote.long_poll remote.requests"
+    " remote.watch_feed remote.watches",
+    "recipes": "inspection.breaking",
+}
+
 MOVED = {
-    "arguments": "caller.arguments",
+    **{
+        old: f"{package}.{old.rpartition('.')[2]}"
+        for package, names in _BY_PACKAGE.items()
+        for old in names.split()
+    },
     "atomic.execution": "replicated.atomic_execution",
-    "atomic.fallback": "caller.fallback",
-    "atomic.indexes": "replicated.indexes",
-    "atomic.layout": "model.layout",
     "atomic.operations": "model.atomic_operations",
     "atomic.validation": "model.atomic_validation",
-    "background": "caller.background",
-    "base": "caller.base",
-    "codec": "model.codec",
-    "connection": "caller.connection",
-    "draft": "replicated.draft",
-    "errors": "model.errors",
-    "execution": "replicated.execution",
-    "history": "replicated.history",
-    "housekeeping": "member.housekeeping",
-    "inspection.breaking": "recipes.breaking",
-    "inspection.inspector": "member.inspector",
-    "inspection.rows": "model.rows",
-    "inspection.scans": "member.scans",
-    "interval_tree": "member.interval_tree",
-    "keeper": "caller.keeper",
-    "keys": "model.keys",
-    "keyspace": "replicated.keyspace",
-    "lag": "caller.lag",
-    "lease": "caller.lease",
-    "lease_expiry": "member.lease_expiry",
-    "legacy": "replicated.legacy",
-    "limits": "model.limits",
-    "operations": "model.operations",
-    "pacing": "member.pacing",
-    "permissions": "model.permissions",
-    "queries": "replicated.queries",
-    "recipes.schedule_record": "model.schedule_record",
     "recipes.turns": "recipes.lock",
-    "remote.batching": "caller.remote.batching",
-    "remote.json_results": "member.json_results",
-    "remote.key_client": "caller.remote.key_client",
-    "remote.long_poll": "caller.remote.long_poll",
-    "remote.requests": "caller.remote.requests",
-    "remote.service": "member.service",
-    "remote.watch_feed": "caller.remote.watch_feed",
-    "remote.watch_server": "member.watch_server",
-    "remote.watches": "caller.remote.watches",
     "remote.wire": "wire",
-    "snapshot": "replicated.snapshot",
-    "sorted_map": "replicated.sorted_map",
-    "staleness": "member.staleness",
-    "state": "member.state",
-    "validation": "model.validation",
-    "watch": "member.watch",
 }
 """The current name of each module by its released name, both relative to the package."""
 
