@@ -177,6 +177,8 @@ class Cluster:
     def add_machine(self, machine_id: str) -> Machine:
         """Create a machine with an empty disk, without starting it."""
         machine = self.machines[machine_id] = Machine(self, machine_id)
+        if self.members is not None and machine_id not in self.members:
+            self.members = self.members | {machine_id: machine.member.address}
         if self.recorder is not None:
             self.recorder.member(machine_id)
         if self.on_machine is not None:
@@ -205,7 +207,7 @@ class Cluster:
 
     def on_up(self, machine: Machine) -> None:
         """Record that a machine's participant has started."""
-        self.network.machines_off.discard(machine.member.address)
+        self.network.machines_off.discard(machine.id)
         if self.recorder is not None:
             self.recorder.span_ends(self.world.now, machine.id, "down")
         incarnation = machine.life
@@ -224,7 +226,7 @@ class Cluster:
     def on_down(self, machine: Machine, why: str) -> None:
         """Record that a machine's process has ended."""
         if why != "killed":
-            self.network.machines_off.add(machine.member.address)
+            self.network.machines_off.add(machine.id)
         self.tell(machine.id, "crash", why)
         if self.recorder is not None:
             kinds: tuple[SpanKind, ...] = ("master", "candidate", "paused", "frozen")
@@ -317,6 +319,11 @@ class Cluster:
         """Return whether a majority of intact voters remains if this member loses its vote."""
         return all(self._holds(each, gone=name) for each in self._configurations())
 
+    def may_stay_down(self, machines: Sequence[Machine]) -> bool:
+        """Return whether a majority of intact voters remains without these machines."""
+        down = [machine.life.name for machine in machines if machine.life is not None]
+        return all(self._holds(each, down=down) for each in self._configurations())
+
     def has_majority(self) -> bool:
         """Return whether every possible configuration has a majority of intact voters."""
         return all(self._holds(each, leaving=False) for each in self._configurations())
@@ -327,15 +334,16 @@ class Cluster:
         *,
         lost: int = 0,
         gone: Incarnation | None = None,
+        down: Sequence[Incarnation] = (),
         leaving: bool = True,
     ) -> bool:
         """Return whether an intact majority remains that includes a possible master.
 
-        Assume that ``lost`` more disks fail, that ``gone`` is removed and, with ``leaving``, that
-        all pending removals succeed.
+        Assume that ``lost`` more disks fail, that ``gone`` is removed, that the members ``down``
+        stay down and, with ``leaving``, that all pending removals succeed.
         """
         sound = {seat.incarnation: seat for seat in configuration.seats if seat.is_voter}
-        unsound = [name for name in sound if not self.is_sound(name)]
+        unsound = [name for name in sound if name in down or not self.is_sound(name)]
         for name in unsound:
             del sound[name]
         for leaver in (*self.leaving, gone) if leaving else (gone,):

@@ -65,8 +65,10 @@ class Line:
         return bool(self.host) and (is_off or (source, target) in network.cuts)
 
     def is_connected(self, address: str) -> bool:
-        """Return whether the link to a member works, with no lost request still pending on it."""
+        """Return whether the link to a member is fast, with no lost request pending on it."""
         if any(each.is_lost and each.address == address for each in self.responses):
+            return False
+        if self.simulated.machines[address].response_seconds:
             return False
         return not (self.is_cut(self.host, address) or self.is_cut(address, self.host))
 
@@ -125,6 +127,8 @@ class _Response:
                 reply = await respond(handler, endpoint, headers, body, Caller())
             except ConsensusError as error:
                 reply = error_reply(error)
+            if machine.response_seconds:
+                await asyncio.sleep(machine.response_seconds)
             self.status, self.headers = reply.status, reply.headers
             if isinstance(reply.content, bytes):
                 loop.call_soon(self.chunks.put_nowait, reply.content)

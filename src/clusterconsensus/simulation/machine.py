@@ -89,6 +89,8 @@ class Machine:
         """Whether the disk is permanently unusable. The machine starts again only after
         ``wipe``.
         """
+        self.stays_down = False
+        """Whether ``start`` does nothing for now."""
         self.damage: Damage | None = None
         """Corruption that may not be repaired yet; see ``in_doubt``."""
         self.was_damaged = False
@@ -100,6 +102,10 @@ class Machine:
         self.reason = ""
         """The reason why the process exited, if it did so by itself."""
         self.wall_skew = 0.0
+        self.most_ahead = 0.0
+        """The largest ``wall_skew`` that a process has seen."""
+        self.response_seconds = 0.0
+        """The extra time that a request of an external client takes."""
         self.disk_seconds = 0.0002
         """The typical duration of a blocking disk call. Some calls take much longer."""
         self.snapshot_seconds = 0.0
@@ -124,13 +130,14 @@ class Machine:
 
     def start(self) -> None:
         """Start the process. ``participant`` is set once startup has finished."""
-        if self.runs or self.is_lost:
+        if self.runs or self.is_lost or self.stays_down:
             return
         cluster = self.cluster
         self.starts += 1
         self.reason = ""
         loop = self.loop = cluster.world.make_loop(self.id)
         self.clock.attach(loop)
+        cluster.network.hosts[self.member.address] = self.id
         self._transport = cluster.network.transport(loop, self.member.address)
         self._workers = []
         rng = cluster.world.chance(f"{self.id} {self.starts}")
@@ -138,7 +145,7 @@ class Machine:
             files=self.disk,
             make_worker=lambda name: self._make_worker(loop, name),
             clock=self.clock.time,
-            wall_seconds=lambda: WALL_START + self.wall_skew + cluster.world.now,
+            wall_seconds=self._wall_seconds,
             chance=rng,
             watch=self._watch,
             pause=lambda seconds: None,  # simulated workers need not yield the CPU
@@ -220,6 +227,10 @@ class Machine:
         self.crash()
 
     # -- the clock
+
+    def _wall_seconds(self) -> float:
+        self.most_ahead = max(self.most_ahead, self.wall_skew)
+        return WALL_START + self.wall_skew + self.cluster.world.now
 
     def judge_lease(self) -> None:
         """Report the member's current read lease to the checker (I-18)."""

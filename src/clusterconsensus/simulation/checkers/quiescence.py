@@ -30,6 +30,7 @@ MEMORY = frozenset(
         "Log",  # the replicated entries
         "CompactionPoints",  # where the journal's files begin
         "Scrubber",  # runs continuously
+        "Search",  # continues while a member is down
         "SessionTable",  # replicated
         "StoreState",  # replicated
     )
@@ -48,9 +49,18 @@ KEPT = frozenset(
         # member identities and addresses
         "EnvelopeValidator._addresses",
         "EnvelopeValidator._packed",
+        "EnvelopeValidator._rivals",
         "EnvelopeValidator._trusted",
         "Messenger._routes",
+        "Messenger._redirected",
         "Master.progress",
+        "Relocation._listed",
+        "Roster._others",
+        # probes of members that are down, or only listed
+        "Relocation._searches",
+        "Relocation.emptied",
+        "Roster._probes",
+        "Bootstrap._logged",
         # bounded records of past events
         "QuorumMonitor._absences",  # ``lagging_follower`` checks the running members
         "QuorumMonitor._contact_at",  # of a member that has no master, such as a removed one
@@ -82,6 +92,7 @@ KEPT = frozenset(
         "Progress._inflight",
         "Progress._inflight_bytes",
         "Promotion._rounds",
+        "SnapshotSender.sending",
         # files
         "Journal._ready",
         "Journal._set_aside",
@@ -140,6 +151,9 @@ def lagging_follower(master: Replica, up: Container[Incarnation]) -> str:
     flight to, or return "" if there is none (R3).
     """
     last = master.local.log.last_seq
+    for name in master.master.catch_up.sending:
+        if name in up or name not in master.master.progress:
+            return f"a snapshot is still being sent to {name}"
     for name, progress in master.master.progress.items():
         known = (progress.match, progress.next, progress.awaited, progress.probing)
         if name not in up:

@@ -32,6 +32,15 @@ def clock_ahead(context: FaultContext, rng: Random) -> str:
     return f"all wall clocks are {ahead:g} s ahead, for {seconds:.2f} s"
 
 
+def wrong_clock(context: FaultContext, rng: Random) -> str:
+    machine = context.any_machine(rng, context.cluster.masters if rng.random() < 0.5 else None)
+    if machine is None:
+        return ""
+    error = rng.choice((-1, 1, 1)) * rng.choice((600.0, 86400.0, 365 * 86400.0))
+    machine.wall_skew += error
+    return f"the wall clock of {machine} is wrong by {error:g} s"
+
+
 def drift(context: FaultContext, rng: Random) -> str:
     description = []
     for machine in context.cluster.machines.values():

@@ -38,6 +38,8 @@ INJECT: dict[str, Callable[[FaultContext, Random], str]] = {
     "kill-master": processes.kill_master,
     "pause": processes.pause,
     "freeze": processes.freeze,
+    "slow-member": processes.slow_member,
+    "minority-down": processes.minority_down,
     "slow-disk": disks.slow_disk,
     "hung-disk": disks.hung_disk,
     "failed-sync": disks.failed_sync,
@@ -84,12 +86,14 @@ INJECT: dict[str, Callable[[FaultContext, Random], str]] = {
     "drift": clocks.drift,
     "lease-clock": clocks.lease_clock,
     "clock-ahead": clocks.clock_ahead,
+    "wrong-clock": clocks.wrong_clock,
     "settings": rolling_restart.settings,
     "members": membership.members,
     "membership": membership.membership,
     "remove-member": membership.remove_member,
     "replace-wiped": membership.replace_wiped,
     "transfer": membership.transfer,
+    "move": membership.move,
     "client-cut": store.client_cut,
     "client-late-response": store.client_late_response,
     "client-pause": store.client_pause,
@@ -174,7 +178,7 @@ class Injector:
         machine.disk.capacity_bytes = 1 << 40
         machine.disk.lie = False
         machine.set_clock(rate=1.0)
-        machine.wall_skew = 0.0
+        machine.wall_skew = machine.response_seconds = 0.0
         machine.unhang()
         machine.hurry()
         machine.work_slowly(0.0)

@@ -8,6 +8,7 @@ from random import Random
 from typing import Any
 
 from clusterconsensus.consensus.messages import Action
+from clusterconsensus.consensus.types import Member
 from clusterconsensus.simulation.checkers.invariants import BrokenError
 from clusterconsensus.simulation.faults.base import FaultContext, ignore, reraise
 
@@ -77,6 +78,34 @@ def transfer(context: FaultContext, rng: Random) -> str:
         return ""
     _operate(context, operators.ask(via, Action.TRANSFER, target))
     return f"a handover to {target} is requested through {via}"
+
+
+def move(context: FaultContext, rng: Random) -> str:
+    """Restart one machine or all at new addresses, which may be each other's, then change the
+    membership. Only the restarted processes get the new member list (I5).
+    """
+    cluster = context.cluster
+    machines = list(cluster.machines.values())
+    way = rng.choice(("one", "one", "master", "all", "swap"))
+    if way == "one":
+        machines = [rng.choice(machines)]
+    elif way == "master":
+        machines = [rng.choice(cluster.masters or machines)]
+    addresses = [machine.member.address for machine in (*machines[1:], machines[0])]
+    for machine, swapped in zip(machines, addresses, strict=True):
+        rng.choice((machine.kill, machine.crash))()
+        address = swapped if way == "swap" else f"{machine.id}-{machine.starts}"
+        machine.member = Member(machine.id, address)
+        context.restart_later(rng, machine)
+    cluster.members = {each.id: each.member.address for each in cluster.machines.values()}
+    then = rng.choice((members, members, remove_member, replace_wiped, transfer))
+
+    def change() -> None:
+        if description := then(context, rng):
+            cluster.did(description)
+
+    context.later(context.random_duration(rng), change)
+    return f"the new addresses are {', '.join(str(machine.member) for machine in machines)}"
 
 
 def _operate(context: FaultContext, what: Coroutine[Any, Any, object]) -> None:

@@ -60,6 +60,8 @@ FAULTS: tuple[Fault, ...] = (
     Fault("kill-master", "the master is killed", 15, 0.3),
     Fault("pause", "a process is suspended while its clock keeps running", 20, 0.4),
     Fault("freeze", "a process is suspended, and its clock stops too", 25, 0.25),
+    Fault("slow-member", "a member's network, disk and responses are slow for long", 25, 0.2),
+    Fault("minority-down", "a minority stays down or slow after all other faults end", 0, 0.4),
     # disks
     Fault("slow-disk", "a disk is slow for a while", 25, 0.4),
     Fault("hung-disk", "a disk stops responding for a while", 30, 0.3),
@@ -131,6 +133,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("drift", "clocks run too fast or too slow", 0, 0.3),
     Fault("lease-clock", "clocks that leases depend on drift and jump, within the bound", 6, 0.25),
     Fault("clock-ahead", "all wall clocks are far ahead, and are corrected", 10, 0.25),
+    Fault("wrong-clock", "one wall clock is wrong by up to a year, for the entire run", 0, 0.2),
     # settings
     Fault("settings", "a rolling restart changes lease reads or the election timeout", 12, 0.2),
     # members
@@ -141,6 +144,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("remove-member", "a member is removed, possibly the master or an isolated one", 25, 0.25),
     Fault("replace-wiped", "a member loses its disk and is readmitted", 25, 0.25),
     Fault("transfer", "the mastership is handed over", 10, 0.3),
+    Fault("move", "members restart at new addresses, and the membership changes", 12, 0.25),
     *STORE_FAULTS,
     # outside the fault model
     Fault("old-image", "a disk is rolled back to an old image", 30, 0.0),
@@ -272,7 +276,7 @@ def draw(
     kind = workload or rng.choice(PLAIN)
     if workload is None and faults is None and not {*NEED_EXTERNAL_CLIENTS, "restore"} & set(names):
         kind = SHAPES if Random(f"{seed}/what changes hold").random() < 0.4 else kind
-    adds = "members" in names or "configuration-then-cut" in names
+    adds = "members" in names or "configuration-then-cut" in names or "move" in names
     plan = Plan(
         seed=seed,
         members=count if members is None else members,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from clusterconsensus.simulation.faults.base import FaultContext
+from clusterconsensus.simulation.machine import Machine
 
 
 def kill(context: FaultContext, rng: Random) -> str:
@@ -84,3 +85,31 @@ def freeze(context: FaultContext, rng: Random) -> str:
     context.record_span(machine, "frozen")
     context.later(seconds, context.resume, machine)
     return f"{machine} and its clock are frozen for {seconds:.2f} s"
+
+
+def slow_member(context: FaultContext, rng: Random) -> str:
+    machine = context.any_machine(rng)
+    if machine is None:
+        return ""
+    delay = rng.choice((0.1, 0.3, 0.6, 2.0)) * context.plan.settings.election_timeout_seconds
+    seconds = 2 * context.random_duration(rng)
+    set_delay(machine, delay)
+    context.later(seconds, set_delay, machine, 0.0)
+    return f"messages and responses of {machine} take {delay:g} s longer, for {seconds:.2f} s"
+
+
+def set_delay(machine: Machine, seconds: float) -> None:
+    """Slow down a machine's links, disk and responses to clients; 0 restores their speed."""
+    slow = machine.cluster.network.slow
+    for other in machine.cluster.machines:
+        slow[machine.id, other] = slow[other, machine.id] = seconds
+    machine.response_seconds = seconds
+    if seconds:
+        machine.disk_seconds = seconds / 20
+    else:
+        machine.hurry()
+
+
+def minority_down(context: FaultContext, rng: Random) -> str:
+    """Note the fault in the trace. It begins when the others end (``runner.degraded``)."""
+    return "a minority will stay down"

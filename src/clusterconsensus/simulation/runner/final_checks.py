@@ -18,12 +18,17 @@ from clusterconsensus.simulation.checkers.snapshots import read_snapshot
 from clusterconsensus.simulation.clients import Clients
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.incarnation import MemberIncarnation
+from clusterconsensus.simulation.machine import WALL_START
 from clusterconsensus.state import whole
 
 MAX_CHECK_STEPS = 200_000
 """The linearizability search limit for each key. A history that exceeds it is checked in log order
 instead.
 """
+
+AHEAD_SECONDS = 30.0
+"""How far replicated time may be ahead of a majority's clocks, besides the effect of drift."""
+MAX_DRIFT = 0.3
 
 
 class FinalChecks:
@@ -51,6 +56,7 @@ class FinalChecks:
                 checker.check_deeply(incarnation)
         if cluster.has_majority():
             self._check_durable()
+        self._check_time()
         self._check_notified()
         self._check_states()
         self._check_snapshots()
@@ -73,6 +79,23 @@ class FinalChecks:
                 raise BrokenError(
                     "I-21", f"{floor} was acknowledged, but is durable only on {held}"
                 )
+
+    def _check_time(self) -> None:
+        """Check that replicated time is not far ahead unless a majority's clocks were (R10)."""
+        cluster, checker = self.cluster, self.cluster.ghost
+        allowed = 0.0
+        for _, configuration in checker.configurations:
+            voters = [cluster.machines[seat.id] for seat in configuration.seats if seat.is_voter]
+            skews = sorted((machine.most_ahead for machine in voters), reverse=True)
+            allowed = max(allowed, skews[len(skews) // 2])
+        now = cluster.world.now
+        ahead = max((entry.time for entry in checker.chosen.values()), default=0) - WALL_START - now
+        if ahead > allowed + AHEAD_SECONDS + MAX_DRIFT * now:
+            raise BrokenError(
+                "R10",
+                f"replicated time is {ahead:.0f} s ahead, but no majority of the clocks was more "
+                f"than {allowed:.0f} s ahead",
+            )
 
     def _check_notified(self) -> None:
         """Check that each application was notified of its current role."""

@@ -39,6 +39,7 @@ REQUIRED: tuple[str, ...] = (
     "repeated request after a fail-over",
     "replaced",
     "request of a closed session",
+    "served without a minority",
     "sessions closed",
     "snapshot installed",
     "snapshot taken",

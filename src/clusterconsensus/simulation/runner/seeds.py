@@ -14,7 +14,7 @@ import gc
 import logging
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Any, Literal
 
 import msgspec
@@ -32,6 +32,7 @@ from clusterconsensus.simulation.machine import GoneError, Machine
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.recipes.workload import RECIPES, StoreWorkload
 from clusterconsensus.simulation.report.recording import Recorder, Recording
+from clusterconsensus.simulation.runner.degraded import Minority
 from clusterconsensus.simulation.runner.final_checks import FinalChecks
 from clusterconsensus.simulation.runner.restore_scenario import RestoreScenario
 from clusterconsensus.simulation.workloads import PLAIN, Workload, built_in
@@ -40,6 +41,9 @@ from clusterconsensus.simulation.world.wire_formats import check_of
 
 HEALED_WITHIN_TIMEOUTS = 5
 """The number of election timeouts after healing within which a change must be applied."""
+
+MOVED_TIMEOUTS = 3
+"""The further election timeouts in which members must find each other's new addresses (I5)."""
 
 REST_SECONDS = 30.0
 """The time that members then have to converge."""
@@ -202,7 +206,10 @@ class Trial:
         cluster.did("fault injection begins")
         self.injector.start()
         await asyncio.sleep(plan.seconds)
-        self.injector.heal()
+        if "minority-down" in plan.faults:
+            await self._check_without_minority()
+        else:
+            self.injector.heal()
         if cluster.has_majority():
             await self._check_recovery()
             if "clock-ahead" in plan.faults:
@@ -212,17 +219,30 @@ class Trial:
         if "restore" in plan.faults and self.workload.name in PLAIN and cluster.has_majority():
             await RestoreScenario(cluster, self.clients).run()
 
-    async def _check_recovery(self) -> None:
+    async def _check_without_minority(self) -> None:
+        """Heal all faults except those of a minority, and check that the rest serves (I-22)."""
+        minority = Minority(self.cluster, self.world.chance("minority"))
+        minority.choose()
+        self.injector.heal()
+        if not minority.machines:
+            return
+        minority.disable(self._election_timeout())
+        await self._check_recovery(minority.machines)
+        await minority.check(self.clients, self._election_timeout(), self._served_seconds())
+        minority.restore()
+
+    async def _check_recovery(self, without: Container[Machine] = ()) -> None:
         """Check that a change is applied and read soon after healing (I-22)."""
         cluster, world = self.cluster, self.world
         timeout = self._election_timeout()
         healed_at = world.now
         masters = len(cluster.ghost.masters)
-        ends = healed_at + HEALED_WITHIN_TIMEOUTS * timeout
+        timeouts = HEALED_WITHIN_TIMEOUTS + MOVED_TIMEOUTS * ("move" in self.plan.faults)
+        ends = healed_at + timeouts * timeout
         is_served = False
         rng = world.chance("last call")
         while True:
-            machines = cluster.sound_voters()
+            machines = [each for each in cluster.sound_voters() if each not in without]
             if machines:
                 machine = machines[rng.randrange(len(machines))]
                 operation = await self._last_call(machine, ends - world.now, rng)
@@ -234,7 +254,7 @@ class Trial:
                 is_served, ends = True, world.now + seconds + timeout
             if world.now >= ends:
                 raise LivenessError(
-                    f"no change was applied and read within {HEALED_WITHIN_TIMEOUTS} election "
+                    f"no change was applied and read within {timeouts} election "
                     f"timeouts ({ends - healed_at:g} s) after healing: {self._why()}"
                 )
             await asyncio.sleep(0.01)
@@ -388,6 +408,9 @@ class Trial:
                 return f"{incarnation} has no vote yet"
             if seat.promoting:
                 return f"{incarnation} is not a voter yet"
+            address = incarnation.machine.member.address
+            if address not in (each.address for each in master.log.configuration.seats):
+                return f"the new address {address} of {incarnation} is not recorded"
         return self._unaware()
 
     def _unaware(self) -> str:

@@ -73,6 +73,7 @@ class SimulatedTransport:
         self.network = network
         self.loop = loop
         self.address = address
+        self.host = network.host_of(address)
         self.receivers: dict[str, Receiver] = {}
         self.counts: Counter[str] = Counter()
         self.links: dict[str, Link] = {}
@@ -106,7 +107,7 @@ class SimulatedTransport:
 class Link:
     """One connection, from one process to another, with a channel for each cluster."""
 
-    __slots__ = ("arrives_at", "broken", "clusters", "parser", "source", "target", "to")
+    __slots__ = ("arrives_at", "broken", "clusters", "hosts", "parser", "source", "target", "to")
 
     def __init__(
         self, source: SimulatedTransport, target: SimulatedTransport | None, to: Member
@@ -114,6 +115,8 @@ class Link:
         self.source = source
         self.target = target
         self.to = to
+        self.hosts = (source.host, source.network.host_of(to.address))
+        """The machines at both ends."""
         self.clusters: list[str] = []
         """The clusters that have used this connection. The first has channel 1."""
         self.broken = target is None
@@ -157,8 +160,8 @@ class Network:
         late: The fraction of frames that take up to ``late_seconds`` longer.
         loss, repeat, overtake, garble: The fractions of frames that are lost, duplicated, reordered
             and corrupted, from 0 to 1.
-        cuts: Pairs of source and target address whose traffic is dropped.
-        slow: Extra latency in seconds, by pair of source and target address.
+        cuts: Pairs of source and target machine whose traffic is dropped.
+        slow: Extra latency in seconds, by pair of source and target machine.
         blocked_kinds: Message types that are dropped.
         filter: An optional function of source, target and content that returns True to drop a
             frame.
@@ -176,7 +179,9 @@ class Network:
         """A separate sample of Submit messages, whose duplicates are most dangerous (I-15, X4)."""
         self._seen = 0
         self.machines_off: set[str] = set()
-        """Addresses of powered-off machines. Connections to them hang instead of being refused."""
+        """The powered-off machines. Connections to them hang instead of being refused."""
+        self.hosts: dict[str, str] = {}
+        """The machine that last used each address. By default it is named like the address."""
         self.delay_seconds = 0.0002
         self.jitter_seconds = 0.0008
         self.late = 0.0
@@ -195,6 +200,10 @@ class Network:
     def transport(self, loop: SimulatedLoop, address: str) -> SimulatedTransport:
         """Create a transport for one process at an address."""
         return SimulatedTransport(self, loop, address)
+
+    def host_of(self, address: str) -> str:
+        """Return the machine that an address leads to."""
+        return self.hosts.get(address, address)
 
     # -- connections
 
@@ -225,18 +234,17 @@ class Network:
         transport.links.clear()
 
     def break_link(self, source: str, target: str) -> None:
-        """Reset the connection from one address to another, if there is one."""
-        transport = self._listening.get(source)
-        link = transport.links.get(target) if transport is not None else None
-        if link is not None and not link.broken:
-            link.broken = True
-            self._report_broken(link)
+        """Reset the connections from one machine to another."""
+        for transport in self._listening.values():
+            for link in list(transport.links.values()):
+                if link.hosts == (source, target):
+                    self._break(link)
 
     def _report_broken(self, link: Link) -> None:
         source = link.source
         if source.links.get(link.to.address) is link:
             del source.links[link.to.address]
-        if (link.to.address, source.address) in self.cuts:
+        if link.hosts[::-1] in self.cuts:
             return  # the reset is dropped too
         delay = self.delay_seconds + self._rng.random() * self.jitter_seconds
         self._world.schedule(source.loop, self._world.now + delay, self._disconnected, (link,))
@@ -264,23 +272,21 @@ class Network:
             link = Link(source, target, to)
             if target is not None:
                 source.links[to.address] = link
-            elif to.address not in self.machines_off and (
-                (source.address, to.address) not in self.cuts
-            ):
+            elif link.hosts[1] not in self.machines_off and link.hosts not in self.cuts:
                 self._report_broken(link)  # refused
         channel = link.channel(cluster)
         repeated = self.repeat > 0.0 and self._rng.random() < self.repeat
         for again in range(2 if repeated else 1):
-            number = self._watcher.on_sent(source.address, to.address, content, again > 0)
+            number = self._watcher.on_sent(*link.hosts, content, again > 0)
             fate = self._lost(link, content)
             if fate:
                 self.counts[fate] += 1
-                self._watcher.on_fate(number, source.address, to.address, fate, content)
+                self._watcher.on_fate(number, *link.hosts, fate, content)
             else:
                 self._travel(link, channel, content, number)
 
     def _lost(self, link: Link, content: bytes) -> str:
-        pair = (link.source.address, link.to.address)
+        pair = link.hosts
         if link.broken:
             return "refused"
         if pair in self.cuts:
@@ -298,7 +304,7 @@ class Network:
         frame = encode_frame(channel, (content,))
         when = self._world.now + self.delay_seconds + rng.random() * self.jitter_seconds
         if self.slow:
-            when += self.slow.get((link.source.address, link.to.address), 0.0)
+            when += self.slow.get(link.hosts, 0.0)
         if self.late > 0.0 and rng.random() < self.late:
             when += rng.random() ** 3 * self.late_seconds
         if self.overtake > 0.0 and rng.random() < self.overtake:
@@ -326,7 +332,7 @@ class Network:
         return bytes(damaged)
 
     def _arrive(self, link: Link, frame: bytes, number: int) -> None:
-        source, target = link.source.address, link.to.address
+        source, target = link.hosts
         if link.broken or (source, target) in self.cuts:
             fate = "reset" if link.broken else "cut"
             self.counts[fate] += 1
@@ -390,14 +396,14 @@ class Network:
         link, channel, content = alive[self._rng.randrange(len(alive))]
         target = link.target
         assert target is not None
-        number = self._watcher.on_sent(link.source.address, target.address, content, True)
+        number = self._watcher.on_sent(*link.hosts, content, True)
         self._world.schedule(
             target.loop, self._world.now, self._again, (link, (channel, content), number)
         )
         return True
 
     def _again(self, link: Link, frame: Frame, number: int) -> None:
-        source, target = link.source.address, link.to.address
+        source, target = link.hosts
         self._watcher.on_fate(number, source, target, "delivered", frame[1])
         self.deliver(link, [frame])
 
