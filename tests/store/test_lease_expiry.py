@@ -305,6 +305,20 @@ def test_key_of_level_4_keeps_its_age_and_frees_its_quota_after_the_upgrade():
     assert cluster.state.size_bytes == 0
 
 
+@pytest.mark.parametrize("earlier_level", [4, 5])
+def test_restart_barely_delays_the_first_lease_of_a_long_term(earlier_level):
+    cluster = Cluster(1, earlier_level)
+    cluster.run(0, 520, step=1)
+    cluster.level = 5
+    cluster.put(b"k", 200)
+    cluster.run(0, 700, step=1)
+    cluster.restart(0, from_snapshot=True)
+    cluster.run(0, 719, step=1)
+    assert cluster.leases
+    cluster.run(0, 732, step=1)
+    assert not cluster.leases
+
+
 def test_restore_gives_every_lease_its_whole_ttl():
     cluster = Cluster(1)
     id = cluster.put(b"k", 30)

@@ -210,6 +210,7 @@ class LeaseExpiry:
         if since is None or now < self._pause_until:
             return []
         interval = CHECKPOINT_SECONDS if leases.uses_deadlines else LEVEL_4_CHECKPOINT_SECONDS
+        self._round_at = min(self._round_at, now + interval)  # the interval may have shrunk
         starts_round = not self._round and (now >= self._round_at or self._is_crowded)
         if starts_round:
             self._round_at = now + min(max(1.0, now - since), interval)
