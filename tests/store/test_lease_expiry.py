@@ -188,6 +188,28 @@ def test_new_master_logs_no_dated_lease_and_restarted_member_times_none(small_sl
     assert 3540 <= expiry.seconds_left(max(cluster.leases)) <= 3541
 
 
+def test_master_forgets_the_timers_of_restored_leases_once_they_are_dated(small_slices):
+    cluster = Cluster(1)
+    fill(cluster, 100, 60)
+    cluster.state.on_cluster_restored(10**6)
+    cluster.run(0, 2)
+    assert len(cluster.members[0][1]._due) <= 4
+
+
+def test_master_examines_renewed_timers_in_parts(monkeypatch):
+    monkeypatch.setattr("clusterconsensus.store.member.lease_expiry.MAX_EXAMINED_TIMERS", 4)
+    cluster = Cluster(1)
+    for id in range(1, 11):
+        cluster.apply(GrantLease(id, 10))
+    _, expiry = cluster.members[0]
+    expiry.set_master(True)
+    cluster.now = 5
+    for id in range(1, 10):
+        cluster.apply(RenewLease(id))
+    cluster.now = 10
+    assert [[each.id for each in expiry.expired()] for _ in range(3)] == [[], [], [10]]
+
+
 def test_level_4_ages_are_logged_in_parts_with_pauses(small_slices):
     cluster = Cluster(1, level=4)
     for id in range(1, 11):

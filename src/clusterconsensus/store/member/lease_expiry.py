@@ -30,6 +30,9 @@ RETRY_SECONDS = 1.0
 MAX_TIMERS = 256
 """From this many timers on, all leases are dated. At most this many timers expire together."""
 
+MAX_EXAMINED_TIMERS = 10_000
+"""Bounds the time that the master spends at once on timers that were renewed or dropped."""
+
 GRACE_SECONDS = 3.0
 """How long a new master lets holders renew."""
 
@@ -136,14 +139,14 @@ class LeaseExpiry:
             timer = self._timers[id] = _Timer(lease, renewed_at)
         if self._master_since is not None and timer.ends_at < ended_at:
             heappush(self._due, (timer.ends_at, id))
-            if len(self._due) > 2 * len(self._timers) + MAX_TIMERS:
-                self._schedule_all()  # drops the entries of revoked and dated leases
+            self._drop_stale_entries()
 
     def on_checkpoint(self) -> None:
         """Follow the lease clock, after ``on_lease`` for the leases that a checkpoint dated."""
         self._follow_install()
         self._origin = min(self._origin, self._clock() - self._leases.clock_ms / 1000)
         if self._master_since is not None:
+            self._drop_stale_entries()
             self._schedule_sweep()
             proposed_at = self._pause_until - PAUSE_SECONDS
             if self._round or self._is_crowded or self._sweep_at < proposed_at:
@@ -173,6 +176,11 @@ class LeaseExpiry:
         self._due = [(timer.ends_at, id) for id, timer in self._timers.items()]
         heapify(self._due)
 
+    def _drop_stale_entries(self) -> None:
+        """Rebuild the heap if most of its entries are for revoked or dated leases."""
+        if len(self._due) > 2 * len(self._timers) + MAX_TIMERS:
+            self._schedule_all()
+
     def _schedule_sweep(self) -> None:
         self._sweep_at = min(map(self._ends_at, self._leases.heads()), default=math.inf)
 
@@ -192,7 +200,9 @@ class LeaseExpiry:
         """Return the changes that end the undated leases whose time is up."""
         now = self._clock()
         changes: dict[int, RevokeLease] = {}
-        while self._next_timer <= now and len(changes) < MAX_TIMERS:
+        for _ in range(MAX_EXAMINED_TIMERS):
+            if self._next_timer > now or len(changes) >= MAX_TIMERS:
+                break
             _, id = heappop(self._due)
             timer = self._timers.get(id)
             if timer is None or id in changes:
