@@ -276,15 +276,17 @@ def test_addition_to_an_overdue_counter_starts_a_new_window(small_slices):
     assert len(cluster.leases) == len(cluster.state.space.keys) == 13
 
 
+@pytest.mark.parametrize("earlier_level", [4, 5])
 @pytest.mark.parametrize("is_dated", [False, True])
 @pytest.mark.parametrize(
     "removal",
     [Delete(b"k"), Delete(b"a", b"z"), Put(b"k"), Transaction((), (Put(b"k", lease=1),))],
 )
-def test_deleted_or_overwritten_key_leaves_no_lease(removal, is_dated):
-    cluster = Cluster(1)
+def test_deleted_or_overwritten_key_leaves_no_lease(removal, is_dated, earlier_level):
+    cluster = Cluster(1, earlier_level)
     cluster.apply(GrantLease(1, 60))
     cluster.put(b"k", 60)
+    cluster.level = 5
     if is_dated:
         date_all(cluster)
     cluster.apply(removal)

@@ -148,7 +148,11 @@ class Draft:
     def _detach(self, kv: KeyValue) -> None:
         lease = self.leases[kv.lease]
         lease.detach(kv.key)
-        if lease.kind is Kind.KEY:
+        if lease.kind is Kind.KEY or (
+            lease.kind is Kind.UNKNOWN
+            and self.context.level >= DEADLINES_LEVEL
+            and lease.seems_to_expire(kv.key)
+        ):
             self._vacated[lease.id] = lease
 
     def delete(self, key: bytes) -> KeyValue | None:

@@ -76,6 +76,10 @@ class LeaseRecord(msgspec.Struct, gc=False):
         """Return whether a key ends in this lease's id, as that of a waiter for a lock does."""
         return key.endswith(b"%x" % self.id)
 
+    def seems_to_expire(self, key: bytes) -> bool:
+        """Return whether a lease of an unknown kind was granted only to expire a key."""
+        return not self.renewals and self.id == expiry_lease(key, self.id)
+
     def dated(self, clock_ms: int, age_ms: int) -> LeaseRecord:
         """Return a copy with the deadline that follows from an age at a time."""
         left_ms = 1000 * self.ttl - min(max(0, age_ms), 1000 * self.ttl)
@@ -85,7 +89,7 @@ class LeaseRecord(msgspec.Struct, gc=False):
 
     def _inferred_kind(self) -> Kind:
         keys = self.keys if len(self.keys) <= 2 else ()  # a waiter has a key and an owner record
-        if not self.renewals and any(self.id == expiry_lease(key, self.id) for key in keys):
+        if any(map(self.seems_to_expire, keys)):
             return Kind.KEY
         return Kind.LOCK if any(map(self.names, keys)) else Kind.GENERAL
 
