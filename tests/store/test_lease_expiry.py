@@ -10,6 +10,7 @@ from clusterconsensus.store import StoreState
 from clusterconsensus.store.member.lease_expiry import LeaseExpiry
 from clusterconsensus.store.model.atomic_operations import Add, PutExpiring
 from clusterconsensus.store.model.layout import expiry_lease
+from clusterconsensus.store.model.limits import MAX_VALUE_BYTES, MIB
 from clusterconsensus.store.model.operations import (
     CheckpointLeases,
     Delete,
@@ -20,6 +21,7 @@ from clusterconsensus.store.model.operations import (
     SetQuota,
     Transaction,
 )
+from clusterconsensus.store.replicated.history import events_bytes
 from tests.searches import how_many
 from tests.store.states import reloaded
 
@@ -260,6 +262,16 @@ def test_dead_lock_is_released_on_time_during_mass_expiry(small_slices, as_etcd)
     cluster.run(0, 6.1, step=0.1)
     assert 0xAB not in cluster.leases
     assert len(cluster.leases) > 100
+
+
+def test_large_values_that_expire_together_fit_into_the_messages_of_an_etcd_watch():
+    cluster, value = Cluster(1), bytes(MAX_VALUE_BYTES // 2)
+    for id in range(1, 11):
+        cluster.apply(GrantLease(id, 5))
+        cluster.apply(Put(b"%d/" % id, value, lease=id))
+    cluster.run(0, 5.2)
+    assert not cluster.leases
+    assert max(events_bytes(events) for _, events in cluster.state.space.history) < 4 * MIB
 
 
 def test_addition_to_an_overdue_counter_starts_a_new_window(small_slices):

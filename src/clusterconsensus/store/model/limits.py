@@ -48,6 +48,9 @@ MAX_LEASE_KEYS = 1_000_000
 MAX_SWEPT_KEYS = 1_000
 """A checkpoint ends no further lease after this many keys. A lease without keys counts as one."""
 
+MAX_SWEPT_BYTES = MIB
+"""Nor after it has freed this much: a watch gets the revision, with the values, in one piece."""
+
 MAX_STEPS = 1_000_000
 """The work of one request. One step is about the work of examining one key."""
 

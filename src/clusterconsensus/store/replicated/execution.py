@@ -9,7 +9,12 @@ from msgspec.structs import replace
 
 from clusterconsensus.store.model.errors import KeyNotFoundError
 from clusterconsensus.store.model.keys import end_of
-from clusterconsensus.store.model.limits import DEADLINES_LEVEL, LIMITS_LEVEL, MAX_SWEPT_KEYS
+from clusterconsensus.store.model.limits import (
+    DEADLINES_LEVEL,
+    LIMITS_LEVEL,
+    MAX_SWEPT_BYTES,
+    MAX_SWEPT_KEYS,
+)
 from clusterconsensus.store.model.operations import (
     CheckpointLeases,
     Delete,
@@ -181,6 +186,8 @@ def _sweep(draft: Draft, spare_after_ms: int | None) -> None:
             break
     for id in ids:
         draft.revoke(id)
+        if -draft.space.growth_bytes >= MAX_SWEPT_BYTES:
+            break
 
 
 def _is_unchanged(lease: LeaseRecord, granted: int | None, renewals: int) -> bool:
