@@ -448,3 +448,14 @@ def test_forwarded_submits_are_held_during_handover() -> None:
     found = one.receive(B, Prepare(Ballot(9, B), 1, one.local.log.last, one.ballot))
     assert sent(found, SubmitReply)[0].refusal is Refusal.NOT_APPENDED
     assert Position(FIRST, 1) < one.local.log.last
+
+
+@pytest.mark.parametrize(("priority", "is_idle"), [(1, True), (2, False)])
+def test_new_master_skips_its_turns_only_if_no_voter_is_preferred(priority, is_idle):
+    one = One(with_priorities(1, 1, priority))
+    one.local.commit = one.local.apply_asked = one.local.applied = one.local.log.last_seq
+    one.apply = list  # the turn in which it becomes master is its last busy one
+    one.lead()
+    assert is_idle or not one.replica.membership.is_idle
+    one.turn()
+    assert one.replica.membership.is_idle == is_idle
