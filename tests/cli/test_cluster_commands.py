@@ -172,7 +172,7 @@ def test_commands_change_membership_and_transfer_mastership(
             assert "priority 0" in err
             assert await command("master", "transfer", "b") == (0, "handed over to b\n", "")
             _, out, _ = await command("master", "reset-clock")
-            assert out == "the replicated clock agrees with the members' clocks\n"
+            assert out == "the replicated clock is not ahead of the majority's clocks\n"
             _, out, _ = await command("master", "show")
             assert out.startswith(f"b ({held.member('b').address}) is master; confirmed in ")
             _, out, _ = await command("master", "show", "--output", "json")

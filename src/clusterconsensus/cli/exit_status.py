@@ -32,7 +32,7 @@ HINTS: tuple[tuple[type[ConsensusError], str], ...] = (
     (OutcomeUnknownError, "the change may still be applied: check its effect before you repeat it"),
     (NoMasterError, RUN_STATUS),
     (ReadFailedError, RUN_STATUS),
-    (NotAppliedError, "check that the member is running, and the address and TLS options"),
+    (NotAppliedError, "check that the member is running, and the address, TLS and timeout options"),
 )
 """The remedy to print for each type of error."""
 

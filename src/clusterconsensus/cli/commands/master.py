@@ -64,7 +64,7 @@ async def reset_clock(client: Client, *, as_json: bool) -> int:
     if as_json:
         print_json(action="reset-clock")
     else:
-        print("the replicated clock agrees with the members' clocks")
+        print("the replicated clock is not ahead of the majority's clocks")
     return 0
 
 
