@@ -344,6 +344,21 @@ def test_feature_level_is_visible_and_allows_results_of_4_mib(tmp_path):
     run(main())
 
 
+def test_a_class_is_deployed_after_the_feature_level_has_risen(tmp_path, monkeypatch):
+    async def main():
+        app = version()
+        async with cluster(tmp_path, settings=LOG_ONLY) as members:
+            with monkeypatch.context() as patch:
+                patch.setattr("clusterconsensus.consensus.master.FEATURE_LEVEL", FEATURE_LEVEL - 1)
+                await members.form("a", state=app.Shop())
+                await trade(members["a"], app)
+            await deploy(members, "a", app.Shop())
+            await deploy(members, "a", version(*NEW_METHOD).Shop())
+            assert await members["a"].read(summary) == TRADED
+
+    run(main())
+
+
 PROGRAM_WITH_SETS = """
 import pydantic
 from clusterconsensus import Machine
