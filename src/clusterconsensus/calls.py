@@ -43,6 +43,8 @@ MAX_FIELDS = 500_000
 """The maximum total number of object fields in a client's request."""
 CHUNK_BYTES = 256 * 1024
 """Both are counted in chunks of this size, so that counting can stop early."""
+EARLIER_ATTEMPTS = "; whether request "
+"""In the text of a refused attempt, separates the reason from the doubt about earlier attempts."""
 
 
 class Permission(StrEnum):
@@ -358,7 +360,8 @@ def error(told: Failure) -> ConsensusError:
         if kind is SessionExpiredError:
             return SessionExpiredError(told.detail, refusal=NotAppliedError(told.detail))
         known = kind is not None and kind.outcome is Outcome.NOT_APPLIED
-        refusal = kind(told.detail) if kind and known else NotAppliedError(told.detail)
+        why = told.detail.partition(EARLIER_ATTEMPTS)[0]
+        refusal = kind(why) if kind and known else NotAppliedError(why)
         return OutcomeUnknownError(told.detail, refusal=refusal)
     if kind is None:
         kind = ConsensusError if told.outcome is Outcome.NOT_APPLIED else OutcomeUnknownError

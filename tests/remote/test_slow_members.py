@@ -7,7 +7,7 @@ import pytest
 
 from clusterconsensus import calls
 from clusterconsensus.calls import Permission
-from clusterconsensus.client.session import MAX_RETIRED, WINDOW
+from clusterconsensus.client.session import MAX_RETIRED, SESSION_IDLE_SECONDS, WINDOW
 from clusterconsensus.errors import (
     DeniedError,
     NoMasterError,
@@ -69,6 +69,20 @@ def test_a_new_client_opens_a_session_that_its_other_attempts_do_not_end(address
     simulate(main)
 
 
+def test_a_later_session_has_none_of_the_names_that_a_frozen_member_holds():
+    async def main(rig):
+        await rig.cluster("a")
+        client, opens = await rig.client("ab"), []
+        client.route, client.delay = lambda _: "a", lambda _: 3
+        client.fault = lambda it: opens.append(it.body) if it.verb == "session" else None
+        await client.put("k", "v")
+        await asyncio.sleep(SESSION_IDLE_SECONDS + 1)
+        await client.put("k", "v")
+        assert len(set(opens)) == len(opens) == 4
+
+    simulate(main)
+
+
 def test_a_slow_member_wins_against_frozen_ones_and_a_fast_one_against_it():
     async def main(rig):
         await rig.cluster("abc")
@@ -121,8 +135,9 @@ def test_a_change_without_a_master_is_known_not_to_be_applied(addresses):
             rig.isolate(name)
         await asyncio.sleep(5)
         for tenths in range(1, 100, 7):
-            with pytest.raises(NoMasterError):
+            with pytest.raises(NoMasterError) as caught:
                 await client.put("k", "w", timeout=tenths / 10)
+            assert "not known" not in str(caught.value)
 
     simulate(main)
 

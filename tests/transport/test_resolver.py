@@ -11,8 +11,9 @@ import pytest
 
 from clusterconsensus import ConsensusError, TcpTransport
 from clusterconsensus.admin import Admin
+from clusterconsensus.client import Client, failover
 from clusterconsensus.client.admin import AdminClient
-from clusterconsensus.errors import TransportError
+from clusterconsensus.errors import ParticipantClosedError, TransportError
 from clusterconsensus.store import Store, StoreClient
 from clusterconsensus.transport import endpoint, resolver
 from clusterconsensus.transport.address import connect, listen, reason_to_fail
@@ -166,6 +167,33 @@ def test_errors_of_clients_name_the_lookup(names, is_hanging):
 
     if is_hanging:
         names.responding.clear()
+    run(main())
+
+
+def test_closing_a_client_ends_the_calls_that_wait_for_a_lookup(names, each_loop):
+    async def main():
+        async with StoreClient(["a.test:7001"], timeout=10 * PATIENCE) as store:
+            call = asyncio.create_task(store.get("key"))
+            await until(lambda: names.lookups)
+        assert RESOLVER.is_pending("a.test", 7001)
+        with pytest.raises(ParticipantClosedError):
+            await call
+
+    names.responding.clear()
+    run(main())
+
+
+def test_call_for_one_member_skips_a_hanging_lookup(names, monkeypatch, tmp_path):
+    async def main():
+        store = Store("a", members={"a": member("a").address}, directory=tmp_path)
+        async with store, Admin(store, address="127.0.0.1:0", plain_text=True) as admin:
+            await store.put("key", "value")
+            async with Client(["b.test:7001", admin.address], "store", timeout=PATIENCE) as client:
+                assert await client.snapshot()
+            assert RESOLVER.is_pending("b.test", 7001)
+
+    monkeypatch.setattr(failover, "SKIP_SECONDS", 0.01)
+    names.responding.clear()
     run(main())
 
 

@@ -3,7 +3,10 @@
 A silent member may be dead or merely slow, so its attempt stays open while the next is tried.
 
 A request without a response may have been executed, so it is repeated only if that is safe: not a
-submit without a session, and not a call that is meant for one particular member.
+submit without a session, a transfer without a target, or a call meant for one particular member.
+
+An administrative call has no session, so an attempt that lost the race could undo a later call. A
+ping races in its place, and the call itself goes to one member at a time.
 """
 
 from __future__ import annotations
@@ -50,12 +53,16 @@ MAX_PAUSE_SECONDS = 0.25
 MEMBER_PART = 0.9
 """The fraction of an attempt's time that the member may use, so that its error still arrives."""
 REFUSAL_SECONDS = 0.1
-"""A repeated attempt, which may be brief, leaves this much more time for the error to arrive."""
+"""An attempt that may be brief leaves this much more time for the error to arrive."""
+PING_PART = 0.75
+"""The fraction of an administrative call's time that the search for a responsive member may use."""
 PATIENCE = 2.0
 """Election timeouts of silence after which the next member is tried."""
 HOLD_SECONDS = 10.0
 """How much longer than the patience a member may keep a request, for example during an election.
 A member does not notice that the client has left, so the limit is independent of the deadline."""
+SKIP_SECONDS = 2.0
+"""A call that cannot race skips a member to which it has no connection after this long."""
 MIN_ELECTION_SECONDS = 0.25
 """Clients assume no shorter election timeout: they may be further away than the members."""
 UPLOAD_BYTES_PER_SECOND = 1024 * 1024
@@ -181,12 +188,22 @@ class Failover:
         self.check_open()
         moves = self.moves
         try:
-            return await _Request(self, call, deadline, patience, idempotent, repetition).run()
+            request = _Request(self, call, deadline, patience, idempotent, repetition)
+            if request.needs_ping:
+                await self._find_responsive_member(deadline)
+            return await request.run()
         except WrongClusterError:
             if self.moves == moves:
                 self._follow_restore()
             self.check_not_moved(moves)
             raise
+
+    async def _find_responsive_member(self, deadline: float) -> None:
+        """Move to a member that is in contact with a master, or at least denies the ping."""
+        now = asyncio.get_running_loop().time()
+        ping = _Request(self, calls.Ping(), now + PING_PART * (deadline - now), PATIENCE)
+        with suppress(ConsensusError):  # the call itself reports what is wrong
+            await ping.run()
 
     def _note_foreign(self, other: ClusterInfo) -> None:
         """Remember another cluster if it is a later restore of this one, so tokens only grow."""
@@ -238,12 +255,14 @@ class Failover:
         seconds: float,
         deadline: float,
         *,
+        connect_seconds: float = math.inf,
         member_seconds: float = math.inf,
         on_progress: Callable[[], None] = lambda: None,
     ) -> Answer:
         """Send a request to one member, which may be silent for ``seconds`` at a time.
 
         Arguments:
+            connect_seconds: A lower limit than ``seconds`` until the request is sent.
             member_seconds: A lower limit than ``seconds`` for the member's own waits.
             on_progress: Called for each chunk of the response.
 
@@ -252,19 +271,20 @@ class Failover:
             ConnectError: the request was not sent.
             ResponseLostError: it was sent, and no complete response arrived.
         """
-        response = None
+        response, clock = None, asyncio.get_running_loop().time
         chunks: list[bytes] = []
         size = 0
         try:
-            async with asyncio.timeout(seconds) as timeout:
+            async with asyncio.timeout(min(seconds, connect_seconds)) as timeout:
                 response = await self.send(
                     address, endpoint, headers, body, min(seconds, member_seconds)
                 )
+                if connect_seconds < seconds:
+                    timeout.reschedule(min(deadline, clock() + seconds))
                 while chunk := await response.read():
                     on_progress()
                     if chunks:
-                        now = asyncio.get_running_loop().time()
-                        timeout.reschedule(min(deadline, now + seconds))
+                        timeout.reschedule(min(deadline, clock() + seconds))
                     chunks.append(chunk)
                     size += len(chunk)
                     if size > MAX_ERROR_BYTES and response.status != HTTPStatus.OK:
@@ -330,8 +350,8 @@ class _Request:
         call: Call,
         deadline: float,
         patience: float,
-        idempotent: bool,
-        repetition: Callable[[], Call] | None,
+        idempotent: bool = False,
+        repetition: Callable[[], Call] | None = None,
     ) -> None:
         self._failover = failover
         self._deadline = deadline
@@ -344,9 +364,11 @@ class _Request:
         # All attempts name the same cluster, even if the client moves to a restored one meanwhile.
         self._pinned = {paths.CLUSTER_ID_HEADER: failover.cluster_id} if failover.cluster_id else {}
         self._stays = isinstance(call, MEMBER_CALLS)
-        self._is_once = self._stays or (
-            isinstance(call, calls.Submit) and not (call.number or idempotent)
-        )
+        self._is_once = self._stays or not (idempotent or _is_repeatable(call))
+        is_admin = self._permission is Permission.ADMIN
+        self._is_serial = is_admin or self._is_once
+        """Whether an attempt must end before the next begins."""
+        self.needs_ping = is_admin and not self._stays and len(failover.addresses) > 1
         self._patience_seconds = (
             patience * failover.election_seconds + len(self._body) / UPLOAD_BYTES_PER_SECOND
         )
@@ -411,14 +433,20 @@ class _Request:
         if self._repetition is not None and (self._was_lost or self._attempts):
             self._headers, self._body = _encode(self._repetition())
         left = max(0.001, self._deadline - self._clock())
-        turn = left if self._is_once else min(left / untried, self._patience_seconds)
+        if self._is_serial:
+            may_skip = untried > 1 and not self.needs_ping
+            return self._post(address, left, SKIP_SECONDS if may_skip else math.inf), math.inf
+        turn = min(left / untried, self._patience_seconds)
         if turn < left and len(self._attempts) <= len(self._failover.addresses) // 2:
             return self._post(address, left), turn
         return self._post(address, turn), math.inf
 
-    async def _post(self, address: str, seconds: float) -> Answer:
+    async def _post(
+        self, address: str, seconds: float, connect_seconds: float = math.inf
+    ) -> Answer:
         began, member_seconds = self._clock(), self._patience_seconds + HOLD_SECONDS
-        if address in self._failures:  # a late refusal would turn into an unknown outcome
+        if address in self._failures or self.needs_ping:
+            # Little time may be left, and a late refusal would turn into an unknown outcome.
             member_seconds = min(member_seconds, max(seconds / 2, seconds - REFUSAL_SECONDS))
         answer = await self._failover.post(
             address,
@@ -427,6 +455,7 @@ class _Request:
             self._body,
             seconds,
             self._deadline,
+            connect_seconds=connect_seconds,
             member_seconds=member_seconds,
             on_progress=self._attempts.on_progress,
         )
@@ -448,7 +477,7 @@ class _Request:
         return (
             self._final is not None
             or not self._failover.is_open
-            or self._clock() >= self._deadline
+            or self._clock() >= self._deadline - (PAUSE_SECONDS if self.needs_ping else 0.0)
             or (self._is_once and self._was_lost)
             or self._failover.are_all_foreign(self._failures)
         )
@@ -482,6 +511,13 @@ class _Request:
             return kind("the client was closed during the call")
         seconds = self._clock() - self._began
         return self._failover.summarize(self._endpoint, self._failures, was_lost, seconds)
+
+
+def _is_repeatable(call: Call) -> bool:
+    """Return whether a second execution of a call leaves the effect of the first unchanged."""
+    if isinstance(call, calls.Submit):
+        return bool(call.number)
+    return not isinstance(call, calls.Transfer) or bool(call.id)
 
 
 def is_timeout(failure: Exception) -> bool:

@@ -57,6 +57,8 @@ class HttpConnector:
         self._tls = tls
         self._options: dict[str, Any] = {}
         self._closings = 0
+        self._connecting: set[asyncio.Timeout] = set()
+        """Interrupt the connection attempts, which may wait for a name lookup."""
         if tls is not None:
             context = context or tls.client_context()
             context.check_hostname = False  # a member's identity does not depend on its host (I5)
@@ -84,6 +86,8 @@ class HttpConnector:
 
     async def aclose(self) -> None:
         self._closings += 1
+        while self._connecting:
+            self._connecting.pop().reschedule(asyncio.get_running_loop().time())
         connections = [each for pool in self._pools.values() for each in pool.connections]
         for connection in connections:
             connection.abort()
@@ -100,7 +104,7 @@ class HttpConnector:
             if pool.path:
                 await loop.create_unix_connection(lambda: connection, pool.path, **options)
             else:
-                sock = await connect(loop, host, port)
+                sock = await self._dial(loop, host, port)
                 with suppress(OSError):
                     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 await open_transport(loop.create_connection, connection, sock, **options)
@@ -120,6 +124,14 @@ class HttpConnector:
             connection.abort()
             raise ConnectError("its certificate is not issued to a member")
         return connection
+
+    async def _dial(self, loop: asyncio.AbstractEventLoop, host: str, port: int) -> socket.socket:
+        async with asyncio.timeout(None) as scope:
+            self._connecting.add(scope)
+            try:
+                return await connect(loop, host, port)
+            finally:
+                self._connecting.discard(scope)
 
 
 class _Pool:

@@ -167,10 +167,11 @@ class ClientSession:
         # A frozen member may execute an abandoned request much later. Under the same name that
         # would end the session that is in use by then.
         def renamed() -> calls.OpenSession:
-            self._name = f"{(self._given_name or 'client')[:39]}-{self._random_bits(96):024x}"
-            return calls.OpenSession(client=self._name)
+            self.rename()  # any of the attempts may be the abandoned one
+            return calls.OpenSession(client=self._unique_name())
 
-        call = calls.OpenSession(client=self._name) if self._name else renamed()
+        self._name = self._name or self._unique_name()
+        call = calls.OpenSession(client=self._name)
         try:
             answer = await self._failover.ask(call, deadline, patience=PATIENCE, repetition=renamed)
         except asyncio.CancelledError:
@@ -183,6 +184,9 @@ class ClientSession:
             self.rename()  # such a member gives one session to all who open that name at once
             return await self._open(deadline)
         return msgspec.json.decode(answer.body, type=int)
+
+    def _unique_name(self) -> str:
+        return f"{(self._given_name or 'client')[:39]}-{self._random_bits(96):024x}"
 
     def _is_full(self) -> bool:
         return bool(self._in_flight) and self._last_number + 1 - min(self._in_flight) >= WINDOW

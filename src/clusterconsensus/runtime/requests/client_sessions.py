@@ -19,6 +19,7 @@ from collections import OrderedDict
 from functools import lru_cache
 from hashlib import blake2b
 
+from clusterconsensus.calls import EARLIER_ATTEMPTS
 from clusterconsensus.consensus.master import SECRETS_LEVEL
 from clusterconsensus.consensus.messages import CloseSession
 from clusterconsensus.consensus.sessions import (
@@ -234,7 +235,7 @@ def unknown(number: int, refusal: ConsensusError) -> OutcomeUnknownError:
     if isinstance(refusal, ReadFailedError):
         refusal = NoMasterError(str(refusal))
     text = (
-        f"{refusal}; whether request {number} was applied before is not known here: repeat it "
+        f"{refusal}{EARLIER_ATTEMPTS}{number} was applied before is not known here: repeat it "
         "under the same number"
     )
     return OutcomeUnknownError(text, refusal=refusal)
