@@ -192,3 +192,11 @@ async def test_skew_is_logged_and_raises_the_alert_until_it_ends(clocks, caplog,
     await clocks.skew(b=0)
     assert not alerts()
     assert "agree with the replicated clock" in caplog.messages[-1]
+
+
+@on("abc")
+async def test_reset_does_not_trust_a_clock_that_no_other_confirms(clocks):
+    await clocks.skew(b=-DAY, c=-YEAR)
+    with pytest.raises(MembershipError, match="no majority of the voters' clocks agrees"):
+        await clocks.reset("a")
+    assert abs(await clocks.error()) < 10

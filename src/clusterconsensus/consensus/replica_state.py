@@ -30,7 +30,8 @@ from clusterconsensus.consensus.effects import (
 from clusterconsensus.consensus.log import Log
 from clusterconsensus.consensus.lost_log import LostLog
 from clusterconsensus.consensus.messages import Condition, Message
-from clusterconsensus.consensus.replicated_time import ReplicatedTime
+from clusterconsensus.consensus.quorum import majority_size
+from clusterconsensus.consensus.replicated_time import MAX_SKEW_SECONDS, ReplicatedTime
 from clusterconsensus.consensus.trust import Trust
 from clusterconsensus.consensus.types import (
     NO_MEMBER,
@@ -236,6 +237,13 @@ class ReplicaState:
     def time_bounds(self) -> tuple[float, float]:
         """Return the earliest and the latest time that the voters' clocks allow."""
         return self.clocks.bounds(self.log.voters, self.now, self.name, self.wall_now)
+
+    def agreed_time(self) -> float | None:
+        """Return the earliest time that the voters' clocks allow, if a majority is close to it."""
+        time, voters = self.time_bounds()[0], self.log.voters
+        clocks = {**self.clocks.read(self.now), self.name: self.wall_now}
+        close = sum(abs(clocks[name] - time) <= MAX_SKEW_SECONDS for name in clocks.keys() & voters)
+        return time if close >= majority_size(len(voters)) else None
 
     # -- operations
 
