@@ -200,3 +200,16 @@ async def test_reset_does_not_trust_a_clock_that_no_other_confirms(clocks):
     with pytest.raises(MembershipError, match="no majority of the voters' clocks agrees"):
         await clocks.reset("a")
     assert abs(await clocks.error()) < 10
+
+
+@pytest.mark.parametrize("seconds", [60, YEAR, 50 * YEAR])
+@on("a")
+async def test_start_under_a_clock_ahead_does_not_slow_down_later_starts(clocks, seconds):
+    machine = clocks.machines["a"]
+    for skew in (seconds, 0):
+        machine.wall_skew = skew
+        await clocks.restart("a")
+        before = machine.participant.status().last_sequence
+        await clocks.error()
+    round_trips = machine.participant.status().last_sequence - before
+    assert round_trips <= 10 + seconds / (3 * YEAR)

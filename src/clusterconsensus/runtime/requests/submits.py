@@ -45,6 +45,11 @@ MAX_REQUESTS_PER_GROUP = 4_096
 MAX_SAMPLES = 1_024
 """Maximum number of in-flight requests sampled for latency, one per driver iteration."""
 
+FIRST_NONCE_STEP = 10**9
+NONCE_GROWTH = 16
+MAX_NONCE_STEP = 10**17
+"""A refused nonce rises by a second, then by up to three years. Each refusal costs a commit."""
+
 
 class PendingSubmit(msgspec.Struct):
     """One request that waits for its outcome."""
@@ -104,7 +109,7 @@ class SubmitQueue:
         self.session = 0
         self.nonce = int(host.parts.environment.wall_seconds() * 1e9)
         """Identifies the request to open a session. It increases across restarts."""
-        self._nonce_step = 1
+        self._nonce_step = FIRST_NONCE_STEP
         self._session_requested_at = -math.inf
         self._session_used_at = -math.inf
         self._samples: deque[tuple[int, float]] = deque(maxlen=MAX_SAMPLES)
@@ -313,7 +318,7 @@ class SubmitQueue:
         else:
             # An earlier run used a higher nonce, so the wall clock must have gone back.
             self.nonce += self._nonce_step
-            self._nonce_step *= 2
+            self._nonce_step = min(NONCE_GROWTH * self._nonce_step, MAX_NONCE_STEP)
             self._session_requested_at = -math.inf
         self._wake()
 
