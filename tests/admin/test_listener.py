@@ -208,7 +208,9 @@ def test_event_stream_of_one_listener_covers_all_members(tmp_path: Path) -> None
 def test_event_stream_begins_with_history(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held, Admin(held["a"], address=HERE) as admin:
-            await held["a"].snapshot()
+            for _ in range(3):  # frequent snapshots get one notice
+                await held["a"].submit(["x", 1])
+                await held["a"].snapshot()
             async with watching(admin.address) as events:
                 async for name, data in events:
                     if name == "state" and data["row"] is not None:

@@ -7,6 +7,7 @@ therefore samples continuously and keeps the last minutes. A sample only copies 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -18,13 +19,15 @@ import msgspec
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.monitoring.event_text import Notice, notice
 from clusterconsensus.participant import Participant
-from clusterconsensus.runtime.status import Status
+from clusterconsensus.runtime.status import SnapshotTaken, Status
 
 SAMPLE_SECONDS = 1.0
 START_SECONDS = 0.05
 """The polling interval while the participant has not started."""
 KEPT_ROWS = 900
 KEPT_NOTICES = 200
+SNAPSHOT_NOTICE_SECONDS = 60.0
+"""The least interval between notices of snapshots, which would otherwise displace all others."""
 MAX_UNREAD = 100
 """Updates that are buffered per subscriber. A slow subscriber loses the oldest."""
 
@@ -76,12 +79,16 @@ class History:
                 await asyncio.sleep(START_SECONDS)
         loop = asyncio.get_running_loop()
         before, sampled_at = participant.status(), loop.time()
-        running = True
+        running, snapshot_at = True, -math.inf
         try:
             while running:
                 try:
                     async with asyncio.timeout_at(sampled_at + SAMPLE_SECONDS):
                         event = await anext(stream)
+                    if isinstance(event, SnapshotTaken):
+                        if loop.time() < snapshot_at + SNAPSHOT_NOTICE_SECONDS:
+                            continue
+                        snapshot_at = loop.time()
                     self._record(notice(time.time(), participant.member.id, event))
                     continue
                 except StopAsyncIteration:
