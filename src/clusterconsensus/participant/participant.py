@@ -671,7 +671,8 @@ class Participant(Generic[StateT]):
 
         Returns:
             The snapshot's sequence, size and path. The file is verified and self-contained, so it
-            can be copied as a backup. It is kept until two newer ones exist.
+            can be copied as a backup. Open it at once: it is kept only until two newer ones exist,
+            which can take under a second on a busy member.
 
         **Consistency**: the snapshot contains what this member has applied. To include every
         acknowledged change, await a linearizable ``read`` first.
