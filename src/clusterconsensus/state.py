@@ -169,7 +169,7 @@ class Queryable(Protocol):
 
 
 class Hooks(msgspec.Struct, frozen=True, kw_only=True):
-    """What the layers below a built-in state may ask of it. Not for applications.
+    """The optional functions that lower layers call on a built-in state. Not for applications.
 
     Arguments:
         admit: Receives each decoded change and the cluster's feature level before the change is

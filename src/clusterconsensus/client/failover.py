@@ -337,7 +337,7 @@ class Failover:
 
 
 class _Request:
-    """One call on its way through the members; see ``Failover.ask``.
+    """The attempts of one call at the members; see ``Failover.ask``.
 
     Attempts stay open until the deadline, at enough members that one of them belongs to any
     majority. One further attempt at a time ends with the patience, and replaces connections that

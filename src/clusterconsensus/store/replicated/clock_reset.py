@@ -23,7 +23,7 @@ STEP_KEYS = 100
 """The keys that one step examines. Each step that changes any is a revision of its own."""
 
 _TIMERS = layout.QueueKeys(b"").timers.removeprefix(b"queue/")
-"""What follows the name of a queue in the key of a timer."""
+"""The part of a timer's key that follows the name of its queue."""
 
 
 def adjust_times(new_draft: Callable[[], Draft], setback: float) -> Iterator[Draft]:

@@ -26,7 +26,7 @@ _pack_slot = struct.Struct(">BQq").pack
 
 
 class Kind(IntEnum):
-    """What a lease is for. Of the leases that are due, those of a lower kind end first."""
+    """The purpose of a lease. Of the leases that are due, those of a lower kind end first."""
 
     LOCK = 0
     """It has had a key that is named after it, as in the wait queues of locks and elections."""
