@@ -164,3 +164,26 @@ def test_member_that_moves_before_its_first_entry_joins():
         await scenario.check("an")
 
     scenario.cluster.run(main())
+
+
+def test_member_that_moves_while_its_addition_waits_joins():
+    scenario = Scenario(is_listed=True)
+    network = scenario.cluster.network
+
+    async def main():
+        await scenario.cluster.found("ab")
+        await scenario.operate(lambda at, **o: at.transfer_master("a", **o))
+        network.blocked_kinds.add("Accepted")  # the addition waits for this change
+        earlier = asyncio.ensure_future(
+            scenario.operate(lambda at, **o: at.set_priority("a", 2, **o))
+        )
+        adding = asyncio.ensure_future(scenario.add("n", learner=True))
+        await asyncio.sleep(0.2)
+        await scenario.move("n", "2")
+        await asyncio.sleep(0.2)
+        network.blocked_kinds.clear()
+        await asyncio.gather(earlier, adding, return_exceptions=True)
+        await scenario.until(lambda: scenario.machines["n"].participant.status().members)
+        await scenario.check("abn")
+
+    scenario.cluster.run(main())

@@ -69,6 +69,8 @@ class Relocation:
         self._searches: dict[Incarnation, Search] = {}
         self.double: Member | None = None
         """The address that peers use for this member, if it differs from the local one."""
+        self._members = self._local.log.configuration.everyone
+        """The members of the previous configuration."""
         self.emptied: set[str] = set()
         """The ids of members that respond but have restarted with an empty directory."""
 
@@ -84,15 +86,18 @@ class Relocation:
 
     def on_configuration_changed(self, now: float) -> None:
         """Drop outdated searches. A follower that is catching up may get addresses that its peers
-        have since left, and must find them to receive the rest of the log.
+        have since left, and must find them to receive the rest of the log. A master does the same
+        for a new member, which may have moved while its addition was pending.
         """
         seats = self._local.log.configuration.seats
         for seat in seats:
             name, search = seat.incarnation, self._searches.get(seat.incarnation)
             if search is not None and search.here.member != self._messenger.address(seat):
                 del self._searches[name]
-            if not self._local.leads and (at := self._parts.envelopes.address_of(name)):
+            may_be_outdated = not self._local.leads or name not in self._members
+            if may_be_outdated and (at := self._parts.envelopes.address_of(name)):
                 self.on_advertised(name, at, now)
+        self._members = self._local.log.configuration.everyone
 
     def _is_in_contact(self, name: Incarnation) -> bool:
         """Return whether ``name`` responded recently or, on a follower, whether the master did."""
