@@ -234,6 +234,7 @@ class Group:
                 stderr=log,
                 cwd=ROOT,
                 env={**os.environ, "PYTHONPATH": f"{SOURCE}:{ROOT}"},
+                limit=2**26,  # a response is one line, and may hold a whole state
             )
         child = self.running[name] = Child(self, name, process)
         await child.begin()

@@ -63,6 +63,7 @@ class Mixed(Group):
                 stderr=log,
                 cwd=ROOT,
                 env={**os.environ, "PYTHONPATH": f"{self.sources[name]}:{ROOT}"},
+                limit=2**26,  # a response is one line, and may hold a whole state
             )
         child = self.running[name] = Child(self, name, process)
         await child.begin()
