@@ -17,7 +17,7 @@ import msgspec
 from clusterconsensus.checksum import crc32
 from clusterconsensus.consensus.messages import Condition, SubmitReply
 from clusterconsensus.consensus.trust import REPAIR_LEVEL
-from clusterconsensus.consensus.types import Incarnation
+from clusterconsensus.consensus.types import Incarnation, Role
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.outcomes import REFERENCE
 
@@ -90,6 +90,8 @@ class LargeOutcomes:
             found = tuple(map(self._resolve, message.outcomes))
             if None not in found:
                 self._deliver(msgspec.structs.replace(message, outcomes=found))
+        if self._waiting and self._local.role is Role.REMOVED:
+            self._waiting.clear()  # their entries will never arrive
 
     def _resolve(self, outcome: bytes | None) -> bytes | None:
         """Return the local outcome that a reference confirms, or None if there is none."""
