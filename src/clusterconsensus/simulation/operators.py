@@ -306,10 +306,18 @@ class Operators:
         target = in_configuration[rng.randrange(len(in_configuration))]
         await self.ask(via, action, target, priority=rng.choice((0, 1, 1, 2, 5)))
 
+    def _has_last_disk(self, machine: Machine) -> bool:
+        """Return whether wiping a machine would let the listed members form a new cluster (I6)."""
+        seats = self.configuration()
+        lives = (each.life for each in self.cluster.machines.values() if each is not machine)
+        return self.cluster.members is not None and not any(
+            life is not None and seats.seat(life.name) for life in lives
+        )
+
     async def replace(self, via: Machine, machine: Machine) -> str:
         """Readmit a member that lost its disk."""
         if machine.is_lost and machine.life is not None:
-            if self.cluster.has_stranger:
+            if self.cluster.has_stranger or self._has_last_disk(machine):
                 return "no"
             machine.crash()
             machine.wipe()
