@@ -180,6 +180,13 @@ def test_one_command_creates_the_certificates_of_a_cluster(tmp_path: Path, capsy
     assert {path.suffix for path in held.iterdir() if path.stat().st_mode & 0o077} <= {".pem"}
 
 
+@pytest.mark.parametrize("host", ["::1", "fe80::1", "::1:7001"])
+def test_ipv6_host_without_brackets_is_refused(tmp_path: Path, capsys: Output, host: str) -> None:
+    with pytest.raises(SystemExit):
+        certs("cluster", tmp_path, f"a={host}")
+    assert "must be in brackets, as in a=[::1]" in capsys.readouterr().err
+
+
 def test_cluster_certificates_are_renewed_together_under_the_same_authority(tmp_path: Path) -> None:
     def contents() -> dict[str, bytes]:
         return {path.name: path.read_bytes() for path in tmp_path.iterdir()}

@@ -145,6 +145,8 @@ def _hosts(text: str) -> list[tuple[str, str]]:
     found = []
     for each in config.items(text) or [text]:
         id, _, host = map(str.strip, each.partition("="))
+        if host.count(":") > 1 and "[" not in host and "://" not in host:
+            raise ValueError(f"an IPv6 host must be in brackets, as in {id}=[::1]; got {host!r}")
         if host:
             has_port = ":" in host and not host.endswith("]")
             host, _ = parse_address(config.address(host if has_port else f"{host}:0"))
