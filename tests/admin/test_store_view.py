@@ -83,6 +83,8 @@ def test_commands_list_break_and_requeue(tmp_path, capsys, shared):
 
             assert await command(address, "dead-letters", "mail") == 0
             assert ESCAPED in capsys.readouterr().out
+            assert await command(address, "dead-letters", "mial") == 0
+            assert "in queue 'mial'; 'store queues' shows" in capsys.readouterr().out
             assert await command(address, "requeue", "mail") == 0
             assert await store.queue("mail").size() == 1
             assert await command(address, "requeue", "mail") == 1

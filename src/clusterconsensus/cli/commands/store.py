@@ -65,6 +65,12 @@ async def _list(admin: AdminClient, options: argparse.Namespace) -> int:
     page = await _fetch(admin, options.action, options)
     if options.json:
         print_json(rows=page.rows, next=page.next, time=page.time)
+    elif options.action == "dead-letters" and not (page.rows or page.next or options.cursor):
+        # An empty queue has no keys, so it looks the same as a misspelled name.
+        print(
+            f"no dead letters in queue '{display(options.queue)}'; "
+            "'store queues' shows the names of all queues that are not empty"
+        )
     else:
         _print_rows(options.action, page)
         if page.next:
