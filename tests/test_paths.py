@@ -69,13 +69,13 @@ def participant(kind):
         lambda *arguments, **options: sync.Store(*arguments, shared=True, **options).close(),
     ],
 )
-def test_only_a_relative_directory_without_data_causes_one_warning(
+def test_only_a_relative_or_unexpanded_directory_without_data_causes_one_warning(
     create, tmp_path, monkeypatch, caplog
 ):
-    def warnings(directory):
+    def warnings(directory, text="is relative"):
         caplog.clear()
         create("a", members=members, directory=directory)
-        return sum("is relative" in line for line in caplog.messages)
+        return sum(text in line for line in caplog.messages)
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -85,3 +85,6 @@ def test_only_a_relative_directory_without_data_causes_one_warning(
             (tmp_path / "empty").mkdir()
         paths = (Path("new"), "empty", "used", "~/home", tmp_path / "absolute")
         assert [warnings(each) for each in paths] == [1, 1, 0, 0, 0]
+        (tmp_path / "used").rename(tmp_path / "$USED")
+        paths = ("$HOME/data", tmp_path / "${USER}", "$USED", tmp_path / "5$")
+        assert [warnings(each, "not expanded") for each in paths] == [1, 1, 0, 0]

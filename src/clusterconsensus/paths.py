@@ -5,8 +5,10 @@ A path is made absolute once, because a program may change its working directory
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
+import re
 
 from clusterconsensus.errors import SettingsError
 
@@ -45,14 +47,17 @@ def _holds_data(path: str) -> bool:
 
 
 def member_directory(path: str | os.PathLike[str]) -> str:
-    """Return ``settled(path)``, with a warning if the path is relative and holds no member's data.
+    """Return ``settled(path)``, with a warning if it holds no data and looks like a mistake.
 
-    After a deploy to another working directory, such members would form a new, empty cluster. Call
-    this where the user's path arrives, and pass on the result.
+    Members with a relative path would form a new, empty cluster after a deploy to another working
+    directory. Call this where the user's path arrives, and pass on the result.
     """
     absolute = settled(path, "the member's directory")
-    is_relative = not os.path.isabs(os.path.expanduser(path))
-    if is_relative and not os.path.exists(os.path.join(absolute, IDENTITY)):
+    if os.path.exists(os.path.join(absolute, IDENTITY)):
+        return absolute
+    if re.search(r"\$\{?[A-Za-z_]", os.fspath(path)):
+        _warn_of_variable(absolute)
+    elif not os.path.isabs(os.path.expanduser(path)):
         logger.warning(
             "starting with no data in %s, because the directory %r is relative to the working "
             "directory. Members that start elsewhere, as in a new release folder, form a new, "
@@ -61,6 +66,15 @@ def member_directory(path: str | os.PathLike[str]) -> str:
             os.fspath(path),
         )
     return absolute
+
+
+@functools.lru_cache(maxsize=16)  # warns once, although each layer of a store checks the path
+def _warn_of_variable(directory: str) -> None:
+    logger.warning(
+        "starting with no data in %s, because variables in the directory are not expanded: "
+        "configure the absolute path, or write ~ for $HOME",
+        directory,
+    )
 
 
 def permission_advice(error: OSError, directory: str) -> str:
