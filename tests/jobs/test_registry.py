@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import functools
 import queue as queues
@@ -12,6 +13,7 @@ import typing
 
 import pytest
 
+from clusterconsensus import ParticipantClosedError
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import Entry
 from clusterconsensus.sync import StoreClient
@@ -182,3 +184,14 @@ asyncio.run(main())
 
 def test_each_job_gets_a_working_django_connection_only_if_django_is_in_use(tmp_path):
     subprocess.run([sys.executable, "-c", DJANGO], cwd=tmp_path, check=True, timeout=PATIENCE)
+
+
+def test_lifespan_on_an_open_store_names_the_remedy_and_leaves_it_open():
+    async def main():
+        async with TemporaryStore() as store:
+            with pytest.raises(ParticipantClosedError, match="use 'async with jobs'"):
+                async with Jobs(store).lifespan():
+                    pass
+            assert await store.get("key") is None
+
+    asyncio.run(main())

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 from zoneinfo import ZoneInfo
 
+from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.jobs import functions
 from clusterconsensus.jobs.runner import Plan, Registration, Runner
 from clusterconsensus.store.api import BaseStore as AsyncStore
@@ -315,7 +316,15 @@ class Jobs(Generic[StoreT]):
         Pass it as the ``lifespan`` of FastAPI or Starlette. An async store must not be open yet.
         """
         if not self.internals.is_blocking:
-            async with self._store, self:
+            async with contextlib.AsyncExitStack() as stack:
+                try:
+                    await stack.enter_async_context(self._store)
+                except ParticipantClosedError as error:
+                    raise ParticipantClosedError(
+                        "jobs.lifespan failed to open the store, which was started before. If it "
+                        "is still open, use 'async with jobs' instead; otherwise create a new store"
+                    ) from error
+                await stack.enter_async_context(self)
                 yield
             return
         try:
