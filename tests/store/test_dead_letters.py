@@ -103,7 +103,7 @@ async def test_dead_letter_names_the_consumer_that_died(cluster, caplog):
     claim = queue.take()
     async with claim:
         claim.abandon()
-    with pytest.raises(LeaseLostError):  # noqa: PT012
+    with pytest.raises(LeaseLostError):  # noqa: PT012  # the end of the block raises
         async with claim as entry:
             dying.is_partitioned = True
             await asyncio.sleep(10)

@@ -68,7 +68,7 @@ def test_every_variable_of_serve_has_an_effect_or_is_refused(base, shared, confi
         try:
             assert arguments(**base | {option: SAMPLES[option]}) != arguments(**base), option
         except SettingsError as error:
-            assert "CLUSTERCONSENSUS_" in str(error)  # noqa: PT017
+            assert "CLUSTERCONSENSUS_" in str(error)  # noqa: PT017  # a refusal is optional
 
 
 @pytest.mark.parametrize(
