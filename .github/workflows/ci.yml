@@ -4,6 +4,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 4 * * 1"
 
 permissions:
   contents: read
@@ -45,3 +47,19 @@ jobs:
       - run: |
           sudo git config --system --add safe.directory "$PWD"
           sudo env "PATH=$PATH:$CONDA/condabin" .ci/run
+
+  # The extra "http" caps uvicorn, and with it the application's server. This shows when to raise the cap.
+  uvicorn:
+    name: Newest uvicorn
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: |
+          make .venv/installed-test
+          .venv/bin/python -m pip install --upgrade uvicorn
+          make test
