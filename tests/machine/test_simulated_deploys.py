@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from clusterconsensus import DivergedError, Participant, ReplayError
 from clusterconsensus.runtime.repair.digester import Digester
+from clusterconsensus.simulation.world.network import kind_of
 from clusterconsensus.verification.deploys import process, versions
 from clusterconsensus.verification.deploys.deployment import UNCONFIRMED, Deployment
 from clusterconsensus.verification.deploys.scenarios import (
@@ -298,5 +299,28 @@ def test_quarantine_does_not_admit_a_version_that_can_load_nothing():
         assert isinstance(await cluster.start("a", deployed(versions.Unloadable)), ReplayError)
         assert await cluster.start("a", CHARGING) is None
         await cluster.start("c", FIRST)
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.parametrize("version", [FIRST, versions.COMPATIBLE])
+def test_new_master_does_not_wait_for_the_verdict_of_its_stopped_predecessor(version):
+    """At first only b responds to the new master, and b stops before it has checked a call."""
+
+    async def scenario(cluster):
+        await cluster.deploy("b", versions.COMPATIBLE)
+        await cluster.deploy("c", version)
+        await cluster.lead("b")
+        await cluster.book("a")  # opens its session
+        cluster.network.slow["c", "a"] = 0.05
+        cluster.network.filter = lambda source, _, content: (
+            source == "b" and kind_of(content) == "CallsChecked"
+        )
+        await cluster.lead("a")
+        began = cluster.world.now
+        await asyncio.gather(cluster.stop("b"), cluster.book("a", is_checked=False))
+        assert len(cluster.acknowledged) == 2
+        assert cluster.world.now - began < 0.5
+        await cluster.start("b", version)
 
     Deployment(1).run(scenario)

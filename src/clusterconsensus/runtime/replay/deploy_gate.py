@@ -79,6 +79,8 @@ class DeployGate:
         self._queue: deque[Submission] = deque()
         self._queued_bytes = 0
         self._number = host.first_number
+        self._asked: tuple[list[Incarnation], int] = [], 0
+        """The result of ``_doubters`` with which the queued groups were checked."""
 
     # -- the submitter's side
 
@@ -187,7 +189,10 @@ class DeployGate:
         """Ask about new groups, and pass on the leading groups that are decided."""
         if self._local.role is not Role.MASTER:
             return  # the programs of the voters are not known yet
-        unasked = takewhile(lambda each: not each.number, reversed(self._queue))
+        # If other voters respond now, those that were asked may have stopped: ask again.
+        doubters = self._doubters()
+        have_changed, self._asked = doubters != self._asked, doubters
+        unasked = takewhile(lambda each: have_changed or not each.number, reversed(self._queue))
         for waiting in reversed(list(unasked)):
             self._ask(waiting)
         overdue = self._host.clock() - self._host.settings.retry_seconds
@@ -204,7 +209,7 @@ class DeployGate:
 
     def _ask(self, waiting: Submission) -> None:
         self._number += 1
-        names, waiting.needed = self._doubters()
+        names, waiting.needed = self._asked
         waiting.number, waiting.since = self._number, self._host.clock()
         waiting.verdicts = dict.fromkeys(names)
         message = waiting.message
