@@ -40,11 +40,11 @@ demo: $(VENV)/installed-demo ## Run three local members and show a failover (DEM
 simulate: $(VENV)/installed-demo ## Simulate clusters under faults (options: SIMULATE="--minutes 30")
 	@$(BIN)/clusterconsensus simulate $(if $(SIMULATE),$(SIMULATE),--seeds 300)
 
-test: $(VENV)/compiled-test ## Run all tests in parallel (options: TESTS="-k journal -x")
-	$(RUN) -m pytest $(if $(TESTS),$(TESTS),$(PARALLEL))
+test: $(VENV)/compiled-test ## Run the tests in parallel, except the slow ones (options: TESTS="-k journal -x")
+	$(RUN) -m pytest $(if $(TESTS),$(TESTS),-m "not slow" $(PARALLEL))
 
-search: $(VENV)/compiled-test ## Run all seeds, states and deliberate bugs (make test runs a subset)
-	SEARCH=full $(RUN) -m pytest -m search $(if $(TESTS),$(TESTS),$(PARALLEL))
+search: $(VENV)/compiled-test ## Run the slow tests, and all seeds, states and deliberate bugs
+	SEARCH=full $(RUN) -m pytest -m "search or slow" $(if $(TESTS),$(TESTS),$(PARALLEL))
 
 lowest: $(RUN) ## Test with the lowest dependency versions that pyproject.toml allows
 	@$(RUN) tests/lowest.py $(VENV)/lowest

@@ -42,11 +42,11 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
-    """Fail a test that takes a minute, unless it is marked as a search."""
+    """Fail a test that takes a minute, unless it is marked as a search or as slow."""
     before = os.times()
     yield
     spent = sum(os.times()[:4]) - sum(before[:4])
-    if not item.get_closest_marker("search"):
+    if not (item.get_closest_marker("search") or item.get_closest_marker("slow")):
         assert spent < MOST_WORK_SECONDS, f"it took {spent:.0f} s of the processor"
 
 

@@ -1,7 +1,8 @@
 """Limits for open-ended search tests, which have the marker ``search``.
 
 ``make test`` runs a fixed subset of each that covers every kind of case. ``make search`` runs only
-these tests, in full; for combinations, it runs those that ``make test`` omits.
+these tests, in full; for combinations, it runs those that ``make test`` omits. It also runs the
+tests with the marker ``slow``, which ``make test`` runs only if ``TESTS`` selects them.
 """
 
 from __future__ import annotations
@@ -10,21 +11,9 @@ import os
 from collections.abc import Collection, Iterable
 from typing import TypeVar
 
-import pytest
-
 AnyT = TypeVar("AnyT")
 
 IS_FULL = os.environ.get("SEARCH") == "full"
-
-ONLY_IN_SEARCH = [pytest.mark.search, pytest.mark.skipif(not IS_FULL, reason="runs in make search")]
-"""The marks of a test that is too slow for ``make test``."""
-
-
-def only_in_search(test: AnyT) -> AnyT:
-    """Apply ``ONLY_IN_SEARCH`` to one test."""
-    for mark in ONLY_IN_SEARCH:
-        test = mark(test)
-    return test
 
 
 def how_many(part: int, full: int, variable: str = "") -> int:

@@ -50,12 +50,14 @@ def test_wheel_includes_compiled_library_and_platform_tag(checkout: Path) -> Non
         assert archive.read(LIBRARY).startswith(b"\x7fELF")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["sdist", "wheel"])
 def test_build_keeps_the_library_of_an_editable_installation(checkout, target):
     assert build(checkout, target, CC="false")[0] == 0
     assert (checkout / "src" / LIBRARY).read_text() == "editable"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compiler", ["/missing/cc", "false", "true"])
 def test_wheel_is_pure_python_if_the_compiler_fails(checkout: Path, compiler: str) -> None:
     status, trouble, [wheel] = build(checkout, CC=compiler)

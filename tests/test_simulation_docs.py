@@ -56,6 +56,7 @@ def simulate(directory: Path, *more: str) -> subprocess.CompletedProcess[str]:
     return run(directory, "-m", "clusterconsensus", *command)
 
 
+@pytest.mark.slow
 def test_buggy_tutorial_example_fails_with_documented_output(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(WRONG, encoding="utf-8")
     ended = simulate(tmp_path)
@@ -63,6 +64,7 @@ def test_buggy_tutorial_example_fails_with_documented_output(tmp_path: Path) -> 
     assert ended.stdout == SAID[0]
 
 
+@pytest.mark.slow
 def test_fixed_tutorial_example_passes(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(RIGHT, encoding="utf-8")
     ended = simulate(tmp_path, "--seeds", "2", "--jobs", "1", "--seconds", "2")

@@ -6,6 +6,8 @@ import asyncio
 import random
 from pathlib import Path
 
+import pytest
+
 from clusterconsensus.cli.demo.cluster import Cluster, ClusterMember
 from clusterconsensus.cli.demo.member import CLUSTER
 from clusterconsensus.client import Client
@@ -82,6 +84,7 @@ def test_page_shows_failover_live(tmp_path: Path) -> None:
     asyncio.run(asyncio.wait_for(main(), 140))
 
 
+@pytest.mark.slow
 @needs_browser
 def test_long_member_names_are_not_clipped(tmp_path: Path) -> None:
     async def main(served: Served) -> None:
@@ -102,6 +105,7 @@ def test_long_member_names_are_not_clipped(tmp_path: Path) -> None:
         asyncio.run(asyncio.wait_for(main(served), 140))
 
 
+@pytest.mark.slow
 @needs_browser
 def test_diagram_and_chart_labels_are_distinguishable(tmp_path: Path) -> None:
     labels = {
@@ -129,6 +133,7 @@ def test_diagram_and_chart_labels_are_distinguishable(tmp_path: Path) -> None:
         asyncio.run(asyncio.wait_for(main(served), 140))
 
 
+@pytest.mark.slow
 @needs_browser
 def test_disconnected_page_does_not_show_stale_healthy_verdict(tmp_path: Path) -> None:
     async def main(served: Served) -> None:

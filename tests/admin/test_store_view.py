@@ -168,6 +168,7 @@ def test_probe_address_reveals_no_names(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 @needs_browser
 def test_page_shows_pages_and_filters_the_store(tmp_path):
     async def main():

@@ -70,6 +70,7 @@ def test_demo_loses_no_writes_and_keep_flag_preserves_its_directory(temporary: P
     assert len(acknowledged) == report.acknowledged
 
 
+@pytest.mark.slow
 def test_demo_detects_writes_lost_by_early_acknowledgement(temporary: Path) -> None:
     alone = ("--members", "1", "--seconds", "3", "--seed", "5")
     status, report = run_demo(*alone, "--unsafe-acknowledge-early")
@@ -99,6 +100,7 @@ def running_demo(temporary: Path) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
+@pytest.mark.slow
 def test_sigint_stops_demo_and_removes_its_files(temporary: Path) -> None:
     with running_demo(temporary) as process:
         process.send_signal(signal.SIGINT)

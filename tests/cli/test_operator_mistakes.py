@@ -44,6 +44,7 @@ def test_serve_does_not_bootstrap_on_etcd_data(tmp_path):
     assert [each.name for each in tmp_path.iterdir()] == ["member"]
 
 
+@pytest.mark.slow
 def test_existing_member_restarts_beside_etcd_data_and_logs_its_ports(tmp_path, capfd):
     with Served(tmp_path, "a", options={"a": {"etcd": "127.0.0.1:0"}}) as served:
         assert served.command("kv", "put", "color", "red").returncode == 0

@@ -51,6 +51,7 @@ def assert_increasing(issued):
         assert list(column) == sorted(set(column))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshot", [True, False])
 def test_tokens_grow_across_repeated_and_chained_restores(tmp_path, snapshot):
     issued = issue(tmp_path, snapshot=snapshot)

@@ -65,6 +65,7 @@ def test_minimum_version_matches_the_extra():
     assert any(pin.startswith("uvloop=={}.{}; ".format(*event_loop.MIN_UVLOOP)) for pin in pins)
 
 
+@pytest.mark.slow
 def test_serve_stops_cleanly_with_open_connections(each_loop, tmp_path, monkeypatch, capfd):
     monkeypatch.setenv("CLUSTERCONSENSUS_LOOP", each_loop)
     with ExitStack() as clients, Served(tmp_path, "a") as served:

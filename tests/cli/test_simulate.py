@@ -139,6 +139,7 @@ def test_json_has_a_line_per_seed_and_nothing_else(capsys: pytest.CaptureFixture
     assert alone["trace"] == lines[3]["trace"], "it does what it does among others"
 
 
+@pytest.mark.slow
 def test_minutes_option_picks_new_seeds_and_prints_the_first(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -156,6 +157,7 @@ def test_minutes_option_picks_new_seeds_and_prints_the_first(
 # -- rare paths
 
 
+@pytest.mark.slow
 def test_long_run_fails_if_rare_paths_are_not_covered(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -225,6 +227,7 @@ def test_interrupted_run_reports_completed_seed_count(
     assert capsys.readouterr().err == "interrupted after 3 seeds, 0 failures\n"
 
 
+@pytest.mark.slow
 def test_sigint_stops_all_workers_without_traceback() -> None:
     process = child("simulate", "--minutes", "5", "--json", "--jobs", "2", *QUICK)
     assert process.stdout is not None

@@ -170,6 +170,7 @@ def states(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return name
 
 
+@pytest.mark.slow
 def test_custom_state_machine_is_checked_and_simulated(
     states: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

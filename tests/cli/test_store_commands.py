@@ -18,6 +18,7 @@ from tests.sync.helpers import until
 DEPLOY = Path(__file__).parents[2] / "examples" / "deploy"
 
 
+@pytest.mark.slow
 def test_kv_commands_work_against_served_store_after_member_is_killed(
     tmp_path, monkeypatch, capsys
 ):

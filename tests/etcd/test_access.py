@@ -53,6 +53,7 @@ NEEDS = [
 ]
 
 
+@pytest.mark.slow
 def test_permissions_follow_from_the_request_and_the_certificate(tmp_path):
     allow = {"patroni": {"read", "submit"}, "backup": {"admin"}}
     by_dns_name = {CLIENT_NAME.format(permission=each): {each} for each in ("read", "submit")}

@@ -5,6 +5,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
+import pytest
 
 from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
@@ -18,6 +19,7 @@ MOST = 9.0
 """The maximum ratio of CPU times; usually it is 4 to 6."""
 
 
+@pytest.mark.slow
 def test_grpc_put_costs_a_bounded_multiple_of_in_process_submit(tmp_path):
     """Only the thread of the event loop counts, and so none of the clients."""
     ports = Ports()

@@ -76,6 +76,7 @@ async def say(side, command):
     return f"{process.returncode}\n{normal(said.decode())}"
 
 
+@pytest.mark.slow
 def test_etcdctl_prints_the_same_output_as_with_etcd(tmp_path):
     async def main():
         async with ours(tmp_path) as here, theirs(tmp_path) as there:

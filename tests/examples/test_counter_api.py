@@ -5,10 +5,13 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
+import pytest
+
 from tests.documents import free_ports
 from tests.examples.programs import Client, Programs
 
 
+@pytest.mark.slow
 def test_counter_is_shared_by_three_members(tmp_path: Path) -> None:
     ports = free_ports(3)
     listed = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", ports, strict=True))

@@ -5,10 +5,13 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
+import pytest
+
 from tests.documents import free_ports
 from tests.examples.programs import Client, Programs
 
 
+@pytest.mark.slow
 def test_three_members_serve_the_same_flags(tmp_path: Path) -> None:
     ports = free_ports(6)
     listed = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", ports, strict=False))

@@ -5,11 +5,14 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
+import pytest
+
 from tests.documents import free_ports
 from tests.examples.programs import Programs
 from tests.sync.helpers import until
 
 
+@pytest.mark.slow
 def test_no_scheduled_job_runs_twice_across_failover(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.touch()

@@ -10,11 +10,10 @@ import pytest
 from clusterconsensus import transports
 from tests.documents import free_ports
 from tests.examples.programs import Program, Programs
-from tests.searches import combined
 
 
-@pytest.mark.search
-@pytest.mark.parametrize("transport", combined(transports(), ["http"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("transport", transports())
 def test_replicated_map_survives_loss_of_one_of_three_nodes(transport: str, tmp_path: Path) -> None:
     addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
     with Programs("replicated_map.py") as programs:

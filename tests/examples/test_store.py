@@ -16,6 +16,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.documents import free_ports
 from tests.patience import PATIENCE
 
@@ -121,6 +123,7 @@ async def until(ask: Callable[[], Awaitable[str]], wanted: str) -> None:
         await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
 def test_example_store_executes_every_command(tmp_path: Path) -> None:
     async def run() -> None:
         async with shop_in(tmp_path) as shop:
@@ -181,6 +184,7 @@ def test_example_store_executes_every_command(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_killed_member_has_all_data_after_restart(tmp_path: Path) -> None:
     async def run() -> None:
         async with shop_in(tmp_path) as shop:

@@ -18,7 +18,6 @@ import pytest
 
 from tests.participant.helpers import Ports
 from tests.patience import BUSY, PATIENCE
-from tests.searches import IS_FULL
 from tests.workers.helpers import member_pid, stop_member
 
 HERE = Path(__file__).parent
@@ -146,6 +145,7 @@ def check_rate_limit(hosts):
     until(is_limited)
 
 
+@pytest.mark.slow
 def test_shop_serves_and_exits_cleanly(tmp_path):
     with shop(tmp_path, "a", 1) as [host]:
         check_rate_limit([host])
@@ -155,8 +155,7 @@ def test_shop_serves_and_exits_cleanly(tmp_path):
         assert not host.logged("Traceback")
 
 
-@pytest.mark.search
-@pytest.mark.skipif(not IS_FULL, reason="`make search` runs the twelve workers")
+@pytest.mark.slow
 @pytest.mark.timeout(600 * BUSY)
 def test_shop_survives_reloads_recycling_and_kills(tmp_path):
     stop = threading.Event()

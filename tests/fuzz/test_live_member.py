@@ -195,6 +195,7 @@ async def running(kind: str, address: str, directory: Path) -> AsyncIterator[Rep
     assert status == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", WAYS)
 def test_running_member_survives_fuzzed_requests(kind: str, tmp_path: Path) -> None:
     async def main() -> None:

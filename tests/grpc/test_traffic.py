@@ -14,6 +14,7 @@ from clusterconsensus.transport.grpc.conversion import message_from_proto, messa
 from tests.simulation.client_trials import Trial
 
 
+@pytest.mark.slow
 def test_all_simulated_messages_round_trip_through_protobuf(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -107,6 +107,7 @@ def others(group: Spread, *names: str) -> str:
     return "".join(name for name in group.names if name not in names)
 
 
+@pytest.mark.slow
 def test_master_stabilizes_under_partial_and_one_way_partitions(tmp_path: Path) -> None:
     async def chain(group: Spread, hosts: Hosts) -> None:
         """E12, chain topology: members that cannot reach the master try to get elected."""
@@ -132,6 +133,7 @@ def test_master_stabilizes_under_partial_and_one_way_partitions(tmp_path: Path) 
     live(tmp_path, "abc", chain, one_way)
 
 
+@pytest.mark.slow
 def test_only_member_connected_to_majority_becomes_master(tmp_path: Path) -> None:
     """E12, quorum loss and constrained election: each member reaches only the central one, first
     including the old master, then while the central one lags."""

@@ -107,6 +107,7 @@ plain = st.recursive(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @settings(max_examples=how_many(15, 60), deadline=None)
 @given(

@@ -59,6 +59,7 @@ def ask_all(directory: Path, address: str, asked: list[tuple[str, str]]) -> None
         assert re.fullmatch(pattern, answer.strip(), re.DOTALL), f"{command}\n{answer}"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl")
 def test_documented_programs_and_commands_work(tmp_path: Path) -> None:
     port = free_port()

@@ -66,6 +66,7 @@ def check_mails(site, process):
     assert not site.store.queue("mails").size()
 
 
+@pytest.mark.slow
 def test_django_example_retries_a_typed_job_and_runs_the_nightly_one(site):
     install(
         site,
@@ -85,6 +86,7 @@ def test_django_example_retries_a_typed_job_and_runs_the_nightly_one(site):
     assert site.logged("running queue 'mails', 4 at a time")
 
 
+@pytest.mark.slow
 def test_fastapi_example_retries_a_typed_job_and_runs_the_nightly_one(site):
     endpoint = "\n@app.post('/')\nasync def order(mail: Mail):\n    await send_mail.put(mail)\n"
     install(site, "shop/app.py", FASTAPI, imports="", kind="async ", query="")

@@ -182,6 +182,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_each_job_gets_a_working_django_connection_only_if_django_is_in_use(tmp_path):
     subprocess.run([sys.executable, "-c", DJANGO], cwd=tmp_path, check=True, timeout=PATIENCE)
 

@@ -11,7 +11,7 @@ import pytest
 from clusterconsensus.cli import main
 from tests.jobs.processes import Site
 from tests.patience import BUSY, PATIENCE
-from tests.searches import how_many, only_in_search
+from tests.searches import how_many
 from tests.sync.helpers import served, until
 
 PROGRAM = """
@@ -72,7 +72,7 @@ def next_try(site):
         return entry.value, entry.tries
 
 
-@only_in_search
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("is_async", [False, True])
 def test_second_signal_interrupts_the_job_without_using_a_try(site, is_async):
@@ -177,7 +177,7 @@ def test_clean_restarts_under_load_run_each_job_exactly_once(site):
     assert len(site.lines("began")) == count
 
 
-@only_in_search
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.timeout(300 * BUSY)
 def test_kills_under_load_lose_no_job(site):

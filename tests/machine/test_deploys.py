@@ -374,6 +374,7 @@ print(program_of(Users()))
 """
 
 
+@pytest.mark.slow
 def test_program_does_not_depend_on_the_order_of_sets():
     def program(role, seed):
         command = [sys.executable, "-c", PROGRAM_WITH_SETS % role]

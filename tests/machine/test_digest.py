@@ -128,6 +128,7 @@ def test_digests_are_the_same_in_every_release():
     }
 
 
+@pytest.mark.slow
 def test_digests_do_not_depend_on_the_hash_seed():
     program = (
         "from tests.machine.test_digest import random_digests\n"

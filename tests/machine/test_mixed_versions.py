@@ -51,6 +51,7 @@ def test_changed_argument_type_does_not_stop_the_majority(tmp_path, transport):
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("master", "ac")
 def test_looser_constraint_of_one_member_does_not_stop_the_others(tmp_path, master):
     edits = (*IMPORTS, "@dataclass\nclass Order", "class Order(pydantic.BaseModel)", "cents: int\n")

@@ -391,6 +391,7 @@ def test_set_of_rich_values_stays_an_invalid_result_below_level_5(annotation, va
         receive(annotation, value, level=4)
 
 
+@pytest.mark.slow
 def test_encoding_of_sets_is_independent_of_the_hash_seed():
     program = (
         "from tests.machine.test_round_trip import SETS, holding\n"
@@ -473,6 +474,7 @@ def random_type(rng, depth, *, is_hashable=False, in_model=False):
     return kind, lambda rng: kind(value=make(rng))
 
 
+@pytest.mark.slow
 def test_random_valid_values_are_accepted(store):
     for seed in range(int(os.environ.get("FUZZ_SEEDS", "200"))):
         rng = Random(seed)

@@ -26,6 +26,7 @@ from tests.searches import how_many
 FIRST_SEED = how_many(0, 0, "DEPLOY_SEED")
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize(
     "scenario", [compatible_deploys, incompatible_deploys, changed_method, lost_master]
@@ -69,6 +70,7 @@ def test_diverged_member_cannot_be_elected_while_there_is_a_master():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_repairs_are_rate_limited_and_reads_continue():
     async def scenario(cluster):
         await cluster.lead("c")
@@ -146,6 +148,7 @@ def test_version_that_cannot_load_the_state_of_the_master_is_refused():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_long_quarantine_keeps_the_log_cache_small(monkeypatch):
     monkeypatch.setattr(process, "SETTINGS", replace(process.SETTINGS, log_cache_bytes=4096))
 

@@ -391,6 +391,7 @@ async def test_admin_listener_and_collector_report_the_member(page, monkeypatch)
     assert b'clusterconsensus_server_running{cluster="shop",member="a"} 1' in metrics
 
 
+@pytest.mark.slow
 @examples_of("docs/extending.md")
 def test_files_suite_passes_for_real_files(page):
     """tests/examples runs the two slower suites."""
@@ -403,6 +404,7 @@ def test_files_suite_passes_for_real_files(page):
     assert subprocess.check_output([sys.executable, "-c", check], timeout=PATIENCE) == b"True\n"
 
 
+@pytest.mark.slow
 @examples_of("docs/deployment.md")
 def test_shell_commands_reach_the_tls_server(page, tls):
     text = page.localize(re.sub(r",[bc]=[\d.:]+|\\\n", "", page.text))

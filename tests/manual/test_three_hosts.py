@@ -16,7 +16,6 @@ from clusterconsensus.storage.files import RealFiles
 from tests.documents import DOCS, read
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
-from tests.searches import IS_FULL
 from tests.sync.helpers import until
 
 HOSTS = {"a": 1, "b": 2, "c": 3, "d": 4, "laptop": 5}
@@ -98,8 +97,7 @@ def site(tmp_path):
             site.switch_off(host)
 
 
-@pytest.mark.search
-@pytest.mark.skipif(not IS_FULL, reason="starts five web servers; `make search` runs it")
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux" or not shutil.which("curl"), reason="needs Linux, curl")
 def test_data_moves_from_a_laptop_to_three_hosts_and_survives_a_failover(site):
     program = site.blocks.pop(0)

@@ -342,6 +342,7 @@ def test_bootstrap_proceeds_after_search_for_existing_cluster_times_out(
     run(main())
 
 
+@pytest.mark.slow
 def test_second_process_with_copied_directory_is_reported(
     tmp_path: Path, members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -65,6 +65,7 @@ class Slow(Book):
         return super().apply(change, context)
 
 
+@pytest.mark.slow
 def test_slowly_applied_changes_are_not_resent(tmp_path: Path) -> None:
     """Together they take several times ``retry_seconds``, but responses keep arriving."""
 

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from clusterconsensus import (
     BrokenInvariantError,
@@ -95,6 +96,7 @@ def test_member_removal_or_failure_does_not_affect_another_cluster(tmp_path: Pat
     run(main())
 
 
+@pytest.mark.slow
 def test_heavy_load_in_one_cluster_does_not_starve_another(tmp_path: Path) -> None:
     async def main() -> None:
         async with neighbours(tmp_path, FaultyFiles(), PATIENT) as (shop, bank):

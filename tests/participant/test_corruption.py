@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from clusterconsensus import DamagedError
 from clusterconsensus.monitoring.health import findings
@@ -203,6 +204,7 @@ def test_journal_corruption_found_at_runtime_is_removed_by_snapshot(tmp_path: Pa
     run(main())
 
 
+@pytest.mark.slow
 def test_follower_catches_up_although_masters_snapshot_is_corrupt(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=SMALL) as held:

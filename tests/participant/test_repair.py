@@ -374,6 +374,7 @@ class OtherBlobs(Blobs):
     letter = b"y"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Blobs, OtherBlobs])
 def test_follower_returns_the_large_results_of_the_master(tmp_path, kind):
     """The batch's results exceed ``max_message_bytes``."""

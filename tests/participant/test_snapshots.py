@@ -87,6 +87,7 @@ def test_member_behind_compacted_log_installs_snapshot(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_snapshot_transfer_resumes_after_disconnect(tmp_path: Path) -> None:
     slow = msgspec.structs.replace(SMALL, catch_up_bytes_per_second=150_000)
 
@@ -109,6 +110,7 @@ def test_snapshot_transfer_resumes_after_disconnect(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_new_member_catches_up_by_snapshot_and_becomes_voter(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab", settings=SMALL) as held:

@@ -1,7 +1,6 @@
 """Stores and Machines of the releases of feature levels 3 and 4 are upgraded without loss."""
 
 import asyncio
-from itertools import product
 
 import pytest
 
@@ -10,7 +9,6 @@ from tests.machine.deploys import REQUIRED_FIELD, content
 from tests.machine.versions import version
 from tests.processes.children import SOURCE
 from tests.processes.releases import ask, run, unpacked
-from tests.searches import combined
 
 RELEASES = {3: "911e203", 4: "6d15076"}
 """The released commits, by feature level."""
@@ -69,6 +67,7 @@ def test_released_directory_opens_with_all_its_data(tmp_path, released, level, k
     run(tmp_path, "a", released, story)
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_invalid_calls_and_extra_fields_after_a_snapshot_do_not_refuse_a_start(tmp_path, released):
     async def story(group):
@@ -84,6 +83,7 @@ def test_invalid_calls_and_extra_fields_after_a_snapshot_do_not_refuse_a_start(t
     run(tmp_path, "a", released, story)
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_released_library_replays_calls_of_this_version(tmp_path, released):
     async def story(group):
@@ -102,12 +102,9 @@ def test_released_library_replays_calls_of_this_version(tmp_path, released):
     run(tmp_path, "a", released, story)
 
 
-@pytest.mark.search
-@pytest.mark.parametrize(
-    ("level", "kind"),
-    combined(product(RELEASES, ("store", "machine")), [(3, "machine"), (4, "store")]),
-    indirect=["level"],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("level", RELEASES, indirect=True)
+@pytest.mark.parametrize("kind", ["store", "machine"])
 def test_rolling_upgrade_under_traffic_loses_nothing(tmp_path, released, kind):
     """Includes a rollback onto a snapshot of this version, and an upgrade after a crash."""
 

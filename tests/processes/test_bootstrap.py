@@ -33,6 +33,7 @@ async def form_in_trouble(group: Group) -> None:
     await asyncio.gather(*map(live, group.names))
 
 
+@pytest.mark.slow
 def test_cluster_forms_from_member_list_despite_kills_and_disk_loss(tmp_path: Path) -> None:
     """The cluster forms despite the kills. A member that loses its disk neither bootstraps nor
     acknowledges. Finally all restart at new addresses."""

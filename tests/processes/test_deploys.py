@@ -35,6 +35,7 @@ DEPLOYS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_successive_deploys_keep_every_acknowledged_result(tmp_path):
     rng, receipts, rounds = random.Random(1), [], []

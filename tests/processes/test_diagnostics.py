@@ -21,7 +21,6 @@ from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.processes.disks import Disks
 from tests.processes.served import Served
-from tests.searches import only_in_search
 from tests.transport import certificates
 
 pytestmark = pytest.mark.skipif(
@@ -65,7 +64,7 @@ def status_until(served: Served, text: str, code: int = 1) -> dict[str, Any]:
     raise AssertionError("unreachable")
 
 
-@only_in_search
+@pytest.mark.slow
 def test_status_reports_duplicate_foreign_and_missing_members(tmp_path: Path) -> None:
     with Served(tmp_path, "abc") as served:
         served.until("a", is_well)
@@ -109,6 +108,7 @@ def start_the_master_twice(served: Served, place: Path, *, has_a_copy: bool = Fa
     assert after["ballot"] == before["ballot"]
 
 
+@pytest.mark.slow
 def test_disk_too_full_for_snapshots_alerts_while_writes_continue(tmp_path: Path) -> None:
     """The member goes on in the space that its journal has."""
     try:
@@ -137,6 +137,7 @@ def test_disk_too_full_for_snapshots_alerts_while_writes_continue(tmp_path: Path
         assert not alerts.pending
 
 
+@pytest.mark.slow
 def test_expiring_certificate_appears_in_status_and_alerts(tmp_path: Path) -> None:
     """A member with an expired certificate is unreachable, so the others report it."""
 
@@ -191,7 +192,7 @@ class Scraper:
         return self.alerts
 
 
-@only_in_search
+@pytest.mark.slow
 def test_restart_raises_no_alert_but_dead_member_does_until_replaced(tmp_path: Path) -> None:
     with Served(tmp_path, "abc") as served:
         master = served.until("a", is_well).master
@@ -225,7 +226,7 @@ def test_restart_raises_no_alert_but_dead_member_does_until_replaced(tmp_path: P
         assert (reported.returncode, "store: all is well" in reported.stdout) == (0, True)
 
 
-@only_in_search
+@pytest.mark.slow
 def test_status_suggests_master_elect_if_only_priority_zero_members_remain(tmp_path: Path) -> None:
     """The electable member has lost its disk. It is queried first, and knows only its member
     list."""
@@ -256,7 +257,7 @@ def test_status_suggests_master_elect_if_only_priority_zero_members_remain(tmp_p
         assert served.command("kv", "get", "color").stdout == "blue"
 
 
-@only_in_search
+@pytest.mark.slow
 def test_status_shows_frozen_member_as_unreachable(tmp_path: Path) -> None:
     """Frozen members accept connections but never respond."""
     with Served(tmp_path, "abc") as served:

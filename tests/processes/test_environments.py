@@ -85,6 +85,7 @@ asyncio.run(main())
         assert run(program, data) == ["started"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["Participant", "sync.Participant"])
 def test_gevent_patched_threads_are_rejected(tmp_path: Path, kind: str) -> None:
     """What ``gunicorn -k gevent`` does before it loads an application."""

@@ -27,6 +27,7 @@ async def skip(group, share):
         await group.running[name].ask("skip", seconds=share * TTL)
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_expiring_keys_of_the_release_keep_their_age_and_expire(tmp_path, tmp_path_factory):
     async def story(group):

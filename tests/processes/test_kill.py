@@ -124,6 +124,7 @@ def test_no_acknowledged_write_is_lost_when_members_are_killed(tmp_path: Path) -
     run(tmp_path, "abc", story, (1 + CYCLES / 2) * PATIENCE)
 
 
+@pytest.mark.slow
 def test_single_member_loses_no_writes_when_killed(tmp_path: Path) -> None:
     """C-4. The checker must also reject the history if a stale read is inserted."""
 
@@ -158,6 +159,7 @@ def test_member_process_exits_cleanly_when_stdin_closes(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_linearizability_check_detects_stale_reads(tmp_path: Path) -> None:
     """The members serve local reads as if they were linearizable (L1)."""
 

@@ -9,14 +9,12 @@ import random
 import signal
 import sys
 from collections.abc import Awaitable, Callable
-from itertools import product
 from pathlib import Path
 
 import pytest
 
 from tests.patience import PATIENCE
 from tests.processes.children import Group, check
-from tests.searches import combined
 from tests.transport import certificates
 
 pytestmark = pytest.mark.skipif(
@@ -41,14 +39,9 @@ async def one_at_a_time(group: Group) -> None:
         await group.progress()
 
 
-PART = ((one_at_a_time, "tls"),)
-"""``test_bootstrap`` has the other values."""
-
-
-@pytest.mark.search
-@pytest.mark.parametrize(
-    ("move", "protection"), combined(product((all_at_once, one_at_a_time), ("plain", "tls")), PART)
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("move", [all_at_once, one_at_a_time])
+@pytest.mark.parametrize("protection", ["plain", "tls"])
 def test_members_restarted_at_new_addresses_keep_all_writes(
     move: Move, protection: str, tmp_path: Path
 ) -> None:

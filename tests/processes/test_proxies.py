@@ -18,10 +18,9 @@ from tests.documents import ROOT
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.processes.served import Served
-from tests.searches import ONLY_IN_SEARCH
 from tests.sync.helpers import until
 
-pytestmark = ONLY_IN_SEARCH
+pytestmark = pytest.mark.slow
 
 FILES = {"haproxy": "haproxy.cfg", "nginx": "nginx.conf"}
 PATH = f"{os.environ['PATH']}{os.pathsep}/usr/sbin"

@@ -25,7 +25,6 @@ from tests.participant.helpers import cluster
 from tests.patience import eventually
 from tests.processes.children import SOURCE
 from tests.processes.releases import Mixed, run, unpacked
-from tests.searches import IS_FULL
 
 RELEASED = "c17f518"
 """The last commit of feature level 2."""
@@ -65,6 +64,7 @@ def test_an_old_cluster_is_upgraded_one_member_at_a_time(tmp_path: Path, release
     run(tmp_path, "abc", released, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", ["a", "bc"])
 def test_mixed_version_cluster_adds_members_and_fails_over(
     tmp_path: Path, released: Path, old: str
@@ -100,6 +100,7 @@ def test_mixed_version_cluster_adds_members_and_fails_over(
     run(tmp_path, "abc", released, story)
 
 
+@pytest.mark.slow
 def test_released_and_current_version_apply_entries_identically(
     tmp_path: Path, released: Path
 ) -> None:
@@ -140,6 +141,7 @@ def test_released_and_current_version_apply_entries_identically(
     run(tmp_path, "abcd", released, story)
 
 
+@pytest.mark.slow
 def test_client_sessions_survive_upgrade(tmp_path: Path, released: Path) -> None:
     """X6: those that the released version opened, and those that both give out together."""
 
@@ -246,8 +248,7 @@ def test_a_client_of_the_released_version_works(released: Path, tmp_path: Path) 
     asyncio.run(main())
 
 
-@pytest.mark.search
-@pytest.mark.skipif(not IS_FULL, reason="`make search` runs it")
+@pytest.mark.slow
 def test_released_members_apply_a_rise_of_the_level_and_can_return_while_one_is_down(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -331,6 +331,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", ["member", "client"])
 @pytest.mark.parametrize("commit", ["911e203", "6d15076"])
 def test_clients_and_members_of_different_versions_work_together(

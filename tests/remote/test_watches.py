@@ -26,6 +26,7 @@ from tests.remote.rig import simulate, take
 both_protocols = pytest.mark.parametrize("legacy", [False, True])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("legacy", "count"), [(False, 10_000), (True, 300)])
 def test_many_watches_share_one_connection(legacy, count):
     async def main(rig):

@@ -7,6 +7,8 @@ import gc
 import time
 from typing import Any
 
+import pytest
+
 from clusterconsensus.consensus.events import OpenSessionLocal
 from clusterconsensus.consensus.messages import Group
 from clusterconsensus.consensus.types import NO_MEMBER
@@ -160,6 +162,7 @@ def test_refused_request_is_resent_after_short_delay() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_iteration_cost_is_independent_of_pending_request_count() -> None:
     async def main() -> None:
         def seconds(waiting: int) -> float:

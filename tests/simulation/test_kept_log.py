@@ -73,6 +73,7 @@ def test_transfer_within_the_limit_keeps_its_rate_and_its_log():
     assert (installed, lag) == (1, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 120 * KIB])
 def test_transfer_that_the_log_would_outgrow_speeds_up(limit):
     largest, installed, lag = catch_up(catch_up_bytes_per_second=KIB, max_kept_log_bytes=limit)

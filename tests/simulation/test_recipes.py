@@ -38,6 +38,7 @@ def test_recipe_makes_progress_on_members_and_clients_under_faults(workload):
         assert result.sometimes[f"{PROGRESS.get(workload, 'lock acquired')} ({kind})"]
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(1, len(RECIPES))))
 def test_store_seed_gives_the_same_run_in_another_process_and_when_recorded(seed):

@@ -281,6 +281,7 @@ def chromium() -> str | None:
     return shutil.which("chromium") or shutil.which("chromium-browser")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(chromium() is None, reason="there is no chromium")
 @pytest.mark.parametrize("name", ["lost_write", "hostile", "nothing", "long"])
 def test_report_renders_in_browser(name: str, tmp_path: Path) -> None:

@@ -86,6 +86,7 @@ def traces(results: list[Result]) -> list[tuple[int, str, int]]:
     return [(result.seed, result.trace, result.events) for result in results]
 
 
+@pytest.mark.slow
 def test_results_do_not_depend_on_the_number_of_processes() -> None:
     alone: list[Result] = []
     together: list[Result] = []
@@ -100,6 +101,7 @@ def test_results_do_not_depend_on_the_number_of_processes() -> None:
     assert one.failures == two.failures == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_the_first_seed_that_fails_ends_the_run(jobs: int, states: str) -> None:
     options = msgspec.structs.replace(QUICK, state=f"{states}:Exits", changes=f"{states}:add")
@@ -113,6 +115,7 @@ def test_the_first_seed_that_fails_ends_the_run(jobs: int, states: str) -> None:
     assert summary.failures[0].violation.rule == "SystemExit"
 
 
+@pytest.mark.slow
 def test_killed_worker_is_reported_as_crash_of_its_seed(states: str) -> None:
     options = msgspec.structs.replace(QUICK, state=f"{states}:Killed", changes=f"{states}:nine")
     summary = run_seeds([7, 8], options, jobs=2, keep_going=True)
@@ -125,6 +128,7 @@ def test_killed_worker_is_reported_as_crash_of_its_seed(states: str) -> None:
         assert "the last words" in failure.violation.text
 
 
+@pytest.mark.slow
 def test_hanging_seed_times_out_as_crash(states: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker_pool, "MAX_SEED_SECONDS", 1.5)
     options = msgspec.structs.replace(QUICK, state=f"{states}:Hangs", changes=f"{states}:nine")
@@ -135,6 +139,7 @@ def test_hanging_seed_times_out_as_crash(states: str, monkeypatch: pytest.Monkey
     assert "timed out after 1.5 s" in violation.text
 
 
+@pytest.mark.slow
 def test_closing_worker_pool_ends_every_process() -> None:
     with WorkerPool(QUICK, 2) as together:
         together.run(itertools.count(), lambda result: result.seed < 1)
@@ -157,6 +162,7 @@ def test_worker_exits_when_its_command_pipe_closes(states: str) -> None:
         worker.close()
 
 
+@pytest.mark.slow
 def test_custom_state_machine_is_simulated_in_workers(
     states: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

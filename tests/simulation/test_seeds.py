@@ -48,6 +48,7 @@ def rules_broken(seeds: Iterable[int], *faults: str) -> Iterator[str]:
             yield violation.rule
 
 
+@pytest.mark.slow
 def test_seed_gives_same_trace_with_and_without_recorder() -> None:
     first = sound(draw(28))
     again = run(draw(28), recorder=Recorder(seed=28))
@@ -59,6 +60,7 @@ def test_seed_gives_same_trace_with_and_without_recorder() -> None:
     assert {"master", "start"} <= {mark.kind for mark in again.recording.marks}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 8])
 def test_idle_master_fast_path_does_not_change_trace(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -188,6 +190,7 @@ def test_unsurvivable_faults_are_reported_as_safety_violations(
     assert all(each.kind == "safety" and each.rule in rules.split() for each in found), found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutant", "first"),
     [("accept-below-promise", 6), ("nothing-is-adopted", 2), ("journal-not-synced", 0)],

@@ -71,6 +71,7 @@ def test_active_session_survives_while_idle_sessions_expire(seconds_ahead: float
     cluster.run(main(), until=2000)
 
 
+@pytest.mark.slow
 def test_short_lived_sessions_do_not_evict_members_or_returning_clients() -> None:
     cluster = Cluster(World(1), Tally, SMALL)
 

@@ -71,6 +71,7 @@ def line_of(function: Callable[..., Any]) -> str:
 # -- right ones
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Bank", "Pieces"])
 def test_correct_state_machine_has_no_findings(name: str) -> None:
     findings = check_everywhere(name)
@@ -92,6 +93,7 @@ def test_skipped_checks_are_reported() -> None:
 # -- processes
 
 
+@pytest.mark.slow
 def test_dependence_on_set_order_is_detected() -> None:
     # Fresh processes find the class by itself, too.
     finding = only(check_state(wrong_states.SetOrder, workload, changes=80, hash_seeds=(0, 4242)))
@@ -102,6 +104,7 @@ def test_dependence_on_set_order_is_detected() -> None:
     assert finding.change.startswith("change ")
 
 
+@pytest.mark.slow
 def test_machine_with_set_fails_only_if_result_depends_on_order() -> None:
     findings = check_state(wrong_states.Names, wrong_states.names, changes=80, hash_seeds=(0, 1))
     assert len(findings) == 0, findings.describe()
@@ -113,6 +116,7 @@ def test_machine_with_set_fails_only_if_result_depends_on_order() -> None:
     assert findings.errors[0].where.endswith(f"{FILE}:{line}"), "not where the library applies"
 
 
+@pytest.mark.slow
 def test_dependence_on_hash_value_is_detected() -> None:
     finding = only(check_everywhere("HashValue"))
     assert finding.rule == "determinism"
@@ -120,6 +124,7 @@ def test_dependence_on_hash_value_is_detected() -> None:
     assert finding.change.startswith("change 1 of seed 1: ['put', 'pear', 97]")
 
 
+@pytest.mark.slow
 def test_dependence_on_object_id_is_detected() -> None:
     findings = check_everywhere("Address", hash_seeds=(0,))
     finding = only(findings)
@@ -129,6 +134,7 @@ def test_dependence_on_object_id_is_detected() -> None:
     assert "fix that first" in findings.not_checked[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["LocalDay", "HiddenClock"])
 def test_dependence_on_time_zone_or_hidden_clock_is_detected(name: str) -> None:
     finding = only(check_everywhere(name, hash_seeds=(0,)))
@@ -136,6 +142,7 @@ def test_dependence_on_time_zone_or_hidden_clock_is_detected(name: str) -> None:
     assert "The hash seeds were equal" in finding.advice
 
 
+@pytest.mark.slow
 def test_snapshot_with_varying_order_is_a_warning() -> None:
     findings = check_everywhere("SetSnapshot")
     assert not findings.errors, findings.describe()
@@ -144,6 +151,7 @@ def test_snapshot_with_varying_order_is_a_warning() -> None:
     assert findings.ok
 
 
+@pytest.mark.slow
 def test_exit_of_check_subprocess_is_reported() -> None:
     finding = only(check_everywhere("DiesInChild", hash_seeds=(0,)))
     assert "exited with code 9" in finding.seen
@@ -158,6 +166,7 @@ def test_timeout_of_check_subprocess_is_reported(monkeypatch: pytest.MonkeyPatch
 # -- the workload
 
 
+@pytest.mark.slow
 def test_workload_depending_on_hash_seed_is_reported() -> None:
     findings = check_everywhere("Map", "set_order")
     assert [finding.rule for finding in findings.errors] == ["workload"]
@@ -396,6 +405,7 @@ def test_result_aliasing_live_state_is_a_warning() -> None:
     assert "its result is altered by change 2 of seed 1" in finding.change
 
 
+@pytest.mark.slow
 def test_oversized_result_is_reported() -> None:
     finding = only(check_here(wrong_states.ReturnsMuch, changes=20))
     assert (finding.rule, finding.severity) == ("results", "error")

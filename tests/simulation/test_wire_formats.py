@@ -21,6 +21,7 @@ def trace_with(check: Check | None, monkeypatch: pytest.MonkeyPatch) -> str:
     return result.trace
 
 
+@pytest.mark.slow
 def test_simulation_trace_is_identical_in_every_wire_format(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -337,6 +337,7 @@ async def blocked(setup, point, work):
     return task
 
 
+@pytest.mark.slow
 @on(*contract.ASYNCHRONOUS)
 async def test_waits_can_be_cancelled_anywhere(setup):
     store, other = setup.store, setup.other

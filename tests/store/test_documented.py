@@ -23,6 +23,7 @@ def members():
     ports.close()
 
 
+@pytest.mark.slow
 def test_documented_recipes_survive_process_kills(tmp_path, members):
     """All of them at once, on the same three processes."""
     assert len(RECIPES) == 12

@@ -86,6 +86,7 @@ async def test_former_consumer_cannot_acknowledge_the_claim_of_another(cluster):
         assert await queue.size() == 1
 
 
+@pytest.mark.slow
 @at_levels(4)
 async def test_thousand_idle_consumers_each_get_one_entry(cluster):
     queue, seen = cluster.process().queue("x"), []
@@ -110,6 +111,7 @@ async def test_full_store_can_be_drained(cluster):
     assert cluster.state.size_bytes == 0
 
 
+@pytest.mark.slow
 @at_levels(3, 4)
 async def test_run_outlasts_an_outage_and_reports_it_once(cluster, caplog):
     store, entries = cluster.process(), asyncio.Queue()

@@ -44,6 +44,7 @@ async def child(source, *arguments):
         await process.communicate()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["current", "released"])
 def test_old_and_new_clients_share_recipes_on_a_member_of_either_version(
     version, released, tmp_path
@@ -74,6 +75,7 @@ def test_old_and_new_clients_share_recipes_on_a_member_of_either_version(
         run(main(ports.take(), ports.take()))
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("versions", ["new", "old", "new old"])
 def test_old_and_new_clients_share_dead_letters_and_leave_no_record(versions, released, tmp_path):
@@ -116,6 +118,7 @@ def test_old_and_new_clients_share_dead_letters_and_leave_no_record(versions, re
         run(main(*({name: ports.take() for name in versions.split()} for _ in range(2))))
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("order", ["abc", "cab", "bca"][: how_many(1, 3)])
 @pytest.mark.parametrize("released", RELEASES[-how_many(1, len(RELEASES)) :], indirect=True)

@@ -54,6 +54,7 @@ async def test_each_tick_runs_once_and_on_time(cluster):
     assert not cluster.state.leases
 
 
+@pytest.mark.slow
 @at_levels(4)
 async def test_most_of_a_thousand_runners_write_nothing_for_a_tick(cluster):
     runners = Runners(cluster, 1000)

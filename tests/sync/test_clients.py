@@ -14,6 +14,7 @@ from tests.sync.helpers import Background, served, until
 PROGRAMS = Path(__file__).with_name("client_programs.py")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["forks", "greenlets", "patches_after_import", "exits"])
 def test_program_exits_silently_and_leaves_no_lock(tmp_path, name):
     with served(tmp_path) as (store, address):

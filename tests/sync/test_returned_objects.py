@@ -147,6 +147,7 @@ def test_first_read_of_a_mirror_may_come_from_an_event_loop(store):
     until(lambda: asyncio.run(read(mirror)) == 2)
 
 
+@pytest.mark.slow
 def test_event_loop_waits_for_only_one_load_of_a_mirror_during_an_outage():
     with sync.StoreClient(f"127.0.0.1:{free_port()}", timeout=0.05) as client:
         mirror, messages = client.map("m", int).mirror(), set()

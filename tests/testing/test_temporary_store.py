@@ -103,6 +103,7 @@ def test_lifespan_starts_the_store_of_redirected_jobs():
         BlockingTemporaryStore().redirect(jobs).__enter__()
 
 
+@pytest.mark.slow
 def test_documented_fixture_runs_under_pytest(tmp_path, monkeypatch):
     blocks = [code for _, code in FENCE.findall(read(DOCS / "unit-tests.md"))]
     (tmp_path / "test_manual.py").write_text("\n".join(blocks))

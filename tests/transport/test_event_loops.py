@@ -135,6 +135,7 @@ def test_output_queued_while_accepting_is_cancelled_raises_no_error(steps):
     run(main())
 
 
+@pytest.mark.slow
 def test_waiting_clients_are_accepted_in_few_iterations_and_none_is_evicted(tls):
     clients = 100
 

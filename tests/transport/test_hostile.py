@@ -253,6 +253,7 @@ def test_connections_are_bounded(limit: str, monkeypatch: pytest.MonkeyPatch) ->
     run(main())
 
 
+@pytest.mark.slow
 def test_channel_count_and_unread_response_buffer_are_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -268,6 +268,7 @@ assert os.waitpid(child, 0)[1] == 0
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("threads", ["native", "gevent"])
 def test_hanging_lookup_delays_neither_a_forked_child_nor_the_exit(threads):
     if threads == "gevent":

@@ -352,6 +352,7 @@ def test_connection_limit_applies_before_tls_handshake(
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("each_loop")
 def test_buffer_of_unread_responses_is_bounded(tmp_path: Path) -> None:
     async def main() -> None:

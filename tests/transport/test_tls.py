@@ -381,6 +381,7 @@ def test_a_new_certificate_without_its_intermediate_is_not_used(
     assert tls.pem().certificate == own + between
 
 
+@pytest.mark.slow
 def test_invalid_replacement_is_used_if_previous_certificate_expired(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -69,6 +69,7 @@ def test_explorer_exhausts_small_space_and_reports_progress(
     )
 
 
+@pytest.mark.slow
 def test_default_bounds_reach_fault_states() -> None:
     found = explore(Bounds(states=25_000))
     assert found.violation is None
@@ -108,6 +109,7 @@ def test_small_state_spaces_are_exhausted_without_violation(small: Bounds) -> No
     assert found.sometimes["commits"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_explorer_covers_snapshots_combined_with_corruption() -> None:
     """Logs are forgotten and lost, snapshots sent and installed, votes come back."""
@@ -494,6 +496,7 @@ def test_injected_bug_yields_replayable_counterexample(
     tell(story)
 
 
+@pytest.mark.slow
 def test_injected_bug_is_found_with_default_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     nothing_is_adopted(monkeypatch)
     violation = explore(Bounds()).violation

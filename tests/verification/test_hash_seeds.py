@@ -23,6 +23,7 @@ for reorder in (False, True):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_results_are_independent_of_hash_seed() -> None:
     first, *others = (

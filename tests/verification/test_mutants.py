@@ -72,6 +72,7 @@ PASSED = {"lives": 14, "core_seeds": 400, "cluster_seeds": 300}
 """So many, the first ones, pass in ``test_crash_states``, ``test_fuzz`` and ``test_search``."""
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("name", CHOSEN)
 def test_mutant_is_caught_by_its_rule(name: str) -> None:
@@ -88,6 +89,7 @@ def test_mutant_is_caught_by_its_rule(name: str) -> None:
             passes(replace(mutant, **only))
 
 
+@pytest.mark.slow
 def test_unmutated_code_passes_targeted_checks() -> None:
     for name in sorted({mutant.drill for mutant in MUTANTS.values()} - {""}):
         passes(replace(CLEAN, drill=name))
@@ -132,6 +134,7 @@ def test_every_invariant_has_a_mutant() -> None:
     assert {f"I-{number}" for number in range(1, 23)} <= broken
 
 
+@pytest.mark.slow
 def test_every_mutant_patch_is_fully_reverted() -> None:
     story = (STORIES / "failover_with_adoption.txt").read_text()
     before = tell(story)
@@ -253,6 +256,7 @@ def test_reseed_writes_seed_to_mutant_file(text: Path) -> None:
     assert read(text.read_text()) == {**MUTANTS, name: changed}
 
 
+@pytest.mark.slow
 def test_stale_follow_updates_location_of_moved_lines(
     text: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -57,6 +57,7 @@ SPACES = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.timeout((300 + SEEDS) * BUSY)
 def test_seeds_pass_and_reach_every_rare_path() -> None:
     numbers = [*range(SEEDS), *REGRESSIONS] if SEEDS else FEW

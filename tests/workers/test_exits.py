@@ -8,7 +8,7 @@ import pytest
 
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
-from tests.searches import combined, only_in_search
+from tests.searches import combined
 from tests.sync.helpers import served, until
 from tests.workers.servers import get, running
 
@@ -124,7 +124,7 @@ def test_uvicorn_releases_locks_after_the_lifespan(site, tmp_path, name):
     assert store.get("late") == b"yes"
 
 
-@only_in_search
+@pytest.mark.slow
 @pytest.mark.parametrize("is_recycled", [True, False])
 def test_celery_child_releases_locks_after_the_applications_receiver(site, tmp_path, is_recycled):
     store, head = site
@@ -149,7 +149,7 @@ def app(environ, respond):
 """
 
 
-@only_in_search
+@pytest.mark.slow
 @pytest.mark.parametrize("is_preloaded", [True, False])
 def test_job_in_gunicorns_parent_warns_once_about_exit_statuses(site, tmp_path, is_preloaded):
     store, head = site

@@ -35,7 +35,6 @@ from clusterconsensus.store.shared.process import spawn
 from clusterconsensus.transport.address import parse_address
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
-from tests.searches import only_in_search
 from tests.sync.helpers import until
 from tests.workers.helpers import has_process, member_pid, stop_member
 
@@ -101,7 +100,7 @@ def test_one_detached_process_serves_racing_workers_and_outlives_them(
         assert (store.counter("n").add(), member_pid(directory)) == (5, pid)
 
 
-@only_in_search
+@pytest.mark.slow
 def test_process_exits_cleanly_after_the_last_worker(options, directory):
     sync.Store("a", **options).close()
     until(lambda: not has_process(directory))
@@ -129,7 +128,7 @@ def test_locks_and_watches_survive_the_end_of_the_process(options, directory, ca
     assert ("has died" in caplog.text) == (number == signal.SIGKILL)
 
 
-@only_in_search
+@pytest.mark.slow
 def test_process_keeps_no_pipe_or_socket_of_its_worker(options, directory):
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = server.getsockname()
@@ -143,7 +142,7 @@ def test_process_keeps_no_pipe_or_socket_of_its_worker(options, directory):
             socket.create_connection(address).close()
 
 
-@only_in_search
+@pytest.mark.slow
 def test_suspended_worker_that_started_the_process_stops_nobody(options):
     with worker(options, WAIT, process_group=0) as shell:
         shell.stdout.readline()
@@ -171,7 +170,7 @@ def test_new_settings_apply_once_the_old_workers_have_gone(options, directory, p
         assert member_pid(directory) not in (None, second)
 
 
-@only_in_search
+@pytest.mark.slow
 def test_new_library_version_restarts_the_process_but_a_new_folder_does_not(
     options, directory, tmp_path
 ):
@@ -294,7 +293,7 @@ def test_directory_that_is_removed_under_a_worker_is_reported(options, directory
     assert f"its directory {directory} was removed" in caplog.text
 
 
-@only_in_search
+@pytest.mark.slow
 def test_deleted_directory_starts_afresh(options, directory):
     with sync.Store("a", **options) as store:
         assert store.counter("n").add() == 1
@@ -304,7 +303,7 @@ def test_deleted_directory_starts_afresh(options, directory):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
-@only_in_search
+@pytest.mark.slow
 def test_directory_can_be_too_long_for_a_socket_address(options, tmp_path):
     options["directory"] = tmp_path / ("long" * 40)
     try:

@@ -15,14 +15,14 @@ from clusterconsensus import Tls
 from clusterconsensus.sync import Client, StoreClient
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
-from tests.searches import ONLY_IN_SEARCH, how_many
+from tests.searches import how_many
 from tests.sync.helpers import until
 from tests.workers.helpers import has_process, member_pid, stop_member
 from tests.workers.servers import get, running
 
 RECYCLES = how_many(0, 24, "RECYCLES")
 
-pytestmark = ONLY_IN_SEARCH
+pytestmark = pytest.mark.slow
 
 SHOP = """
 import logging, os

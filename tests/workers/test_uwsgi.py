@@ -13,7 +13,6 @@ from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.sync import Store
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
-from tests.searches import ONLY_IN_SEARCH
 from tests.sync.helpers import served, until
 from tests.workers.helpers import member_pid, stop_member
 from tests.workers.servers import get, running
@@ -23,7 +22,7 @@ BUILDS = {
     "debian": shutil.which("uwsgi_python{}{}".format(*sys.version_info)),
 }
 
-pytestmark = ONLY_IN_SEARCH
+pytestmark = pytest.mark.slow
 
 SHOP = """
 import os
