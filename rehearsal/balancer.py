@@ -19,6 +19,8 @@ from rehearsal.plan import PATIENCE_SECONDS, Plan
 CLONE_NEWNET = 0x40000000
 AVOID_SECONDS = 10.0
 """How long a server that did not accept a connection is tried last."""
+CONNECT_ROUNDS = 2
+"""A delayed link drops packets when it is busy, and the kernel repeats a SYN only after 1 s."""
 
 
 class NotSentError(StepError):
@@ -66,7 +68,8 @@ class Balancer:
         self._turn += 1
         first, now = self._turn % max(1, len(self._servers)), time.monotonic()
         in_turn = self._servers[first:] + self._servers[:first]
-        for server in sorted(in_turn, key=lambda each: self._avoided_until.get(each, 0) > now):
+        in_turn.sort(key=lambda each: self._avoided_until.get(each, 0) > now)
+        for server in CONNECT_ROUNDS * in_turn:
             if server in self._servers:
                 try:
                     return await self.ask(server, path)
