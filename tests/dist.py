@@ -29,6 +29,15 @@ assert clusterconsensus.__version__ == importlib.metadata.version("clusterconsen
 print((folder / "storage" / "libdisk_thread.so").exists())
 """
 
+USE_A_STORE = """
+import sys
+from clusterconsensus.sync import Store
+
+shared = {"": False, "[web]": "process"}[sys.argv[1]]
+with Store("a", members={"a": "127.0.0.1:0"}, directory=f"data{sys.argv[1]}", shared=shared) as store:
+    assert store.counter("apples").add(2) == 2
+"""
+
 
 class Environment:
     """A virtual environment in which modules run."""
@@ -74,6 +83,14 @@ def build(environment: Environment, scratch: Path) -> Path:
     return source
 
 
+def check_dependencies(wheel: Path, scratch: Path) -> None:
+    """Use a store with no more packages than each of the README's installations has."""
+    environment = Environment(scratch / "minimal")
+    for extras in ("", "[web]"):
+        environment.install(f"{wheel}{extras}")
+        environment.run("-c", USE_A_STORE, extras, cwd=scratch)
+
+
 def main(path: Path) -> None:
     environment = Environment(path)
     environment.install(*TOOLS)
@@ -81,6 +98,7 @@ def main(path: Path) -> None:
         source = build(environment, Path(scratch))
         shutil.rmtree(source / "src")
         [pure] = DIST.glob("*-any.whl")
+        check_dependencies(pure, Path(scratch))
         environment.install(f"{pure}[all,test]")
         for artifact in sorted(DIST.iterdir()):
             environment.install("--force-reinstall", "--no-deps", "--no-cache-dir", artifact)
