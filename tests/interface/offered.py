@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import inspect
+import pkgutil
 import re
 from collections.abc import Iterable, Iterator
 from enum import Enum
@@ -34,6 +35,7 @@ MODULES = (
     "clusterconsensus.calls",
     "clusterconsensus.client",
     "clusterconsensus.errors",
+    "clusterconsensus.jobs",
     "clusterconsensus.monitoring.prometheus",
     "clusterconsensus.monitoring.tracing",
     "clusterconsensus.settings",
@@ -57,11 +59,14 @@ MODULES = (
 )
 """The modules that the documentation imports from, and those of returned objects."""
 
+DOCUMENTED = re.compile(r"^::: ([\w.]+)", re.MULTILINE)
+"""Finds the entries of the API reference, which also names classes of other modules."""
+
 INTERNAL = re.compile(
     r"\.recipes\..*\.(Holding|Taking|Presence|\w+T|all_of_it|alone|end|holder|is_held_by"
-    r"|line|place_of|token_of)\b|\.Verbs\.held$"
+    r"|line|place_of|token_of)\b|\.Verbs\.held$|\.internals$|\.state\.(Hooks|hooks_of|set_hooks)"
 )
-"""Implementation details of the recipes that have public-looking names."""
+"""Implementation details that have public-looking names."""
 
 
 def python(names: Iterable[str] = ()) -> Iterator[str]:
@@ -75,6 +80,9 @@ def python(names: Iterable[str] = ()) -> Iterator[str]:
             found[f"{module}.{name}"] = getattr(import_module(module), name)
     for module in MODULES:
         found |= {f"{module}.{name}": held for name, held in public(module)}
+    for name in documented():
+        if not inspect.ismodule(held := pkgutil.resolve_name(name)):
+            found.setdefault(name, held)
     first = {id(held): name for name, held in reversed(found.items())}
     for name, held in found.items():
         if first[id(held)] != name:
@@ -89,6 +97,12 @@ def python(names: Iterable[str] = ()) -> Iterator[str]:
                 value = getattr(value, "__func__", value)
                 is_method = inspect.isfunction(value)
                 yield f"{name}.{attribute}" + (arguments(value) if is_method else "")
+
+
+def documented() -> list[str]:
+    """Return the names in the API reference."""
+    pages = sorted((Path(__file__).parents[2] / "docs").glob("*.md"))
+    return [name for page in pages for name in DOCUMENTED.findall(page.read_text())]
 
 
 def public(module: str) -> Iterator[tuple[str, Any]]:
