@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from clusterconsensus import DivergedError, Participant, ReplayError
+from clusterconsensus import ApplyError, DivergedError, Participant, ReplayError
 from clusterconsensus.runtime.repair.digester import Digester
 from clusterconsensus.simulation.world.network import kind_of
 from clusterconsensus.verification.deploys import process, versions
@@ -325,5 +325,43 @@ def test_new_master_does_not_wait_for_the_verdict_of_its_stopped_predecessor(ver
         assert len(cluster.acknowledged) == 2
         assert cluster.world.now - began < 0.5
         await cluster.start("b", version)
+
+    Deployment(1).run(scenario)
+
+
+async def book_none(cluster, name):
+    """Make a call that only the compatible version accepts."""
+    return await cluster.processes[name].run(lambda member: member.submit(["book", [None], {}]))
+
+
+def test_rejection_does_not_wait_for_a_stopped_voter():
+    async def scenario(cluster):
+        await cluster.deploy("a", versions.COMPATIBLE)
+        await cluster.lead("a")
+        await cluster.book("a")
+        await asyncio.sleep(0.5)
+        await cluster.stop("b")
+        began = cluster.world.now
+        assert isinstance(await book_none(cluster, "a"), ApplyError)
+        assert cluster.world.now - began < 0.5
+        await cluster.start("b", FIRST)
+
+    Deployment(1).run(scenario)
+
+
+def test_silence_of_all_voters_does_not_count_as_accepting_a_call():
+    async def scenario(cluster):
+        await cluster.deploy("a", versions.COMPATIBLE)
+        await cluster.lead("a")
+        await cluster.book("a")
+        await asyncio.sleep(0.5)
+        cluster.network.blocked_kinds = {"Accepted", "CallsChecked"}
+        calls = []
+        while cluster.status("a").role == "master":
+            calls.append(asyncio.create_task(book_none(cluster, "a")))
+            await asyncio.sleep(0.02)
+        cluster.network.blocked_kinds = set()
+        assert all(isinstance(each, ApplyError) for each in await asyncio.gather(*calls))
+        assert not cluster.divergences
 
     Deployment(1).run(scenario)

@@ -162,11 +162,12 @@ class DeployGate:
         seconds = self._host.settings.election_timeout_seconds
         needed, others = majority_size(len(local.log.voters)) - 1, []
         for name, progress in master.progress.items():
-            if name in local.log.voters and master.responded_within(name, seconds):
-                if progress.program in (0, local.program):
-                    needed -= 1
-                else:
-                    others.append(name)
+            if name not in local.log.voters:
+                continue
+            if progress.program not in (0, local.program):
+                others.append(name)
+            elif master.responded_within(name, seconds):
+                needed -= 1
         return (others, needed) if needed > 0 else ([], 0)
 
     def on_checked(self, source: Incarnation, message: messages.CallsChecked) -> None:
@@ -189,7 +190,7 @@ class DeployGate:
         """Ask about new groups, and pass on the leading groups that are decided."""
         if self._local.role is not Role.MASTER:
             return  # the programs of the voters are not known yet
-        # If other voters respond now, those that were asked may have stopped: ask again.
+        # Ask again when more programs are known: the voters that were asked may have stopped.
         doubters = self._doubters()
         have_changed, self._asked = doubters != self._asked, doubters
         unasked = takewhile(lambda each: have_changed or not each.number, reversed(self._queue))
@@ -198,7 +199,7 @@ class DeployGate:
         overdue = self._host.clock() - self._host.settings.retry_seconds
         while self._queue:
             waiting = self._queue[0]
-            rejected = _decide(waiting)
+            rejected = _decide(waiting, is_complete=not self._awaits_verdict(waiting))
             if rejected is None and waiting.since > overdue:
                 return
             self._queue.popleft()
@@ -206,6 +207,16 @@ class DeployGate:
             group = None if rejected is None else self._reject(waiting.message.group, rejected)
             if group is not None:
                 self._host.post(_event(waiting.source, waiting.message, group))
+
+    def _awaits_verdict(self, waiting: Submission) -> bool:
+        """Return whether a responsive voter runs a program for which no verdict has arrived."""
+        master, seconds = self._master, self._host.settings.election_timeout_seconds
+        verdicts = waiting.verdicts
+        heard = {master.progress[name].program for name in verdicts if verdicts[name] is not None}
+        return any(
+            master.progress[name].program not in heard and master.responded_within(name, seconds)
+            for name in verdicts
+        )
 
     def _ask(self, waiting: Submission) -> None:
         self._number += 1
@@ -258,7 +269,7 @@ def _replaced(body: bytes, replacements: dict[int, bytes]) -> bytes:
     )
 
 
-def _decide(waiting: Submission) -> Objections | None:
+def _decide(waiting: Submission, *, is_complete: bool) -> Objections | None:
     """Return the calls that lack a majority, or None while that depends on missing verdicts."""
     verdicts = {name: each for name, each in waiting.verdicts.items() if each is not None}
     spare = len(verdicts) - waiting.needed
@@ -268,8 +279,7 @@ def _decide(waiting: Submission) -> Objections | None:
         for index, why in each.items():
             if objections[index] > spare:
                 rejected.setdefault(index, _blame(name, why))
-    is_complete = len(verdicts) == len(waiting.verdicts)
-    return rejected if is_complete or (spare >= 0 and not rejected) else None
+    return rejected if spare >= 0 and (is_complete or not rejected) else None
 
 
 def _blame(name: Incarnation, why: str) -> str:
