@@ -34,7 +34,8 @@ import sys
 from clusterconsensus.sync import Store
 
 shared = {"": False, "[web]": "process"}[sys.argv[1]]
-with Store("a", members={"a": "127.0.0.1:0"}, directory=f"data{sys.argv[1]}", shared=shared) as store:
+directory = f"data{sys.argv[1]}"
+with Store("a", members={"a": "127.0.0.1:0"}, directory=directory, shared=shared) as store:
     assert store.counter("apples").add(2) == 2
 """
 
