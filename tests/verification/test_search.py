@@ -1,7 +1,7 @@
 """Checks that every change must pass: 300 seeds that reach all rare paths, and 600,000 explorer
 states.
 
-``make test`` runs a few seeds that cover every fault and workload, and part of each state space.
+Outside ``make search``, a few seeds cover every fault and workload, and each state space is cut.
 Stories, mutants and journal crash states are in ``test_stories``, ``test_mutants`` and
 ``test_crash_states``. Set ``PROOF_SEEDS=6000`` for a longer search.
 """
