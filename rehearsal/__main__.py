@@ -41,7 +41,7 @@ def main() -> int:
         reason = missing(*NEEDED, *NEEDED_FOR_DELAYS)
         if reason or not has_namespaces():
             print(f"The rehearsal is skipped: {reason or 'no PID namespaces'}", file=sys.stderr)
-            return 0 if options.short else 1
+            return 0 if options.short and not os.environ.get("CI") else 1
         command = [*CONTAINER, '"$@"; exit $?', "sh", *sys.orig_argv]
         os.execvpe(command[0], command, os.environ | {IS_CONTAINED: "1"})
     signal.signal(signal.SIGINT, signal.default_int_handler)  # unshare ignores it

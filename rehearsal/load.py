@@ -14,7 +14,8 @@ from rehearsal.plan import PATIENCE_SECONDS, Plan
 from rehearsal.results import Result
 from rehearsal.shop.layout import PAGE_KEYS
 
-KINDS = (*2 * ("session", "order", "visit", "sale"), "session", "stock")
+KINDS = (*4 * ("session", "order", "visit", "sale"), "session", "session", "stock", "stock")
+"""Requests start in pairs, so that two compete for the lock."""
 STRIDE = 7919
 """A prime, which spreads the writes over all keys."""
 
@@ -52,7 +53,7 @@ class Load:
     async def _send(self) -> None:
         start = time.monotonic()
         for number in itertools.count():
-            due = start + number / self._plan.requests_per_second
+            due = start + (number - number % 2) / self._plan.requests_per_second
             await asyncio.sleep(due - time.monotonic())
             kind = KINDS[number % len(KINDS)]
             task = asyncio.create_task(self._request(kind, number + 1, due, self._result))
@@ -67,6 +68,8 @@ class Load:
             value = await self._balancer.request(path.get(kind, f"/{kind}"))
         except StepError as error:
             result.failed += 1
+            if kind != "stock":  # a dead holder's lock stays taken for its TTL
+                result.failed_at.append(due)
             problem = str(error)
             if kind in self._counts and not isinstance(error, NotSentError):
                 self._counts[kind].unknown += 1

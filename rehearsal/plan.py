@@ -10,6 +10,9 @@ PLANNED_SECONDS = 1.0
 FAILURE_SECONDS = 3.0
 """The longest request when a host fails."""
 
+AFTERMATH_SECONDS = 15.0
+"""How long it takes until a dead host's lock and jobs, whose TTL is 10 s, are free again."""
+
 DELAY_SECONDS = 0.001
 """The delay of each host's link, in each direction. A round trip has four."""
 

@@ -19,6 +19,8 @@ class Result:
 
     requests: int = 0
     failed: int = 0
+    failed_at: list[float] = field(default_factory=list)
+    """When each failed request was due, apart from those for the lock."""
     longest_seconds: float = 0.0
     lost: list[float] = field(default_factory=list)
     """When each lost write was acknowledged."""
@@ -59,6 +61,9 @@ class Limits:
         found = [f"{name}: {count}" for name, count in counts.items() if count]
         if has_time_limits and result.longest_seconds > self.seconds:
             found.append(f"a request took {result.longest_seconds:.2f} s, above {self.seconds:g} s")
+        outage = max(result.failed_at, default=0) - min(result.failed_at, default=0)
+        if has_time_limits and outage > self.seconds:
+            found.append(f"requests failed for {outage:.2f} s, above {self.seconds:g} s")
         return found
 
 

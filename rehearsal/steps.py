@@ -14,6 +14,7 @@ from rehearsal.balancer import Balancer
 from rehearsal.commands import StepError, run, wait_until
 from rehearsal.host import ADMIN_PORTS, PORTS, WEB_PORT, Host
 from rehearsal.installation import Installation
+from rehearsal.plan import AFTERMATH_SECONDS
 from rehearsal.results import FAILURE, INTERRUPTED, PLANNED, Limits
 
 
@@ -56,6 +57,11 @@ class Operator:
         self._installation.upgrade()
         self._a.start()
         self._balancer.add(self._a.address(WEB_PORT))
+        version = self._installation.version().split()[-1]
+        for cluster in PORTS:
+            status = json.loads(self._a.operate(cluster, "status", "--json"))["members"]["a"]
+            if status["version"] != version:
+                raise StepError(f"the {cluster} runs {status['version']} instead of {version}")
         return INTERRUPTED
 
     def grow_to_three_hosts(self) -> Limits:
@@ -84,6 +90,7 @@ class Operator:
             self._a.operate(cluster, "master", "transfer", "a")
         self._a.network.keep_only(lambda *link: "a" not in link)
         self._a.kill()
+        time.sleep(AFTERMATH_SECONDS)
         return FAILURE
 
     def run_with_a_host_down(self) -> Limits:
@@ -160,6 +167,7 @@ class Operator:
         host.start()
         for cluster, port in PORTS.items():
             by.operate(cluster, "member", action, host.name, host.address(port))
+        self._probe(host, probes.is_ready)
         self._balancer.add(host.address(WEB_PORT))
 
     def _release(self, number: str) -> Limits:

@@ -72,6 +72,8 @@ def test_the_work_file_shows_each_fault(lines, faults):
         (Result(longest_seconds=0.9), 0, 0, 0),
         (Result(longest_seconds=1.1), 1, 0, 0),
         (Result(longest_seconds=3.1), 1, 1, 0),
+        (Result(failed=2, failed_at=[5, 5.9]), 1, 0, 0),
+        (Result(failed=2, failed_at=[5, 8.1]), 2, 1, 0),
         (Result(failed=1, repeated_jobs=1, missed_ticks=1), 3, 0, 0),
         (Result(repeated_writes=1, lock_overlaps=1), 2, 2, 2),
         (Result(lost=[11]), 1, 1, 0),

@@ -21,5 +21,5 @@ def report(tick) -> None:
 
 def count_stock(token: int) -> None:
     record("enter", token)
-    time.sleep(0.002)
+    time.sleep(0.01)
     record("leave", token)
