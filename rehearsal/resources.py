@@ -6,11 +6,12 @@ import contextlib
 import os
 from collections.abc import Sequence
 from pathlib import Path
+from statistics import median_low
 
 MIB = 1024 * 1024
-TOLERANCES = {"memory, MiB": 20, "disk, MiB": 20, "descriptors": 10}
-"""By how much a host's peak in the last third of a run may exceed its earlier peak. That of the
-disk is a journal file for each cluster."""
+TOLERANCES = {"memory, MiB": (median_low, 4), "disk, MiB": (max, 20), "descriptors": (max, 8)}
+"""A statistic, and by how much it may grow from the middle third of a run to the last. The disk's
+tolerance is a journal file for each cluster."""
 
 Sample = dict[str, int]
 
@@ -36,13 +37,13 @@ def peak(samples: Sequence[Sample], resource: str) -> int:
 
 def growth(samples: Sequence[Sample]) -> list[str]:
     """Return the resources of a host that have not levelled off."""
-    cut = 2 * len(samples) // 3
-    peaks = {each: (peak(samples[:cut], each), peak(samples[cut:], each)) for each in TOLERANCES}
-    return [
-        f"{resource} still grew from {earlier} to {last}"
-        for resource, (earlier, last) in peaks.items()
-        if last > earlier + TOLERANCES[resource]
-    ]
+    third, found = len(samples) // 3, []
+    for resource, (statistic, tolerance) in TOLERANCES.items():
+        values = [each[resource] for each in samples]
+        earlier, last = statistic(values[third:-third]), statistic(values[-third:])
+        if last > earlier + tolerance:
+            found.append(f"{resource} still grew from {earlier} to {last}")
+    return found
 
 
 def table(hosts: dict[str, list[Sample]], minutes: float, rows: int = 10) -> str:

@@ -91,5 +91,6 @@ def test_steady_growth_is_reported_but_not_a_sawtooth(resource):
     def series(value):
         return [dict.fromkeys(resources.TOLERANCES, 5) | {resource: value(n)} for n in range(90)]
 
-    assert resources.growth(series(lambda n: n % 40)) == []
-    assert resources.growth(series(lambda n: n)) == [f"{resource} still grew from 59 to 89"]
+    assert resources.growth(series(lambda n: n % 30)) == []
+    [fault] = resources.growth(series(lambda n: n if n else 1000))  # despite an early peak
+    assert fault.startswith(f"{resource} still grew from ")

@@ -4,7 +4,7 @@ import asyncio
 import os
 import signal
 
-from clusterconsensus import Machine, Participant, TcpTransport
+from clusterconsensus import Machine, Participant, Settings, TcpTransport
 from clusterconsensus.admin import Admin
 
 from . import config
@@ -39,6 +39,7 @@ async def main() -> None:
         state={"1": Till, "2": TillWithRefunds}[os.environ["SHOP_RELEASE"]](),
         directory=os.environ["TILL_DIRECTORY"],
         transport=TcpTransport(members[config.NAME], tls=tls),
+        settings=Settings(log_cache_bytes=4 * 2**20),  # the default would take an hour to fill
     )
     async with Admin(participant, address=os.environ["TILL_ADMIN"], tls=tls), participant:
         await stop.wait()
