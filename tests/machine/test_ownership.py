@@ -587,4 +587,7 @@ def test_fingerprint_equals_that_of_the_release_without_guards(tmp_path_factory)
         "Ownership(till)\n"
         "print(fingerprint(till).hex())"
     )
-    assert output(FINGERPRINTED + owned) == 2 * released
+    unguarded, guarded = output(FINGERPRINTED + owned).split()
+    assert guarded == unguarded
+    if sys.version_info < (3, 14):  # there, the release's also depends on line numbers
+        assert unguarded == released.strip()

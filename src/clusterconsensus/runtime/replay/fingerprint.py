@@ -56,7 +56,8 @@ _ATTRIBUTES: dict[Any, tuple[str, ...]] = {
     SimpleNamespace: ("__dict__",),
 }
 """For other types of the standard library, the attributes that determine their behaviour."""
-_CACHES = frozenset(Machine.__annotations__)
+_IGNORED = frozenset(Machine.__annotations__) | {"__annotate__", "__annotate_func__"}
+"""Caches, and Python 3.14's function for annotations, which refers to the class's line number."""
 
 
 def is_application_code(owner: Any) -> bool:
@@ -121,7 +122,7 @@ def _parts(value: Any) -> Iterator[Any]:
     elif issubclass(kind, type):
         for owner in filter(is_application_code, value.__mro__):
             for name, member in list(vars(owner).items()):
-                is_added = name in _CACHES or type(member) is InheritedMethod
+                is_added = name in _IGNORED or type(member) is InheritedMethod
                 if not is_added and (name[:2] != "__" or type(member) is FunctionType):
                     yield from (name, member)
             yield [field.default for field in record_fields(owner) or ()]
