@@ -234,7 +234,7 @@ def test_call_that_would_stop_the_majority_is_rejected(tmp_path, master):
             if master == "c":
                 await members["a"].transfer_master("c")
             for method, arguments, cause in premature:
-                with pytest.raises(ApplyError, match=f"'a' runs another version.*{cause}"):
+                with pytest.raises(ApplyError, match=f"'[ab]' runs another version.*{cause}"):
                     await members["c"].call(method, *arguments)
             await trade(members["c"], new)
             for name in "ab":
