@@ -68,6 +68,26 @@ def test_generated_certificates_pass_strict_tls_verification(
         assert Path(line).stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.parametrize(
+    ("renewal", "address"),
+    [
+        (["member", "a"], "10.0.0.1"),
+        (["cluster", "a"], "10.0.0.1"),
+        (["member", "a", "--host", "10.0.0.2", "--host", "localhost"], "10.0.0.2"),
+        (["cluster", "a=10.0.0.2"], "10.0.0.2"),
+    ],
+)
+def test_renewed_certificate_keeps_its_hosts_unless_others_are_given(
+    renewal: list[str], address: str, tmp_path: Path, capsys: Output
+) -> None:
+    assert certs("cluster", tmp_path, "a=10.0.0.1") == 0
+    assert certs(renewal[0], tmp_path, *renewal[1:], "--replace") == 0
+    capsys.readouterr()
+    assert certs("show", tmp_path / "member-a.pem") == 0
+    hosts = re.findall(r"host (\S+)", capsys.readouterr().out)
+    assert set(hosts) - {"127.0.0.1"} == {address, "localhost"}
+
+
 def test_existing_files_are_not_overwritten_without_replace_flag(
     tmp_path: Path, capsys: Output
 ) -> None:

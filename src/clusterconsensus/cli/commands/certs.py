@@ -78,7 +78,8 @@ def _cluster(options: argparse.Namespace) -> int:
     else:
         signing = issued[AUTHORITY] = ca.make_authority(CA_NAME, max(CA_DAYS, options.days + 1))
     for id, host in hosts.items():
-        names, own = [MEMBER_NAME.replace("{id}", id)], sorted({host, *TUNNEL_HOSTS} - {""})
+        given = [host] if host else _previous_hosts(options, f"member-{id}")
+        names, own = [MEMBER_NAME.replace("{id}", id)], sorted({*given, *TUNNEL_HOSTS})
         issued[f"member-{id}"] = ca.issue(signing, id, names, options.days, hosts=own, listens=True)
     for name, permissions in CLIENTS.items():
         names = [CLIENT_NAME.format(permission=permission) for permission in permissions]
@@ -122,7 +123,8 @@ def _authority(options: argparse.Namespace) -> int:
 def _member(options: argparse.Namespace) -> int:
     names = [MEMBER_NAME.replace("{id}", member) for member in options.ids]
     stem = f"member-{options.ids[0]}"
-    _sign(options, stem, options.ids[0], names, hosts=options.host, listens=True)
+    hosts = options.host or _previous_hosts(options, stem)
+    _sign(options, stem, options.ids[0], names, hosts=hosts, listens=True)
     _print_lines(
         options,
         f"It authenticates {_listed(options.ids)} and no other member.",
@@ -164,6 +166,17 @@ def _sign(
     signing = ca.read_authority(*_files(options, AUTHORITY))
     issued = ca.issue(signing, name, names, options.days, hosts=hosts, listens=listens)
     _write(options, stem, issued)
+
+
+def _previous_hosts(options: argparse.Namespace, stem: str) -> list[str]:
+    """Return the hosts of the certificate that is being renewed, if there is a readable one."""
+    from clusterconsensus.cli import ca
+
+    try:
+        certificate = ca.read_certificates(_files(options, stem)[0])[0]
+    except TransportError:
+        return []
+    return _hosts(certificate)
 
 
 def _files(options: argparse.Namespace, stem: str) -> tuple[Path, Path]:
@@ -247,10 +260,20 @@ def _abilities(certificate: x509.Certificate) -> list[str]:
             lines.append(f"client permission: {clients[name]}")
         elif name.startswith(before) and name.endswith(after):
             lines.append(f"authenticates member {name[len(before) : -len(after)]}")
-        else:
-            lines.append(f"host {name}")
-    lines += [f"host {address}" for address in names.get_values_for_type(x509.IPAddress)]
-    return lines
+    return lines + [f"host {host}" for host in _hosts(certificate)]
+
+
+def _hosts(certificate: x509.Certificate) -> list[str]:
+    """Return a certificate's host names and addresses, without its identities and permissions."""
+    from cryptography import x509
+
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return []
+    own = (MEMBER_NAME.format(id=""), CLIENT_NAME.format(permission=""))
+    hosts = [name for name in names.get_values_for_type(x509.DNSName) if not name.endswith(own)]
+    return hosts + [str(address) for address in names.get_values_for_type(x509.IPAddress)]
 
 
 def _listed(names: Sequence[str]) -> str:

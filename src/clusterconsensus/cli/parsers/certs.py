@@ -92,7 +92,7 @@ def add_to(commands: Commands) -> None:
         default=[],
         metavar="HOST",
         help="host name or IP address to include, for clients that verify it, such as curl; "
-        "may be repeated",
+        "may be repeated (default: those of the certificate that is replaced)",
     )
 
     client = add_command(
