@@ -9,6 +9,7 @@ import os
 import resource
 import signal
 import socket
+import struct
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
@@ -68,6 +69,20 @@ def test_listener_serves_app_without_changing_signals_or_logging() -> None:
         assert not logging.getLogger("uvicorn").handlers
 
     run(main())
+
+
+def test_client_that_leaves_before_it_is_accepted_is_not_logged(caplog) -> None:
+    async def main() -> None:
+        async with listening(echo) as held:
+            host, port = held.address.split(":")
+            with socket.create_connection((host, int(port))) as early:  # the loop does not run
+                early.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            async with raw(held.address) as client:
+                await client.say(GET)
+                assert (await client.head()).startswith("HTTP/1.1 200")
+
+    run(main())
+    assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
 
 
 def test_listener_runs_asgi_lifespan() -> None:

@@ -236,9 +236,12 @@ class Listener:
                 "ssl_handshake_timeout": HANDSHAKE_SECONDS,
                 "ssl_shutdown_timeout": GRACE_SECONDS,
             }
-        host = "?"
         try:
             host = self._address if self._is_unix else accepted.getpeername()[0]
+        except OSError:  # the client left before it was accepted, as health checks do
+            accepted.close()
+            return
+        try:
             opener = asyncio.get_running_loop().connect_accepted_socket
             await open_transport(opener, self._connection(), accepted, **options)
         except OSError as error:
