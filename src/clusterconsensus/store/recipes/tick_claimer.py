@@ -346,7 +346,7 @@ class TickClaimer:
     def _report_skipped(self, before: ScheduleRecord, after: ScheduleRecord) -> None:
         """Log the ticks that this runner's change of the record has passed over."""
         if after.token != before.token:
-            end, reason = after.tick, "a later tick was due before a runner was free"
+            end, reason = after.tick, "a later tick was due before any claim was recorded"
         elif after.rule == before.rule:
             end, reason = after.next, f"max_lateness is {self._max_lateness:g} s"
         else:
