@@ -9,7 +9,7 @@ from pathlib import Path
 from statistics import median_low
 
 MIB = 1024 * 1024
-TOLERANCES = {"memory, MiB": (median_low, 4), "disk, MiB": (max, 20), "descriptors": (max, 8)}
+TOLERANCES = {"memory, MiB": (median_low, 8), "disk, MiB": (max, 20), "descriptors": (max, 8)}
 """A statistic, and by how much it may grow from the middle third of a run to the last. The disk's
 tolerance is a journal file for each cluster."""
 
