@@ -31,7 +31,7 @@ from clusterconsensus.machine import call, ownership, shallow_copy, time_budget,
 from clusterconsensus.machine.ownership import Ownership
 from tests.machine.helpers import NOW, exact, holding, untyped
 from tests.patience import PATIENCE
-from tests.processes.releases import unpacked
+from tests.processes.releases import RELEASES, levels_from, unpacked
 
 
 @dataclass
@@ -576,12 +576,14 @@ print(fingerprint(till).hex())
 """
 
 
-def test_fingerprint_equals_that_of_the_release_without_guards(tmp_path_factory):
+@pytest.mark.search
+@pytest.mark.parametrize("level", levels_from(4))
+def test_fingerprint_equals_that_of_the_release_without_guards(level, tmp_path_factory):
     def output(program, **environment):
         command = [sys.executable, "-c", program]
         return subprocess.check_output(command, env={**os.environ, **environment}, text=True)
 
-    released = output(FINGERPRINTED, PYTHONPATH=str(unpacked("6d15076", tmp_path_factory)))
+    released = output(FINGERPRINTED, PYTHONPATH=str(unpacked(RELEASES[level], tmp_path_factory)))
     owned = (
         "from clusterconsensus.machine.ownership import Ownership\n"
         "Ownership(till)\n"
@@ -589,5 +591,5 @@ def test_fingerprint_equals_that_of_the_release_without_guards(tmp_path_factory)
     )
     unguarded, guarded = output(FINGERPRINTED + owned).split()
     assert guarded == unguarded
-    if sys.version_info < (3, 14):  # there, the release's also depends on line numbers
+    if level > 4 or sys.version_info < (3, 14):  # there, level 4 also digests line numbers
         assert unguarded == released.strip()

@@ -1,4 +1,4 @@
-"""A store member whose lease timers can skip time. It also runs with release 6d15076."""
+"""A store member whose lease timers can skip time. It also runs with releases from 6d15076."""
 
 import asyncio
 import hashlib

@@ -18,6 +18,19 @@ import pytest
 from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from tests.patience import PATIENCE
 from tests.processes.children import ROOT, SOURCE, Child, Group
+from tests.searches import how_many
+
+RELEASES = {2: "c17f518", 3: "911e203", 4: "6d15076", 5: "1c0359d"}
+"""The released commits by feature level, oldest first. The store and ``Machine`` begin at 3."""
+
+
+def levels_from(oldest: int) -> list[int]:
+    """Return the level of the newest release; in ``make search``, all levels from ``oldest``.
+
+    A test that uses them needs the marker ``search`` or ``slow``.
+    """
+    levels = [level for level in RELEASES if level >= oldest]
+    return levels[-how_many(1, len(levels)) :]
 
 
 def unpacked(commit: str, places: pytest.TempPathFactory) -> Path:

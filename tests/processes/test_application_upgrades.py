@@ -1,4 +1,4 @@
-"""Stores and Machines of the releases of feature levels 3 and 4 are upgraded without loss."""
+"""Stores and Machines of earlier releases are upgraded without loss."""
 
 import asyncio
 
@@ -8,13 +8,12 @@ from clusterconsensus import Participant, ReplayError
 from tests.machine.deploys import REQUIRED_FIELD, content
 from tests.machine.versions import version
 from tests.processes.children import SOURCE
-from tests.processes.releases import ask, run, unpacked
+from tests.processes.releases import RELEASES, ask, levels_from, run, unpacked
 
-RELEASES = {3: "911e203", 4: "6d15076"}
-"""The released commits, by feature level."""
+pytestmark = pytest.mark.search
 
 
-@pytest.fixture(scope="module", params=RELEASES)
+@pytest.fixture(scope="module", params=levels_from(3))
 def level(request):
     return request.param
 
@@ -68,7 +67,6 @@ def test_released_directory_opens_with_all_its_data(tmp_path, released, level, k
 
 
 @pytest.mark.slow
-@pytest.mark.search
 def test_invalid_calls_and_extra_fields_after_a_snapshot_do_not_refuse_a_start(tmp_path, released):
     async def story(group):
         await start_released(group, "machine")
@@ -84,7 +82,6 @@ def test_invalid_calls_and_extra_fields_after_a_snapshot_do_not_refuse_a_start(t
 
 
 @pytest.mark.slow
-@pytest.mark.search
 def test_released_library_replays_calls_of_this_version(tmp_path, released):
     async def story(group):
         await start_released(group, "machine")
@@ -103,7 +100,6 @@ def test_released_library_replays_calls_of_this_version(tmp_path, released):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", RELEASES, indirect=True)
 @pytest.mark.parametrize("kind", ["store", "machine"])
 def test_rolling_upgrade_under_traffic_loses_nothing(tmp_path, released, kind):
     """Includes a rollback onto a snapshot of this version, and an upgrade after a crash."""

@@ -1,4 +1,4 @@
-"""Expiring keys that release 6d15076 stored survive a rolling upgrade, and expire on time."""
+"""Expiring keys that a release stored survive a rolling upgrade, and expire on time."""
 
 import asyncio
 import contextlib
@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from tests.processes.children import RefusedError
-from tests.processes.releases import run, unpacked
+from tests.processes.releases import RELEASES, levels_from, run, unpacked
 
 TTL, SESSIONS = 100_000, 300
 KEYS = SESSIONS + 3
@@ -29,7 +29,10 @@ async def skip(group, share):
 
 @pytest.mark.slow
 @pytest.mark.search
-def test_expiring_keys_of_the_release_keep_their_age_and_expire(tmp_path, tmp_path_factory):
+@pytest.mark.parametrize("level", levels_from(4))
+def test_expiring_keys_of_the_release_keep_their_age_and_expire(level, tmp_path, tmp_path_factory):
+    elapsed, snapshot_format = ("age", 2) if level == 4 else ("clock", 3)
+
     async def story(group):
         group.program = "tests.processes.expiry_member"
         group.arguments = {"members": group.addresses}
@@ -38,7 +41,7 @@ def test_expiring_keys_of_the_release_keep_their_age_and_expire(tmp_path, tmp_pa
         await group.running["a"].ask("fill", count=SESSIONS, ttl=TTL)
         await agreed(group, lambda view: view["keys"] == KEYS)
         await skip(group, 0.4)
-        await agreed(group, lambda view: view["age"] >= 0.4 * TTL)
+        await agreed(group, lambda view: view[elapsed] >= 0.4 * TTL)
 
         # The old members apply the checkpoints of a new master, whose snapshots equal theirs.
         await group.upgrade("a")
@@ -46,14 +49,15 @@ def test_expiring_keys_of_the_release_keep_their_age_and_expire(tmp_path, tmp_pa
             with contextlib.suppress(RefusedError):
                 await group.running[master].ask("transfer", to="a")
         await skip(group, 0.2)
-        view = await agreed(group, lambda view: view["age"] >= 0.6 * TTL)
-        assert (view["keys"], view["format"]) == (KEYS, 2)
+        view = await agreed(group, lambda view: view[elapsed] >= 0.6 * TTL)
+        assert (view["keys"], view["format"]) == (KEYS, snapshot_format)
 
         for name in "bc":
             await group.upgrade(name)
         await group.is_upgraded()
         await skip(group, 0.1)
-        view = await agreed(group, lambda view: view["clock"] > 0)
+        expected = 0 if level == 4 else 0.7 * TTL  # the lease clock starts at level 5
+        view = await agreed(group, lambda view: view["clock"] > expected)
         await skip(group, 0.29)
         await agreed(group, lambda later: later["clock"] >= view["clock"] + 0.29 * TTL)
         await group.running["b"].ask("delete", key="session/0")
@@ -62,4 +66,4 @@ def test_expiring_keys_of_the_release_keep_their_age_and_expire(tmp_path, tmp_pa
         await skip(group, 0.011)
         await agreed(group, lambda view: view["keys"] == view["leases"] == 1)
 
-    run(tmp_path, "abc", unpacked("6d15076", tmp_path_factory), story, patience=2)
+    run(tmp_path, "abc", unpacked(RELEASES[level], tmp_path_factory), story, patience=2)

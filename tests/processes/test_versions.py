@@ -1,6 +1,6 @@
-"""Rolling upgrades: members of the current and the previous version in one cluster.
+"""Rolling upgrades: members of the current and a released version in one cluster.
 
-The previous version runs from the source tree of a commit of this repository. The tests are skipped
+The released version runs from the source tree of a commit of this repository. The tests are skipped
 if the clone lacks that commit, as a shallow clone does.
 """
 
@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus.admin import Admin
-from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.consensus.types import OLDEST_LEVEL, Member
 from clusterconsensus.storage.backup import save
 from clusterconsensus.storage.disaster_recovery import recover
@@ -24,19 +23,35 @@ from clusterconsensus.storage.inspect import WHOLE, inspect
 from tests.participant.helpers import cluster
 from tests.patience import eventually
 from tests.processes.children import SOURCE
-from tests.processes.releases import Mixed, run, unpacked
+from tests.processes.releases import RELEASES, Mixed, levels_from, run, unpacked
 
-RELEASED = "c17f518"
-"""The last commit of feature level 2."""
+pytestmark = pytest.mark.search
+
+
+@pytest.fixture(scope="module", params=levels_from(OLDEST_LEVEL))
+def level(request: pytest.FixtureRequest) -> int:
+    """The feature level of the released version."""
+    return int(request.param)
 
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def released(level: int, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source tree of the released version."""
-    return unpacked(RELEASED, tmp_path_factory)
+    return unpacked(RELEASES[level], tmp_path_factory)
 
 
-def test_an_old_cluster_is_upgraded_one_member_at_a_time(tmp_path: Path, released: Path) -> None:
+async def reaches_level(group: Mixed, name: str, level: int) -> None:
+    """Wait until a member reports a level, which it learns from the master."""
+
+    async def is_reached() -> bool:
+        return await group.level(name) == level
+
+    await eventually(is_reached)
+
+
+def test_an_old_cluster_is_upgraded_one_member_at_a_time(
+    tmp_path: Path, released: Path, level: int
+) -> None:
     async def story(group: Mixed) -> None:
         group.sources.update(dict.fromkeys("abc", released))
         for name in "abc":
@@ -55,7 +70,7 @@ def test_an_old_cluster_is_upgraded_one_member_at_a_time(tmp_path: Path, release
                 assert await group.count(name) == expected
             if upgraded == "c":
                 # It is new, and knows that the others are not.
-                assert await group.level("c") == OLDEST_LEVEL
+                await reaches_level(group, "c", level)
         await group.is_upgraded()
         await group.running["a"].ask("remove", id="c")
         expected += 1
@@ -67,7 +82,7 @@ def test_an_old_cluster_is_upgraded_one_member_at_a_time(tmp_path: Path, release
 @pytest.mark.slow
 @pytest.mark.parametrize("old", ["a", "bc"])
 def test_mixed_version_cluster_adds_members_and_fails_over(
-    tmp_path: Path, released: Path, old: str
+    tmp_path: Path, released: Path, level: int, old: str
 ) -> None:
     """``a`` founds and leads; ``b`` and ``c``, of the other version, are added, and one of them
     leads when ``a`` dies. Then one of the version of ``a`` follows them; and a member of either
@@ -90,7 +105,7 @@ def test_mixed_version_cluster_adds_members_and_fails_over(
         await group.start("a")
         assert await group.count("a") == 5
         assert [await group.seen(reader) for reader in "abc"] == [5] * 3
-        assert await group.level(next(name for name in "abc" if name not in old)) == OLDEST_LEVEL
+        await reaches_level(group, next(name for name in "abc" if name not in old), level)
         one, other = "ab" if old == "a" else "ba"
         await group.running[one].ask("remove", id="c")
         assert [await group.count(name) for name in "ab"] == [6, 7]
@@ -102,7 +117,7 @@ def test_mixed_version_cluster_adds_members_and_fails_over(
 
 @pytest.mark.slow
 def test_released_and_current_version_apply_entries_identically(
-    tmp_path: Path, released: Path
+    tmp_path: Path, released: Path, level: int
 ) -> None:
     """The released version bootstraps and is upgraded. A released member is then added, and applies
     entries with a feature level unknown to it."""
@@ -130,7 +145,7 @@ def test_released_and_current_version_apply_entries_identically(
         await count("abc")
         await group.add("d", "c")
         await count("abcd")
-        assert await group.level(await group.master("a", "b", "c")) < FEATURE_LEVEL
+        assert await group.level(await group.master("a", "b", "c")) == level
         await group.kill(await group.master("a", "b", "c"))
         for name in group.running:
             await count(name)
@@ -142,7 +157,7 @@ def test_released_and_current_version_apply_entries_identically(
 
 
 @pytest.mark.slow
-def test_client_sessions_survive_upgrade(tmp_path: Path, released: Path) -> None:
+def test_client_sessions_survive_upgrade(tmp_path: Path, released: Path, level: int) -> None:
     """X6: those that the released version opened, and those that both give out together."""
 
     async def story(group: Mixed) -> None:
@@ -163,7 +178,7 @@ def test_client_sessions_survive_upgrade(tmp_path: Path, released: Path) -> None
         assert await repeat(early, 1) == {1}
         await group.upgrade("b")
         both = [await opened(name, name) for name in "ab"]
-        assert max(both) < 2**52
+        assert [session >= 2**52 for session in both] == [level >= 3] * 2
         assert [await repeat(session, 1) for session in both] == [{2}, {3}]
         await group.upgrade("a")
         await group.is_upgraded()
@@ -177,9 +192,11 @@ def test_client_sessions_survive_upgrade(tmp_path: Path, released: Path) -> None
     run(tmp_path, "ab", released, story)
 
 
-def test_data_written_by_released_version_is_readable(tmp_path: Path, released: Path) -> None:
-    """Offline tools and members read it, including too deeply nested changes. The release accepted
-    those, and deeper ones stopped it permanently; this version rejects new ones."""
+def test_data_written_by_released_version_is_readable(
+    tmp_path: Path, released: Path, level: int
+) -> None:
+    """Offline tools and members read it, including too deeply nested changes. The first release
+    accepted those, and deeper ones stopped it permanently; this version rejects new ones."""
 
     async def write(group: Mixed) -> None:
         group.sources["a"] = released
@@ -189,7 +206,7 @@ def test_data_written_by_released_version_is_readable(tmp_path: Path, released: 
             assert await group.count("a") == expected
         await group.running.pop("a").leave()  # it takes a snapshot
         await group.start("a")
-        await group.running["a"].ask("submit", levels=900)
+        await group.running["a"].ask("submit", levels=900 if level == OLDEST_LEVEL else 100)
         assert await group.count("a") == 5
         await group.kill("a")
 
@@ -249,10 +266,11 @@ def test_a_client_of_the_released_version_works(released: Path, tmp_path: Path) 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("level", levels_from(4), indirect=True)
 def test_released_members_apply_a_rise_of_the_level_and_can_return_while_one_is_down(
-    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, released: Path, level: int
 ) -> None:
-    third, fourth = (unpacked(commit, tmp_path_factory) for commit in ("911e203", "6d15076"))
+    previous = unpacked(RELEASES[level - 1], tmp_path_factory)
 
     async def story(group: Mixed) -> None:
         async def restart(name: str, source: Path) -> None:
@@ -260,26 +278,23 @@ def test_released_members_apply_a_rise_of_the_level_and_can_return_while_one_is_
             group.sources[name] = source
             await group.start(name)
 
-        async def has_risen() -> bool:
-            return await group.level("a") == 4
-
-        group.sources.update(b=fourth, c=third)
+        group.sources.update(b=released, c=previous)
         for name in "abc":
             await group.start(name)
         await group.running["a"].ask("found")
         for name in "bc":
             await group.add(name, "a")
-        assert (await group.count("a"), await group.level("a")) == (1, 3)
-        await restart("c", fourth)
-        await eventually(has_risen)
+        assert (await group.count("a"), await group.level("a")) == (1, level - 1)
+        await restart("c", released)
+        await reaches_level(group, "a", level)
         assert [await group.seen(name) for name in "abc"] == [1] * 3
         await group.running.pop("c").leave()
         await group.upgrade("b")
         await restart("a", SOURCE)
         assert await group.count("a") == 2
-        assert [await group.level(name) for name in "ab"] == [4, 4]
-        await restart("b", fourth)
+        assert [await group.level(name) for name in "ab"] == [level] * 2
+        await restart("b", released)
         await group.start("c")
         assert [await group.count(name) for name in "abc"] == [3, 4, 5]
 
-    run(tmp_path, "abc", fourth, story)
+    run(tmp_path, "abc", released, story)

@@ -33,7 +33,7 @@ from clusterconsensus.transport.grpc import clients_pb2 as pb
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.grpc.helpers import client_stub
 from tests.patience import PATIENCE, until
-from tests.processes.releases import unpacked
+from tests.processes.releases import RELEASES, levels_from, unpacked
 from tests.remote.rig import take
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import free_port, run
@@ -333,7 +333,7 @@ asyncio.run(main())
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", ["member", "client"])
-@pytest.mark.parametrize("commit", ["911e203", "6d15076"])
+@pytest.mark.parametrize("commit", [RELEASES[level] for level in levels_from(3)])
 def test_clients_and_members_of_different_versions_work_together(
     tmp_path, tmp_path_factory, old, commit
 ):

@@ -1,7 +1,8 @@
 """Seeded changes with boundary values in every field, and a digest of their outcomes.
 
 This module also runs with the releases. ``python tests/store/random_changes.py LEVEL SEEDS`` prints
-the digest that ``test_legacy`` expects: for level 3 with 911e203, and for level 4 with 6d15076.
+the digest that ``test_legacy`` expects: for level 3 with 911e203, for level 4 with 6d15076, and for
+level 5 with 1c0359d.
 """
 
 import enum
@@ -27,6 +28,7 @@ RELEASED_KINDS = [
     *(ops.Delete, ops.Compact, ops.GrantLease, ops.RenewLease, ops.RevokeLease, ops.Announce),
 ]
 NESTED_KINDS = [ops.Put, ops.Put, ops.Range, ops.Range, ops.Delete, ops.Transaction]
+QUEUE, CLAIMS = b"q", b"queue/q/claims/"
 _FIELDS = {}
 
 
@@ -139,5 +141,64 @@ def level_4_digest(seeds, reload=lambda state: state):
     return digest.hexdigest()
 
 
+def level_5_changes(state, generator, sequence):
+    """Return one change of each kind that level 5 has, aimed at the keys and leases in use."""
+    from clusterconsensus.store.model import atomic_operations as atomic
+    from clusterconsensus.store.model.layout import expiry_lease
+
+    rng, leases = generator.rng, state.leases
+    key, new, held = rng.choice(KEYS), 100 + sequence, rng.choice([1, *sorted(leases)])
+    claims = [
+        (name.removeprefix(CLAIMS), id)
+        for id in sorted(leases)
+        for name in sorted(leases[id].keys)
+        if name.startswith(CLAIMS)
+    ]
+    entry, claim = rng.choice(claims or [(b"", held)])
+    ages = tuple((id, leases[id].granted, leases[id].renewals, 500) for id in sorted(leases))
+    clock_ms = leases.clock_ms + rng.randrange(3_000)
+    waiter = b"lock/x/", b"%016x" % new, b"", new, 5, rng.choice([1, 2]), rng.random() < 0.3
+    return [
+        *map(generator.make, [ops.Put, ops.Delete, ops.Transaction, ops.GrantLease]),
+        ops.Compact(state.space.revision - 5),
+        ops.RenewLease(held),
+        ops.RevokeLease(held),
+        ops.CheckpointLeases(ages[::2], clock_ms, leases.checkpoint, rng.choice([None, clock_ms])),
+        ops.CheckpointLeases(ages, clock_ms, rng.choice([0, leases.checkpoint])),
+        atomic.PutExpiring(key, b"1", expiry_lease(key, sequence), 1),
+        atomic.Add(key, "1", expiry_lease(key, sequence), 2),
+        atomic.RenewLeases((held, new)),
+        atomic.Enqueue(*waiter),
+        atomic.TryEnqueue(*waiter, owner="owner"),
+        atomic.Release(b"lock/x/%016x" % held, held),
+        atomic.QueuePut(QUEUE, b"put", rng.choice([1, 100])),
+        atomic.Append(QUEUE, b"appended", 100, rng.choice([0.0, 5.0])),
+        atomic.Claim(QUEUE, 2, new, 5, rng.random() < 0.3),
+        atomic.Take(QUEUE, 1, new, 5, False, "owner", *rng.choice([(), (entry, claim)])),
+        atomic.Settle(QUEUE, entry, claim, rng.choice(list(atomic.Verdict)[:3]), 2.0),
+        atomic.Reject(QUEUE, entry, claim, "error", "owner"),
+    ]
+
+
+def level_5_digest(seeds, reload=lambda state: state):
+    """Return a digest of the results and snapshots of changes under level 5."""
+    digest = hashlib.sha256()
+    for seed in range(seeds):
+        state, generator = StoreState(), Generator(seed)
+        for sequence in range(1, 150):
+            generator.revision = state.space.revision
+            change = generator.rng.choice(level_5_changes(state, generator, sequence))
+            context = SimpleNamespace(sequence=sequence, time=1e9 + sequence, level=5, position=0)
+            try:
+                digest.update(msgspec.msgpack.encode(state.apply(change, context)))
+            except Exception as error:
+                digest.update(type(error).__name__.encode())
+            if sequence % 50 == 49:
+                digest.update(b"".join(state.snapshot()))
+                state = reload(state)
+    return digest.hexdigest()
+
+
 if __name__ == "__main__":
-    print({"3": legacy_digest, "4": level_4_digest}[sys.argv[1]](int(sys.argv[2])))
+    digests = {"3": legacy_digest, "4": level_4_digest, "5": level_5_digest}
+    print(digests[sys.argv[1]](int(sys.argv[2])))

@@ -10,7 +10,7 @@ from clusterconsensus.state import Context, hooks_of, whole
 from clusterconsensus.store import Delete, Put, Range, StoreState, Transaction
 from clusterconsensus.store.model.errors import InvalidOperationError, UnsupportedOperationError
 from clusterconsensus.store.model.operations import CheckpointLeases, GrantLease, SetQuota
-from tests.store.random_changes import legacy_digest, level_4_digest
+from tests.store.random_changes import legacy_digest, level_4_digest, level_5_digest
 from tests.store.states import reloaded
 
 OLD, NEW = Context(1, 0, 0.0, 1, level=3), Context(2, 0, 0.0, 1)
@@ -29,6 +29,11 @@ def test_random_changes_have_the_results_of_the_release_even_across_snapshots():
 def test_random_changes_of_level_4_have_the_results_and_snapshots_of_the_release():
     printed_by_6d15076 = "69fdd73f43f3b71c0a0def69db6ee0c3daeed58ce0ac5067f9e25f40e1544ae1"
     assert level_4_digest(20, reloaded) == printed_by_6d15076
+
+
+def test_random_changes_of_level_5_have_the_results_and_snapshots_of_the_release():
+    printed_by_1c0359d = "748905d7552650952dc2316310bb8d10285ea19e5241e2ecbdfc472d097f4c0c"
+    assert level_5_digest(20, reloaded) == printed_by_1c0359d
 
 
 def test_entry_with_a_gigabyte_result_replays_without_building_it():

@@ -14,17 +14,20 @@ from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.store import StoreClient
 from tests.participant.helpers import Ports, run
 from tests.processes.children import SOURCE
-from tests.processes.releases import unpacked
+from tests.processes.releases import RELEASES, levels_from, unpacked
 from tests.searches import how_many
 from tests.store import sharing
 from tests.store.sharing import ROUNDS
 
-RELEASES = ["911e203", "6d15076"]
+
+@pytest.fixture(scope="module", params=levels_from(3))
+def level(request):
+    return request.param
 
 
-@pytest.fixture(scope="module", params=RELEASES)
-def released(request, tmp_path_factory):
-    return unpacked(request.param, tmp_path_factory)
+@pytest.fixture(scope="module")
+def released(level, tmp_path_factory):
+    return unpacked(RELEASES[level], tmp_path_factory)
 
 
 @contextlib.asynccontextmanager
@@ -78,7 +81,9 @@ def test_old_and_new_clients_share_recipes_on_a_member_of_either_version(
 @pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("versions", ["new", "old", "new old"])
-def test_old_and_new_clients_share_dead_letters_and_leave_no_record(versions, released, tmp_path):
+def test_old_and_new_clients_share_dead_letters_and_leave_no_record(
+    versions, level, released, tmp_path
+):
     async def main(addresses, peers):
         async def old(command):
             client.stdin.write(f"{command}\n".encode())
@@ -105,7 +110,8 @@ def test_old_and_new_clients_share_dead_letters_and_leave_no_record(versions, re
                 await other("put")
                 assert await other("take") == 1
                 [letter] = await queue.dead_letters()
-                assert letter.error == ("KeyError: 'fail'" if last is new else "")
+                has_reason = last is new or level >= 5
+                assert letter.error == ("KeyError: 'fail'" if has_reason else "")
                 assert [await old("dead"), await other("revive"), await first("take")] == [1, 1, 1]
                 assert not (await store.range("queue/")).kvs
             for _ in range(12):
@@ -121,8 +127,7 @@ def test_old_and_new_clients_share_dead_letters_and_leave_no_record(versions, re
 @pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("order", ["abc", "cab", "bca"][: how_many(1, 3)])
-@pytest.mark.parametrize("released", RELEASES[-how_many(1, len(RELEASES)) :], indirect=True)
-def test_holders_and_waiters_continue_through_a_rolling_upgrade(order, released, tmp_path):
+def test_holders_and_waiters_continue_through_a_rolling_upgrade(order, level, released, tmp_path):
     async def main(addresses, peers):
         async def start(source, name):
             arguments = addresses[name], json.dumps(peers), tmp_path / name, name
@@ -153,7 +158,7 @@ def test_holders_and_waiters_continue_through_a_rolling_upgrade(order, released,
                     new = tasks.create_task(sharing.work(everywhere, "new", "old"))
                     await wait_for_contenders(3)
                     for number, name in enumerate(order):
-                        assert await store._feature_level() < FEATURE_LEVEL
+                        assert await store._feature_level() <= level
                         members[name].stdin.close()
                         assert await members[name].wait() == 0
                         assert await (await start(SOURCE, name)).stdout.readline() == b"ready\n"
