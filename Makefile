@@ -29,7 +29,7 @@ ETCD_SCHEMA := src/clusterconsensus/etcd/schema
 # Two workers per CPU, because many tests spend time waiting.
 PARALLEL := --numprocesses $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN)))) --dist worksteal
 
-.PHONY: help demo simulate test search lowest kubernetes check format protocol docs dist bench rehearsal clean
+.PHONY: help demo simulate test search lowest kubernetes budgets check format protocol docs dist bench rehearsal clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "make %-10s %s\n", $$1, $$2}' Makefile
@@ -51,6 +51,9 @@ lowest: $(RUN) ## Test with the lowest dependency versions that pyproject.toml a
 
 kubernetes: $(VENV)/installed-test $(if $(shell command -v kube-apiserver),,$(VENV)/kubernetes/made) ## Test a real kube-apiserver on three members (Linux)
 	PATH="$$PATH:$$PWD/$(VENV)/kubernetes/bin" $(RUN) -m pytest tests/etcd/kubernetes.py
+
+budgets: $(VENV)/installed-test ## Check the wheel's code lines and the Python calls per store operation (Linux)
+	$(RUN) -m tests.budgets.size; size=$$?; $(RUN) -m tests.budgets.calls && exit $$size
 
 check: $(VENV)/installed-check ## Check lint rules, formatting, types, import layers and the documentation
 	$(RUN) -m ruff check .

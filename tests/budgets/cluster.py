@@ -1,0 +1,125 @@
+"""Three member processes on loopback and their workers, with counters of their calls (Linux)."""
+
+import contextlib
+import json
+import os
+import select
+import shlex
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from tests.budgets import probe
+from tests.participant.helpers import Ports
+from tests.patience import PATIENCE
+from tests.processes.children import ROOT
+
+NAMES = "abc"
+POLL_SECONDS = 0.004
+QUIET_POLLS = 3
+"""Together, these polls take longer than the library's short timers."""
+
+
+class MeasurementError(Exception):
+    """A measurement gave no result."""
+
+
+class Cluster:
+    """A cluster that runs until ``stack`` is closed."""
+
+    def __init__(self, stack):
+        self._stack = stack
+        self._base = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self._log = stack.enter_context((self._base / "log").open("a"))
+        ports = stack.enter_context(contextlib.closing(Ports()))
+        self._addresses = {name: ports.take() for name in NAMES}
+        stack.callback(self._kill_members)  # after the workers, which would restart them
+        self._hosts = [self._spawn(name, None) for name in NAMES]
+        for host in self._hosts:
+            self.ask(host, "prepare")
+        self.roles = {name: [probe.Probe(self._base / f"{name}.calls")] for name in NAMES}
+        """The counted processes. Those that take turns at the same work share a role."""
+
+    @property
+    def probes(self):
+        """The counters of all processes."""
+        return [each for role in self.roles.values() for each in role]
+
+    def master(self):
+        """Return the name of the master."""
+        return self.ask(self._hosts[0], "master")
+
+    def add_worker(self, member, role):
+        """Start a worker on the host of a member, and count its calls too."""
+        counters = str(self._base / f"worker-{len(self.probes)}.calls")
+        worker = self._spawn(member, counters)
+        self.ask(worker, "prepare")
+        self.roles.setdefault(role, []).append(probe.Probe(counters))
+        return worker
+
+    def ask(self, worker, command):
+        """Send a command to a worker, and return its answer."""
+        with contextlib.suppress(BrokenPipeError):
+            worker.stdin.write(f"{command}\n".encode())
+        is_ready = select.select([worker.stdout], [], [], 2 * PATIENCE)[0]
+        if not (line := is_ready and worker.stdout.readline()):
+            log = (self._base / "log").read_text()[-3000:]
+            raise MeasurementError(f"a worker did not answer {command!r}:\n{log}")
+        return json.loads(line)
+
+    def wait_until_idle(self):
+        """Wait until all counted processes sleep, and have made no call for a while."""
+        before, quiet, deadline = None, 0, time.monotonic() + PATIENCE
+        while quiet < QUIET_POLLS:
+            if time.monotonic() > deadline:
+                raise MeasurementError(f"the cluster was still busy after {PATIENCE:.0f} s")
+            time.sleep(POLL_SECONDS)
+            now = [each.total() for each in self.probes]
+            is_idle = now == before and all(_states(each.pid) == {"S"} for each in self.probes)
+            before, quiet = now, quiet + 1 if is_idle else 0
+
+    def _spawn(self, member, counters):
+        directory = str(self._base / member)
+        options = {"member": member, "members": self._addresses, "directory": directory}
+        arguments = json.dumps([options, counters, self._counting_interpreter(member)])
+        worker = subprocess.Popen(
+            [sys.executable, "-m", "tests.budgets.worker", arguments],
+            bufsize=0,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=self._log,
+            cwd=ROOT,
+            env={**os.environ, "PYTHONHASHSEED": "0"},
+        )
+        self._stack.enter_context(worker)
+        self._stack.callback(worker.kill)
+        return worker
+
+    def _counting_interpreter(self, member):
+        path = self._base / f"python-{member}"
+        if not path.exists():
+            command = [sys.executable, "-P", probe.__file__, str(self._base / f"{member}.calls")]
+            path.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+            path.chmod(0o700)
+        return str(path)
+
+    def _kill_members(self):
+        for name in NAMES:
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError, ValueError):
+                pid = int((self._base / f"{name}.calls.pid").read_text())
+                os.kill(pid, signal.SIGKILL)
+                while _states(pid) - {"Z"}:  # it is not our child, so there is no ``wait``
+                    time.sleep(POLL_SECONDS)
+
+
+def _states(pid):
+    """Return the scheduler's states of the threads of a process."""
+    states = set()
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            stat = Path(f"/proc/{pid}/task/{thread}/stat").read_text()
+            states.add(stat.rpartition(")")[2].split()[0])
+    return states

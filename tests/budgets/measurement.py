@@ -1,0 +1,69 @@
+"""Measures the Python calls of one store operation, in all processes together.
+
+A worker on a follower's host makes one operation at a time. Each sample lasts until all processes
+sleep, so it includes later work such as commit notices. A job is one ``put`` into a queue, and its
+way through one of two waiting consumers.
+"""
+
+import contextlib
+import itertools
+import os
+from collections import Counter
+
+from tests.budgets.cluster import NAMES, Cluster, MeasurementError
+
+OPERATIONS = ("get", "put", "increment", "lock", "job")
+WARM_UPS = 3
+SAMPLES = 25
+
+
+def measure(operations):
+    """Return the calls of each operation by function, from a new cluster."""
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(_steady_scheduling())
+        cluster = Cluster(stack)
+        master = cluster.master()
+        follower = min(set(NAMES) - {master})
+        worker, calls = cluster.add_worker(follower, "caller"), {}
+        for operation in sorted(operations, key=OPERATIONS.index):
+            if operation == "job":
+                for _ in range(2):
+                    cluster.ask(cluster.add_worker(follower, "consumers"), "consume")
+            calls[operation] = _usual_calls(cluster, worker, operation)
+        if cluster.ask(worker, "waiting jobs"):
+            raise MeasurementError("the consumers did not finish all jobs")
+        if cluster.master() != master:
+            raise MeasurementError("the master changed during the measurement")
+        return calls
+
+
+def _usual_calls(cluster, worker, operation):
+    """Add up each role's sample at the lower quartile, because timers add calls to some."""
+    readings = []
+    for _ in range(WARM_UPS + SAMPLES):
+        cluster.ask(worker, operation)
+        cluster.wait_until_idle()
+        readings.append({each: each.read() for each in cluster.probes})
+    calls = Counter()
+    for probes in cluster.roles.values():
+        samples = sorted(
+            itertools.pairwise(readings[WARM_UPS - 1 :]),
+            key=lambda pair: sum(pair[1][each][0] - pair[0][each][0] for each in probes),
+        )
+        before, after = samples[SAMPLES // 4]
+        for each in probes:
+            calls += each.by_function(before[each], after[each])
+    return calls
+
+
+@contextlib.contextmanager
+def _steady_scheduling():
+    """Use one CPU without preemption at wake-ups, so that messages arrive in a stable order."""
+    cpus, policy, priority = os.sched_getaffinity(0), os.sched_getscheduler(0), os.sched_getparam(0)
+    os.sched_setaffinity(0, [max(cpus)])
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    try:
+        yield
+    finally:
+        os.sched_setscheduler(0, policy, priority)
+        os.sched_setaffinity(0, cpus)

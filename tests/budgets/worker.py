@@ -1,0 +1,52 @@
+"""A blocking worker of a shared store. It answers each line of its input with a line of JSON."""
+
+import json
+import os
+import sys
+import threading
+
+from clusterconsensus import Settings, sync
+from tests.budgets import probe
+from tests.patience import PATIENCE
+
+SETTINGS = Settings(heartbeat_seconds=1.0, election_timeout_seconds=5.0)
+"""Heartbeats are rare, and no election starts although counting slows the members."""
+
+VALUE = b"v" * 100
+
+
+def main(options, counters, interpreter):
+    if counters:
+        probe.install(counters)
+    sys.executable = interpreter  # the store starts the member's process with it
+    store = sync.Store(**options, shared="process", settings=SETTINGS)
+    queue = store.queue("jobs", ttl=3600)
+    for line in sys.stdin:
+        answer = None
+        match line.strip():
+            case "get":
+                assert store.get("greeting") == VALUE
+            case "put" | "prepare":
+                store.put("greeting", VALUE, timeout=60)
+            case "increment":
+                store.counter("rate/user", ttl=600).add()
+            case "lock":
+                with store.lock("report"):
+                    pass
+            case "job":
+                queue.put(VALUE)
+            case "consume":
+                threading.Thread(target=queue.run, args=[id], daemon=True).start()
+            case "waiting jobs":
+                answer = queue.size()
+            case "master":
+                address = f"unix:{options['directory']}/workers/socket"
+                with sync.Client([address], "store", timeout=PATIENCE) as client:
+                    answer = client.status()["master"]["id"]
+            case unknown:
+                raise ValueError(f"unknown command {unknown!r}")
+        os.write(1, json.dumps(answer).encode() + b"\n")
+
+
+if __name__ == "__main__":
+    main(*json.loads(sys.argv[1]))
