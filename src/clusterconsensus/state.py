@@ -11,6 +11,9 @@ import msgspec
 from clusterconsensus.calls import Permission
 from clusterconsensus.errors import SettingsError
 
+NEWEST = 2**31 - 1
+"""The version of a ``Context`` that specifies none. It is above every declared version."""
+
 
 class Context(msgspec.Struct, frozen=True, gc=False):
     """Metadata that ``State.apply`` receives with a change; identical on every member.
@@ -26,6 +29,9 @@ class Context(msgspec.Struct, frozen=True, gc=False):
         token: A fencing token: higher than that of every earlier change, even after a restore.
         level: The cluster's feature level when the change was logged. A replay sees the same level.
         position: The change's position in its atomic batch, from 0; 0 for a single change.
+        version: The declared version of the state machine that is in force for this change. It
+            rises once all members support a newer one, and never falls. In a unit test, the default
+            selects the newest code.
     """
 
     sequence: int
@@ -33,8 +39,9 @@ class Context(msgspec.Struct, frozen=True, gc=False):
     time: float
     session: int
     token: int = 0
-    level: int = 5
+    level: int = 6
     position: int = 0
+    version: int = NEWEST
 
 
 class Readable(Protocol):
@@ -58,6 +65,10 @@ class State(Protocol):
     Members compare their results. With an optional method ``state_digest()`` they compare their
     states too. It is called like ``snapshot``, and must return bytes or chunks that are equal
     whenever the states are, in every process and version of the program.
+
+    To change what ``apply`` does, raise the optional attribute ``__state_version__`` (1 by default)
+    and branch on ``Context.version``. ``__oldest_state_version__`` declares the oldest version
+    whose behaviour the class still has.
     """
 
     def apply(self, change: Any, context: Context) -> Any:
@@ -132,6 +143,38 @@ def check_state(state: object) -> None:
         _check_signature(f"{name}.{method}", found, SIGNATURES[method])
     if (digest := getattr(state, "state_digest", None)) is not None:
         _check_digest(f"{name}.state_digest", digest)
+    versions_of(state)
+
+
+def versions_of(state: object) -> range:
+    """Return the versions that a state or its class declares.
+
+    Raises:
+        SettingsError: the declaration is invalid.
+    """
+    oldest = getattr(state, "__oldest_state_version__", 1)
+    newest = getattr(state, "__state_version__", 1)
+    if not (type(oldest) is type(newest) is int and 1 <= oldest <= newest < NEWEST):
+        raise SettingsError(
+            f"the state declares version {newest!r:.40} and oldest version {oldest!r:.40}: both "
+            f"must be integers from 1 to {NEWEST - 1}, and the oldest must not be higher"
+        )
+    return range(oldest, newest + 1)
+
+
+def chosen_version(state: object, version: int | None) -> int:
+    """Return the version with which to test a state; None selects its newest.
+
+    Raises:
+        SettingsError: the state does not declare that version.
+    """
+    versions = versions_of(state)
+    if version is not None and version not in versions:
+        raise SettingsError(
+            f"{type(state).__name__} has no version {version!r}: choose one from {versions[0]} to "
+            f"{versions[-1]}"
+        )
+    return version or versions[-1]
 
 
 def _check_digest(name: str, method: Callable[[], bytes | Iterable[bytes]]) -> None:

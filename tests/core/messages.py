@@ -7,8 +7,10 @@ from pathlib import Path
 from clusterconsensus.consensus.messages import (
     Accept,
     Accepted,
+    Acknowledged,
     Action,
     AddMember,
+    Build,
     CallsChecked,
     ChangeMember,
     CheckCalls,
@@ -65,16 +67,32 @@ HIGHER = Ballot(8, Incarnation("b@d2"))
 LAST = Position(BALLOT, 41)
 ENTRY = Entry(42, BALLOT, int(EntryKind.NOOP), 1.5, b"", 0)
 SNAPSHOT = SnapshotId(LAST, 70_000, 0xCAFEBABE)
+BUILD = Build(3, 2, 0xCAFE, True, False)
+ACKNOWLEDGED = Acknowledged(40, True, 0xFEED, 2**48, BUILD)
+
 EXAMPLES: list[Message] = [
     Probe(BALLOT, 3, 40, LAST),
     ProbeReply(BALLOT, Refusal.STICKY, HIGHER, LAST),
     Prepare(BALLOT, 40, LAST, HIGHER),
-    Promise(BALLOT, Refusal.NONE, BALLOT, LAST, (ENTRY,), True, 2.5),
+    Promise(BALLOT, Refusal.NONE, BALLOT, LAST, (ENTRY,), True, 2.5, ACKNOWLEDGED),
     PromisePull(BALLOT, 42),
     PromisePart(BALLOT, 42, (ENTRY,), False),
-    Accept(BALLOT, LAST, (ENTRY,), 41, 5, 2),
+    Accept(BALLOT, LAST, (ENTRY,), 41, 5, 2, ACKNOWLEDGED),
     Accepted(
-        BALLOT, 42, 5, 41, 0xDEADBEEF, 2, False, True, 1.5, Condition.DIVERGED, 83, 2**48, 2.5
+        BALLOT,
+        42,
+        5,
+        41,
+        0xDEADBEEF,
+        2,
+        False,
+        True,
+        1.5,
+        Condition.DIVERGED,
+        83,
+        2**48,
+        2.5,
+        BUILD,
     ),
     Reject(BALLOT, Refusal.GAP, BALLOT, 41, 12, 5),
     Submit(9, Group(3, 1, 2, 1, b"\x91\xc4\x03x=1"), b"\x80"),
@@ -101,7 +119,7 @@ EXAMPLES: list[Message] = [
     FormAsk(77, True),
     MachineInterface(b"\x80", True),
     FormTell(77, "c1", 3, "f0", True, (Member("a", "a:1"), Member("b", "b:1"))),
-    CompareState(BALLOT, 8, 41, True),
+    CompareState(BALLOT, 8, 41, True, (0, 7)),
     StateReport(BALLOT, 8, 0xDEADBEEF, 83, b"\x81\xa1x\x01"),
     StateMatched(BALLOT, 41, 83, 2**48),
     CheckCalls(8, b"\x91\xc4\x03x=1", b"\x80"),
@@ -109,6 +127,12 @@ EXAMPLES: list[Message] = [
 ]
 EARLIER: dict[str, Message] = {
     "Promise of 6": Promise(BALLOT, Refusal.NONE, BALLOT, LAST, (ENTRY,), True),
+    "Promise of 7": Promise(BALLOT, Refusal.NONE, BALLOT, LAST, (ENTRY,), True, 2.5),
+    "Accept of 6": Accept(BALLOT, LAST, (ENTRY,), 41, 5, 2),
+    "Accepted of 13": Accepted(
+        BALLOT, 42, 5, 41, 0xDEADBEEF, 2, False, True, 1.5, Condition.DIVERGED, 83, 2**48, 2.5
+    ),
+    "CompareState of 4": CompareState(BALLOT, 8, 41, True),
     "Accepted of 8": Accepted(BALLOT, 42, 5, 41, 0xDEADBEEF, 2, True, True),
     "Accepted of 9": Accepted(BALLOT, 42, 5, 41, 0xDEADBEEF, 2, False, True, 1.5),
     "Submit of 2": Submit(9, Group(3, 1, 2, 1, b"\x91\xc4\x03x=1")),

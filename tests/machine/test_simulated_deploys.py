@@ -20,10 +20,14 @@ from clusterconsensus.verification.deploys.scenarios import (
     traffic,
 )
 from clusterconsensus.verification.deploys.versions import CHARGING, FIRST, deployed
+from tests.machine.declared import Rollouts, treat_as_large
 from tests.patience import until
 from tests.searches import how_many
 
 FIRST_SEED = how_many(0, 0, "DEPLOY_SEED")
+SEEDS = range(FIRST_SEED, FIRST_SEED + how_many(2, 100, "DEPLOY_SEEDS"))
+
+pytestmark = pytest.mark.usefixtures("ranks")
 
 
 @pytest.mark.slow
@@ -37,9 +41,22 @@ def test_deploys_with_crashes_keep_every_acknowledged_call(seed, scenario):
 
 
 @pytest.mark.search
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + how_many(2, 100, "DEPLOY_SEEDS")))
-def test_random_deploys_end_in_the_acknowledged_state(seed):
+@pytest.mark.parametrize("seed", SEEDS)
+def test_random_deploys_end_in_the_acknowledged_state(monkeypatch, seed):
+    if seed % 2:
+        treat_as_large(monkeypatch, 150)
     Deployment(seed, "abcde" if seed % 5 == 4 else "abc").run(random_deploys)
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("seed", SEEDS)
+def test_declared_deploys_differ_in_no_copy_and_corruption_never_wins(monkeypatch, ranks, seed):
+    if seed % 2:
+        treat_as_large(monkeypatch, 60)
+    Deployment(seed, "abcde" if seed % 5 == 4 else "abc").run(
+        lambda cluster: Rollouts(cluster).run()
+    )
+    assert ranks.checks
 
 
 def test_operator_can_elect_a_diverged_member_if_the_master_is_lost():

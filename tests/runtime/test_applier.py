@@ -68,10 +68,10 @@ def test_changes_reach_the_state_in_order_with_their_context() -> None:
     member.feed(session(1), second, changes(3, one, other, time=7.5), noop(4))
     assert member.recorder.applied == ["x", "p", "q", "y"]
     assert member.recorder.contexts == [
-        Context(3, 0, 7.5, 1, token=(3 << 20) + 0, level=2),
-        Context(3, 1, 7.5, 1, token=(3 << 20) + 1, level=2),
-        Context(3, 2, 7.5, 1, token=(3 << 20) + 2, level=2, position=1),
-        Context(3, 3, 7.5, 2, token=(3 << 20) + 3, level=2),
+        Context(3, 0, 7.5, 1, token=(3 << 20) + 0, level=2, version=1),
+        Context(3, 1, 7.5, 1, token=(3 << 20) + 1, level=2, version=1),
+        Context(3, 2, 7.5, 1, token=(3 << 20) + 2, level=2, position=1, version=1),
+        Context(3, 3, 7.5, 2, token=(3 << 20) + 3, level=2, version=1),
     ]
     assert member.heard.sessions == [(1, OWNER, 1, 1), (2, "p@1", 1, 2)]
     assert [(seq, place, number) for seq, place, number, _, _ in member.heard.groups] == [

@@ -117,7 +117,7 @@ def test_snapshot_is_transferred_and_installed(tmp_path: Path, max_bytes: int) -
         target.worker.steps()
         assert before == (True, 2)
         assert not target.transfers.installing
-        assert target.events == [events.Applied(5, source.applier.checksum, head.level)]
+        assert target.events == [events.Applied(5, source.applier.checksum, head.level, 0, 1)]
         assert target.installed == 1
         assert target.state.applied == source.state.applied
         assert target.applier.sessions.export() == source.applier.sessions.export()

@@ -3,19 +3,22 @@
 Every member keeps a rolling checksum of the applied changes and their results. Followers report it
 with each acknowledgement, and the master compares checksums at equal sequences. The runtime also
 compares the states themselves (V3). Of two copies that differ, the one with less ``trust`` is
-quarantined. Followers are never counted: however many agree, their results were not acknowledged.
+quarantined. Results are never put to a vote: however many followers agree, theirs were not
+acknowledged.
 """
 
 from __future__ import annotations
 
 from collections import deque
 
-from clusterconsensus.consensus.events import Compared
+from clusterconsensus.consensus.events import Compared, Outvoted
 from clusterconsensus.consensus.messages import Accepted, Condition, Quarantine, StateMatched
 from clusterconsensus.consensus.progress import Progress
+from clusterconsensus.consensus.quorum import is_majority
 from clusterconsensus.consensus.replica_state import ReplicaState
-from clusterconsensus.consensus.trust import certain
+from clusterconsensus.consensus.trust import certain, uncertain
 from clusterconsensus.consensus.types import Incarnation, member_id_of
+from clusterconsensus.consensus.versions import ignores_version
 
 CHECKSUMS_KEPT = 8_192
 """How many of its latest checksums a master keeps to compare followers with."""
@@ -62,6 +65,10 @@ class DivergenceDetector:
                     "of the program does not reproduce"
                 )
             return
+        if local.version > 1 and ignores_version(local, message):
+            why = f"it lacks version {local.version}: upgrade this member"
+            self._quarantine(progress, Compared(source, message.applied, 0, 0, 0, why))
+            return
         own = self._own.get(message.applied)
         if own is not None and own != message.checksum:
             self._decide(
@@ -73,14 +80,28 @@ class DivergenceDetector:
         if event.difference or event.expected != event.found:
             self._decide(progress, event)
             return False
-        self._local.trust.rank = max(self._local.trust.rank, event.trust)
-        progress.on_matched(event.seq, self._local.now)
+        rank = uncertain(event.trust) if event.is_partial else event.trust
+        self._local.trust.rank = max(self._local.trust.rank, rank)
+        progress.on_matched(event.seq, self._local.now, is_partial=event.is_partial)
         return True
+
+    def on_outvoted(self, followers: dict[Incarnation, Progress], event: Outvoted) -> None:
+        """Quarantine the master's copy, unless too many of the others have differed since (V10)."""
+        intact = [
+            name
+            for name in event.members
+            if name in followers
+            and followers[name].condition < Condition.DIVERGED
+            and followers[name].differed_seq <= event.seq
+        ]
+        if is_majority(self._local.log.voters, intact):
+            self._local.quarantine(describe("a majority", event.seq, event.difference))
 
     def confirm(self, name: Incarnation, progress: Progress) -> None:
         """Notify a follower that its copy has matched the master's."""
         local, seq = self._local, progress.matched_seq
         rank = min(local.trust.rank, certain(seq))
+        rank = uncertain(rank) if progress.is_match_partial else rank
         local.send(name, StateMatched(local.promised, seq, rank, local.program))
 
     def _decide(self, progress: Progress, event: Compared) -> None:
@@ -88,7 +109,12 @@ class DivergenceDetector:
         if self._outranks(event.member, event.trust):
             other = f"the acknowledged history on member {member_id_of(event.member)!r}"
             local.quarantine(describe(other, event.seq, event.difference))
-            return
+        else:
+            self._quarantine(progress, event)
+
+    def _quarantine(self, progress: Progress, event: Compared) -> None:
+        local = self._local
+        progress.differed_seq = event.seq
         if not progress.program:
             progress.condition = Condition.DIVERGED  # older versions do not report it
         local.send(

@@ -47,19 +47,22 @@ class Applied(msgspec.Struct, frozen=True, gc=False):
 
     ``checksum`` is the rolling checksum at that point (R9), and ``level`` the feature level of the
     newest applied changes (R8). ``changed`` is the sequence of those changes, or 0 if unknown.
+    ``version`` is the version of the state machine that is in force (V8).
     """
 
     seq: int
     checksum: int
     level: int = 0
     changed: int = 0
+    version: int = 0
 
 
 class Compared(msgspec.Struct, frozen=True, gc=False):
     """The master's runtime has compared a follower's copy with its own at ``seq`` (V3).
 
     ``trust`` is the follower's. ``expected`` and ``found`` are the rolling checksums, and
-    ``difference`` names the parts of the state that differ.
+    ``difference`` names the parts of the state that differ. ``is_partial`` means that the states
+    have digests, but were not compared whole.
     """
 
     member: Incarnation
@@ -68,6 +71,15 @@ class Compared(msgspec.Struct, frozen=True, gc=False):
     expected: int
     found: int
     difference: str = ""
+    is_partial: bool = False
+
+
+class Outvoted(msgspec.Struct, frozen=True, gc=False):
+    """The copies of ``members`` were equal at ``seq``, and outvote the master's (V10)."""
+
+    members: tuple[Incarnation, ...]
+    seq: int
+    difference: str
 
 
 class Verified(msgspec.Struct, frozen=True, gc=False):
@@ -88,6 +100,8 @@ class RepairDue(msgspec.Struct, frozen=True, gc=False):
 
 class CopyReplaced(msgspec.Struct, frozen=True, gc=False):
     """The quarantine ends: a snapshot was installed (V5), or an operator accepted the copy (V6)."""
+
+    is_forced: bool = False
 
 
 class SnapshotTaken(msgspec.Struct, frozen=True, gc=False):
@@ -213,6 +227,7 @@ Event = (
     | Loaded
     | Applied
     | Compared
+    | Outvoted
     | Verified
     | CopyFailed
     | RepairDue

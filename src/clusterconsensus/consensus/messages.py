@@ -86,6 +86,40 @@ class Condition(IntEnum):
     """The member has received the snapshot for its repair."""
 
 
+class Build(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
+    """A member's declared versions and installation. All fields are 0 below feature level 6.
+
+    The state machine supports ``oldest_version`` to ``version`` (V8). ``packages`` identifies the
+    interpreter and the installed packages; 0 for the library's own states. ``is_new`` means that
+    the program or the packages have changed since the copy last matched another, and
+    ``is_undeclared`` that the program did so without declaring other versions (V3).
+    """
+
+    version: int = 0
+    oldest_version: int = 0
+    packages: int = 0
+    is_new: bool = False
+    is_undeclared: bool = False
+
+
+class Acknowledged(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
+    """The rolling checksum after the results that a master has returned to callers (V9).
+
+    ``program`` and ``build`` are that master's. ``is_final`` marks a record that was passed on or
+    saved at a clean stop. A later record compares higher.
+    """
+
+    seq: int = 0
+    is_final: bool = False
+    checksum: int = 0
+    program: int = 0
+    build: Build = Build()
+
+
+NO_BUILD = Build()
+NOTHING_ACKNOWLEDGED = Acknowledged()
+
+
 class Group(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Consecutive requests of one session, encoded once by the submitting member.
 
@@ -141,7 +175,8 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
     ``suffix`` holds entries from ``base + 1`` on if the responder's log is more up to date than the
     candidate's. ``more`` means that further entries must be fetched with ``PromisePull``.
-    ``wall_seconds`` is the responder's wall clock, or 0 (R10).
+    ``wall_seconds`` is the responder's wall clock, or 0 (R10). ``acknowledged`` is the latest such
+    record that it knows (V9).
     """
 
     ballot: Ballot
@@ -151,6 +186,7 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     suffix: tuple[Entry, ...] = ()
     more: bool = False
     wall_seconds: float = 0.0
+    acknowledged: Acknowledged = NOTHING_ACKNOWLEDGED
 
 
 class PromisePull(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
@@ -183,6 +219,7 @@ class Accept(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
     commit: int
     round: int
     level: int = 1
+    acknowledged: Acknowledged = NOTHING_ACKNOWLEDGED
 
 
 class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
@@ -211,6 +248,7 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     trust: int = 0
     program: int = 0
     wall_seconds: float = 0.0
+    build: Build = NO_BUILD
 
 
 class Reject(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
@@ -497,13 +535,15 @@ class MachineInterface(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=
 class CompareState(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
     """Master to followers: report the copy as it is after entry ``seq`` (V3).
 
-    Without ``with_digests``, the rolling checksum is enough. Needs feature level 5.
+    Without ``with_digests``, the report has the rolling checksum, and a digest of the part of a
+    ``Machine`` that begins at the path ``sample``, unless that is empty. Needs feature level 5.
     """
 
     ballot: Ballot
     number: int
     seq: int
     with_digests: bool
+    sample: tuple[int, ...] = ()
 
 
 class StateReport(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False):

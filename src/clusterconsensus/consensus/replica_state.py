@@ -29,10 +29,10 @@ from clusterconsensus.consensus.effects import (
 )
 from clusterconsensus.consensus.log import Log
 from clusterconsensus.consensus.lost_log import LostLog
-from clusterconsensus.consensus.messages import Condition, Message
+from clusterconsensus.consensus.messages import Acknowledged, Build, Condition, Message
 from clusterconsensus.consensus.quorum import majority_size
 from clusterconsensus.consensus.replicated_time import MAX_SKEW_SECONDS, ReplicatedTime
-from clusterconsensus.consensus.trust import Trust
+from clusterconsensus.consensus.trust import LIBRARY_PROGRAM, Trust, certain
 from clusterconsensus.consensus.types import (
     NO_MEMBER,
     OLDEST_LEVEL,
@@ -48,13 +48,13 @@ from clusterconsensus.consensus.types import (
 from clusterconsensus.consensus.wall_clocks import WallClocks
 from clusterconsensus.settings import Settings
 
-FEATURE_LEVEL = 5
+FEATURE_LEVEL = 6
 """The feature level of this version. A cluster uses the lowest level among its members.
 
 Level 3 added the level to each entry, and secret session numbers for clients. Level 4 added the
 token counter (R11), and the store's atomic operations and limits. Level 5 added the
 comparison and repair of states (V1 to V7), the reset of replicated time (R12), and the store's
-lease clock.
+lease clock. Level 6 added declared versions (V8), acknowledged results (V9) and samples (V3).
 """
 
 RECENT_SYNCS = 16
@@ -150,6 +150,9 @@ class ReplicaState:
         self.max_seen_instance = promised.instance
         self.program = 0
         """Identifies the code of the state machine; 0 if the runtime cannot compare or repair."""
+        self.build = Build(version=1, oldest_version=1)
+        self.version = 0
+        """The version of the state machine that is in force; 0 before the first change (V8)."""
         self.condition = Condition.INTACT
         self.trust = Trust()
         self.installed_seq = 0
@@ -207,6 +210,16 @@ class ReplicaState:
         changed = max(changed, self.trust.changed)
         led = self.promised if self.leads else None
         return self.trust.rank_after(changed, self.log, led), changed
+
+    def on_changes_applied(self, changed: int, seq: int, checksum: int) -> None:
+        """Rank the copy after the entry ``changed``, and record a master's results up to ``seq``.
+
+        The library's own states need no record, because all their versions compute the same.
+        """
+        trust = self.trust
+        trust.rank, trust.changed = self.rank_after(changed)
+        if self.program > LIBRARY_PROGRAM and self.leads and trust.rank >= certain(changed):
+            trust.acknowledged = Acknowledged(seq, False, checksum, self.program, self.build)
 
     def has_active_master(self) -> bool:
         """Return whether this member is master or had contact with one within the timeout (E2).

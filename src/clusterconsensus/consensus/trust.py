@@ -4,17 +4,25 @@ Members that run different programs can compute different states from one log. T
 that of the master whose results the callers received. Each member ranks its own copy with one
 number: twice the sequence up to which it is right, plus one if that is certain.
 
-* It is certain for the changes that the member applied as master, and after a comparison with such
-  a copy.
-* It is likely for later changes of a master that runs the same program.
+* It is certain for the changes that the member applied as master, and after a comparison of the
+  whole state with such a copy.
+* It is likely after a comparison of only the results, and for later changes of a master that runs
+  the same program.
 
 If two copies differ, the higher rank wins, and the master wins a tie. A master that has
-acknowledged a change therefore outranks every follower.
+acknowledged a change therefore outranks every follower. Only a majority of copies that were
+computed in the same way can overrule a rank (``runtime.repair.vote``).
+
+Members also pass on the checksum of the acknowledged results, so that a master with another program
+can check its own while its predecessor is absent (V9).
 """
 
 from __future__ import annotations
 
+import sys
+
 from clusterconsensus.consensus.log import Log
+from clusterconsensus.consensus.messages import NOTHING_ACKNOWLEDGED
 from clusterconsensus.consensus.types import ZERO, Ballot
 
 LIBRARY_PROGRAM = 1
@@ -33,6 +41,11 @@ def likely(seq: int) -> int:
     return 2 * seq
 
 
+def uncertain(rank: int) -> int:
+    """Return the rank of a copy that is likely right as far as one with ``rank``."""
+    return likely(rank // 2)
+
+
 class Trust:
     """The rank of one member's copy."""
 
@@ -40,6 +53,8 @@ class Trust:
         self.rank = 0
         self.changed = 0
         """The sequence of the newest applied changes, or 0 if unknown."""
+        self.acknowledged = NOTHING_ACKNOWLEDGED
+        """The latest known record of acknowledged results."""
         self._twin = ZERO
         """The latest ballot whose master had an equal copy and the same program."""
         self._matched_seq = 0
@@ -73,6 +88,20 @@ class Trust:
     def covers(self, log: Log) -> bool:
         """Return whether applying the rest of the log gives the state of the previous master."""
         return log.last.ballot == self._twin or log.last_seq == self._matched_seq
+
+    def must_reproduce(self, program: int, packages: int) -> bool:
+        """Return whether this copy may only lead if it has the acknowledged checksum (V9).
+
+        A program is exempt from its own results: if it is not deterministic, no copy may have them.
+        After a clean stop, other packages count as another program.
+        """
+        record = self.acknowledged
+        has_other_packages = record.is_final and record.build.packages != packages
+        return self._matched_seq < record.seq and (record.program != program or has_other_packages)
+
+    def overrule(self) -> None:
+        """Ignore the acknowledged results until the next match, at an operator's request (V6)."""
+        self._matched_seq = sys.maxsize
 
     def clear(self) -> None:
         """Give up all trust in a copy that turned out to be wrong."""

@@ -20,7 +20,7 @@ from clusterconsensus.machine.attributes import Attributes, Loaded
 from clusterconsensus.machine.interception import owners, refusal, unwrapped, wrap_own_methods
 from clusterconsensus.machine.methods import Arguments, Method, decode_signature
 from clusterconsensus.printable import printable
-from clusterconsensus.state import Context, Readable
+from clusterconsensus.state import NEWEST, Context, Readable, versions_of
 
 logger = logging.getLogger("clusterconsensus.machine")
 
@@ -52,6 +52,9 @@ class Machine:
     * ``self.context`` has the replicated time and a fencing token.
     * While a member runs, changing its machine outside ``call`` raises ``InvalidChangeError``.
 
+    To change what a method does, declare ``class Shop(Machine, version=2)`` and branch on
+    ``self.context.version``. With ``oldest_version=2``, the branches for version 1 can be deleted.
+
     ``class Shop(Machine, retired=["coupons", "Order.note"])`` discards the saved data of attributes
     and fields that earlier versions of the class had.
     """
@@ -65,8 +68,21 @@ class Machine:
     _methods: ClassVar[dict[str, Method]]
     _unfit: ClassVar[set[str]]
 
-    def __init_subclass__(cls, retired: Iterable[str] = (), **options: Any) -> None:
+    __state_version__ = __oldest_state_version__ = 1
+
+    def __init_subclass__(
+        cls,
+        retired: Iterable[str] = (),
+        version: int | None = None,
+        oldest_version: int | None = None,
+        **options: Any,
+    ) -> None:
         super().__init_subclass__(**options)
+        if version is not None:
+            cls.__state_version__ = version
+        if oldest_version is not None:
+            cls.__oldest_state_version__ = oldest_version
+        versions_of(cls)
         cls._machine_retired |= frozenset([retired] if isinstance(retired, str) else retired)
         cls._methods = {}
         cls._unfit = set()
@@ -102,6 +118,8 @@ class Machine:
 
     def apply(self, change: Any, context: Context) -> Any:
         """Call a method; see ``State``."""
+        if context.version == NEWEST:
+            context = msgspec.structs.replace(context, version=self.__state_version__)
         try:
             method, bound = resolve(self, change)
         except BIND_ERRORS as error:

@@ -185,7 +185,7 @@ class _Walker:
                 self._acyclic.add(path.popitem()[0])
             elif id(part) in path:
                 raise _CycleError
-            elif id(part) not in self._acyclic and (parts := _parts_of(part)) is not None:
+            elif id(part) not in self._acyclic and (parts := parts_of(part)) is not None:
                 path[id(part)] = iter(parts)
 
 
@@ -201,7 +201,12 @@ def _task_for(kind: Any) -> Callable[[_Walker, Column, list[Any], list[int], boo
     return _Walker.add_sequences if issubclass(kind, list | tuple | deque) else None
 
 
-def _parts_of(value: Any) -> Iterable[Any] | None:
+def is_scalar(kind: Any) -> bool:
+    """Return whether values of a type have no parts."""
+    return _task_for(kind) is None
+
+
+def parts_of(value: Any) -> Iterable[Any] | None:
     """Return the values that the task for a value descends into, or None for a scalar."""
     kind: Any = type(value)
     task = _task_for(kind)

@@ -142,7 +142,8 @@ class ApplyLoop:
                 self._load(applier.applied + 1)
                 return
             up_to, entry_at = min(up_to, next(reversed(self._loaded))), self._loaded.__getitem__
-        before, level, began = applier.applied, applier.level, self._clock()
+        before, level, version = applier.applied, applier.level, applier.version
+        began = self._clock()
         try:
             finished = applier.run(entry_at, up_to)
         except ReplayError as error:
@@ -161,10 +162,18 @@ class ApplyLoop:
             self._host.parts.logger.info(
                 "the feature level of the cluster rose from %d to %d", level, applier.level
             )
+        if applier.version > max(1, version):
+            self._host.parts.logger.info("version %d of the state is in force", applier.version)
         if applier.applied > before:
             # The core is not waiting for this, so it needs no wake-up.
             self._host.enter(
-                events.Applied(applier.applied, applier.checksum, applier.level, applier.changed)
+                events.Applied(
+                    applier.applied,
+                    applier.checksum,
+                    applier.level,
+                    applier.changed,
+                    applier.version,
+                )
             )
             self._reads.on_applied(applier.applied)
             self._large.on_applied()

@@ -1,22 +1,25 @@
-"""Lets a closing follower apply the entries that it has acknowledged (V4).
+"""The steps with which a closing member preserves the acknowledged results (V4, V9).
 
-Their callers may have the master's results. If all members stop for a deploy, the next version
-would otherwise compute them again, and no running member could tell that it differs.
+A follower applies the entries that it has acknowledged, and checks its results. If all members stop
+for a deploy, the next version would otherwise compute them again, and no running member could tell
+that it differs. A master without a successor sends the checksum of its last results.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 import msgspec
 
+from clusterconsensus.consensus import events
 from clusterconsensus.consensus.messages import Accept
 from clusterconsensus.consensus.trust import LIBRARY_PROGRAM
-from clusterconsensus.consensus.types import ITSELF, Position
 from clusterconsensus.runtime.host import Host
+from clusterconsensus.runtime.repair.acknowledged import check_acknowledged
 
 WAIT_SECONDS = 0.5
-"""How long a follower waits for the commit of its last entries, which takes a round trip."""
+"""The limit for each wait. A commit takes a round trip, and the results arrive with a heartbeat."""
 POLL_SECONDS = 0.002
 
 
@@ -26,36 +29,50 @@ class Drain:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._local = host.parts.replica.local
+        self._master = host.parts.replica.master
         self.is_active = False
         """Whether accepts must pass through ``without_entries``."""
 
     async def run(self) -> None:
-        """Accept no more entries, and wait briefly until the log is applied to its end."""
+        """Accept no more entries, wait briefly for the last results, and announce or check them."""
         host, local = self._host, self._local
-        if local.program <= LIBRARY_PROGRAM or host.leader is None:
+        if local.program <= LIBRARY_PROGRAM:
             return
-        self.is_active = True
-        deadline = host.clock() + WAIT_SECONDS
-        while (  # noqa: ASYNC110 - no event covers all of these
-            host.leader != ITSELF
-            and not local.quarantined
-            and host.parts.applier.applied < local.log.last_seq
-            and host.clock() < deadline
-        ):
-            await asyncio.sleep(POLL_SECONDS)
-        if host.leader == ITSELF:
-            self._announce_commit()
+        if host.leader is not None:
+            self.is_active = True
+            self._master.holding = local.leads
+            await self._wait_for(self._has_last_results)
+            trust = local.trust
+            trust.acknowledged = msgspec.structs.replace(trust.acknowledged, is_final=True)
+        if local.leads:
+            await self._announce()
+        if not check_acknowledged(host):
+            await asyncio.sleep(0)  # lets the driver record the quarantine
 
-    def _announce_commit(self) -> None:
-        """Send the commit notice that a master without a successor may still be holding (R7)."""
-        local = self._local
-        ballot = local.log.ballot_at(local.commit)
-        if local.leads and ballot is not None:
-            last = Position(ballot, local.commit)
-            master = self._host.parts.replica.master
-            notice = Accept(local.promised, last, (), local.commit, 0, master.rules_level())
-            for name in master.progress:
-                self._host.messenger.send(name, notice)
+    async def _wait_for(self, condition: Callable[[], bool]) -> None:
+        """Poll, because no event covers all the causes."""
+        deadline = self._host.clock() + WAIT_SECONDS
+        while not condition() and self._host.clock() < deadline:
+            self._host.wake()  # the core learns of applied entries in its next iteration
+            await asyncio.sleep(POLL_SECONDS)
+
+    def _has_last_results(self) -> bool:
+        """Return whether the log is applied, and the results to check it against have arrived."""
+        local, record = self._local, self._local.trust.acknowledged
+        is_same = (record.program, record.build.packages) == (local.program, local.build.packages)
+        has_record = local.leads or is_same or record.seq >= self._host.parts.applier.changed
+        return local.quarantined or (local.applied >= local.log.last_seq and has_record)
+
+    async def _announce(self) -> None:
+        """Send the commit and the last results, and wait until the followers have them."""
+        since, master = self._host.clock(), self._master
+        master.beat_soon()
+        self._host.post(events.Tick())
+        await self._wait_for(
+            lambda: all(
+                each.probing or each.contact_at >= since for each in master.progress.values()
+            )
+        )
 
     def without_entries(self, message: Accept) -> Accept:
         """Return a heartbeat that the master could have sent instead, with the same commit."""

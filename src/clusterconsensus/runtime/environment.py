@@ -6,15 +6,28 @@ clocks and random generator.
 
 from __future__ import annotations
 
+import contextlib
+import os
 import random
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from clusterconsensus.checksum import crc32
 from clusterconsensus.clock import boot_seconds
 from clusterconsensus.consensus.replica import Replica
 from clusterconsensus.runtime.worker import ThreadWorker, Worker
 from clusterconsensus.storage.files import Files, RealFiles
+
+
+def installed_packages() -> int:
+    """Return a positive number that identifies the interpreter and the installed packages."""
+    names: set[str] = set()
+    for folder in sys.path:
+        with contextlib.suppress(OSError, TypeError, ValueError):
+            names.update(name for name in os.listdir(folder) if name.endswith("-info"))
+    return crc32(ascii((sys.version_info[:3], sorted(names))).encode()) or 1
 
 
 @dataclass(frozen=True)
@@ -32,6 +45,7 @@ class Environment:
             use it to compare members.
         pause: Sleeps in a worker thread, which releases the GIL for the event loop.
         cpu_seconds: The CPU time of the calling thread; measures what a snapshot costs.
+        packages: Identifies the interpreter and the installed packages; may block.
     """
 
     files: Files = field(default_factory=RealFiles)
@@ -42,6 +56,7 @@ class Environment:
     watch: Callable[[Replica], None] | None = None
     pause: Callable[[float], None] = time.sleep
     cpu_seconds: Callable[[], float] = time.thread_time
+    packages: Callable[[], int] = installed_packages
 
     def new_id(self) -> str:
         """Return a random identifier of 32 hexadecimal digits."""

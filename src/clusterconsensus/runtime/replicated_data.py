@@ -23,7 +23,7 @@ from clusterconsensus.machine import Machine
 from clusterconsensus.machine.base import snapshot_steps
 from clusterconsensus.machine.ownership import Ownership
 from clusterconsensus.runtime.sliced_steps import SlicedSteps
-from clusterconsensus.state import Readable, State
+from clusterconsensus.state import Readable, State, versions_of
 
 CHECKSUMS_KEPT = 4_096
 """The number of entries for which ``checksum_at`` knows the checksum."""
@@ -57,6 +57,7 @@ class Capture:
     state: bytes | Iterable[bytes]
     level: int = 0
     tokens: Tokens = NO_TOKENS
+    version: int = 0
     seconds: float = field(default=0.0, compare=False)
     """How long the capture occupied the event loop."""
 
@@ -71,6 +72,7 @@ class Installed:
     sessions: SessionTable
     level: int = 0
     tokens: Tokens = NO_TOKENS
+    version: int = 0
 
 
 class ReplicatedData:
@@ -93,6 +95,11 @@ class ReplicatedData:
         self.time = 0.0
         self.level = 0
         """The feature level of the most recently applied changes (R8)."""
+        self.versions = versions_of(state)
+        self.version = 0
+        """The version of the state machine that is in force; 0 before the first change (V8)."""
+        self.is_outdated = False
+        """Whether a newer version is in force than the state supports. No repair can help."""
         self.tokens = NO_TOKENS
         self.installing = False
         """Whether a snapshot is being installed. If so, the state must not be changed or read."""
@@ -108,6 +115,17 @@ class ReplicatedData:
     def is_between_entries(self) -> bool:
         """Whether the state reflects only complete entries."""
         return not self.installing and not self.failure
+
+    def check_version(self, version: int) -> None:
+        """Raise ``ReplayError`` unless the state supports a version that is in force."""
+        oldest, newest = self.versions[0], self.versions[-1]
+        self.is_outdated = version > newest
+        if version and version not in self.versions:
+            limit = f"version {newest}" if self.is_outdated else f"oldest version {oldest}"
+            raise ReplayError(
+                f"the data is of version {version}, but {type(self.state).__name__} declares "
+                f"{limit}: deploy a class that supports version {version}"
+            )
 
     def set_checksum(self, seq: int, checksum: int) -> None:
         """Record the rolling checksum after an entry."""
@@ -199,6 +217,7 @@ class ReplicatedData:
             state,
             self.level,
             self.tokens,
+            self.version,
             self.clock() - began,
         )
 
@@ -216,6 +235,7 @@ class ReplicatedData:
         state: Readable,
         level: int = 0,
         tokens: Tokens = NO_TOKENS,
+        version: int = 0,
     ) -> Installed:
         """Replace the state by that of a snapshot, between ``begin_install`` and ``end_install``.
         On any thread; may take long.
@@ -228,10 +248,12 @@ class ReplicatedData:
             state: The bytes from ``State.snapshot``.
             level: The feature level of the cluster there.
             tokens: The state of the fencing tokens there (R11).
+            version: The version of the state machine that is in force there (V8).
 
         Raises:
             StorageError: the snapshot is corrupt or unreadable.
-            ReplayError: the state machine raised. The caller must call ``abandon_install``.
+            ReplayError: the state machine raised, or lacks the version. The caller must call
+                ``abandon_install``.
             BrokenInvariantError: the sessions are inconsistent, or the snapshot is older than the
                 applied sequence (S5). The member must stop.
         """
@@ -247,8 +269,9 @@ class ReplicatedData:
             table.restore(sessions, self.clock())
         except SnapshotError as error:
             raise BrokenInvariantError(f"{what} cannot be installed: {error}") from error
+        self.check_version(version)
         self.replace_state(state, what)
-        return Installed(seq, checksum, time, table, level, tokens)
+        return Installed(seq, checksum, time, table, level, tokens, version)
 
     def replace_state(self, content: Readable, what: str) -> None:
         """Replace only the state; ``what`` names the content in errors. Raises like ``install``."""
@@ -273,14 +296,15 @@ class ReplicatedData:
         event loop.
         """
         self.sessions = installed.sessions
-        self.checksum = installed.checksum
         self.time = installed.time
         self.level = installed.level
         self.tokens = installed.tokens
+        self.version = installed.version
         self.applied = installed.seq
         self.installing = False
         self.failure = ""
         self._checksums = [(0, 0)] * CHECKSUMS_KEPT
+        self.set_checksum(installed.seq, installed.checksum)
 
     def abandon_install(self, seq: int, error: ReplayError) -> None:
         """End a failed installation. The state is undefined until a later snapshot replaces it."""

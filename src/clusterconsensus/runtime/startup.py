@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from clusterconsensus.clock import duration_clock
 from clusterconsensus.consensus import events
-from clusterconsensus.consensus.messages import Condition
+from clusterconsensus.consensus.messages import NOTHING_ACKNOWLEDGED, Acknowledged, Condition
 from clusterconsensus.consensus.replica import Replica
 from clusterconsensus.consensus.restart import DurableState, known_commit, restart
 from clusterconsensus.consensus.types import (
@@ -38,6 +38,7 @@ from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.host import MemberComponents
 from clusterconsensus.runtime.logger import MemberLog
 from clusterconsensus.runtime.membership.bootstrap import look_seconds, replacement_of
+from clusterconsensus.runtime.replay import records
 from clusterconsensus.runtime.replay.verifier import Replay
 from clusterconsensus.runtime.replicated_data import Installed
 from clusterconsensus.runtime.snapshots.restore import Restored, restore
@@ -158,10 +159,14 @@ class OpenedMember:
 
         parts.applier.release()
         is_free = local.now >= local.bound_until
+        files, path = parts.environment.files, parts.directory
 
         def close() -> None:
             try:
                 journal.close(known)
+                if (results := local.trust.acknowledged).seq:
+                    with contextlib.suppress(OSError):  # evidence, like the other records
+                        records.write(files, path, records.ACKNOWLEDGED, results, sync=True)
                 if is_free:
                     with contextlib.suppress(DiskFullError):  # the next start then waits longer
                         self.directory.note_lease(local.settings.lease_seconds)
@@ -236,7 +241,14 @@ async def _install(
     def install() -> Installed:
         head, sessions, content = store.load(snapshot)
         return applier.install(
-            snapshot.seq, head.checksum, head.time, sessions, content, head.level, head.tokens
+            snapshot.seq,
+            head.checksum,
+            head.time,
+            sessions,
+            content,
+            head.level,
+            head.tokens,
+            head.version,
         )
 
     applier.begin_install()
@@ -301,9 +313,13 @@ async def _load(
         applied=applier.applied if replay.is_quarantined else None,
     )
     local = replica.local
-    if replay.refusal and local.log.voters == (local.name,):
+    is_beyond_repair = local.log.voters == (local.name,) or (
+        applier.is_outdated and replay.depends_on_repair
+    )
+    if replay.refusal and is_beyond_repair:
         raise ReplayError(replay.refusal) from replay.cause
     local.rules_level, local.program = applier.level, replay.code
+    local.version, local.build = applier.version, replay.build
     local.trust.rank, local.trust.changed = replay.trust, replay.changed
     if not local.quarantined:
         local.condition = Condition.UNCOMPARED
@@ -336,9 +352,15 @@ async def _open(
     journal = restored.journal
     clock = duration_clock(asyncio.get_running_loop())
     applier = Applier(state, codec, NullListener(), clock, settings.apply_slice_seconds)
+
+    def read_build() -> tuple[int, Acknowledged | None]:
+        path = f"{held.path}/{records.ACKNOWLEDGED}"
+        return environment.packages(), records.read(files, path, Acknowledged)
+
     try:
         applier.own()
-        replay = Replay(files, held.path, journal, reader, applier, codec)
+        packages, results = await call(reader, read_build)
+        replay = Replay(files, held.path, journal, reader, applier, codec, packages)
         replica = await _load(held, member, settings, store, restored, applier, replay, reader)
         await call(reader, lambda: None)  # the program must be recorded before it applies more
         bound = max(replica.local.lease_seconds, settings.lease_seconds)
@@ -349,6 +371,7 @@ async def _open(
             await call(workers.writer, journal.abandon)
         raise
     local = replica.local
+    local.trust.acknowledged = results or NOTHING_ACKNOWLEDGED
     if environment.watch is not None:
         environment.watch(replica)
     envelopes = EnvelopeValidator(member, identity.disk_id, identity.cluster_id)

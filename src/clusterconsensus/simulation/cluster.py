@@ -55,6 +55,7 @@ class Cluster:
         codec: The codec of every member; MessagePack by default.
         recorder: Records the run for a report. The simulation is faster without one.
         network: A network to share with another cluster; a new one by default.
+        version: The declared version of the state machine to run; by default its newest.
     """
 
     def __init__(
@@ -65,9 +66,11 @@ class Cluster:
         codec: Codec | None = None,
         recorder: Recorder | None = None,
         network: Network | None = None,
+        version: int | None = None,
     ) -> None:
         self.world = world
         self.make_state = make_state
+        self.version = version
         self.settings = settings
         self.uses_leases = settings.lease_reads
         """Whether any member may ever use lease reads. Set it before adding machines."""
@@ -143,7 +146,12 @@ class Cluster:
         """
         if self._stranger is None:
             self._stranger = Cluster(
-                self.world, self.make_state, self.settings, self.codec, network=self.network
+                self.world,
+                self.make_state,
+                self.settings,
+                self.codec,
+                network=self.network,
+                version=self.version,
             )
             self.world.outside.create_task(self._stranger.found("x"))
             return None

@@ -152,7 +152,9 @@ class Machine:
             cpu_seconds=lambda: 0.0,
         )
         state, codec = cluster.make_state(), cluster.codec
-        instrumented = InstrumentedState(cluster.ghost, self.id, state, codec, loop.spend)
+        instrumented = InstrumentedState(
+            cluster.ghost, self.id, state, codec, loop.spend, cluster.version
+        )
         instrumented.apply_seconds = self.apply_seconds
         self.witness = instrumented
         self.listener = Listener(cluster.ghost, self.id)

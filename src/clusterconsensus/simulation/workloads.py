@@ -145,6 +145,7 @@ class OwnWorkload:
         make_state: Creates an empty state.
         draw: Called with a ``random.Random``; returns the next change.
         codec: The codec for changes and results; MessagePack by default.
+        version: The declared version of the state to run; by default its newest.
     """
 
     name = "own"
@@ -155,8 +156,10 @@ class OwnWorkload:
         make_state: Callable[[], State],
         draw: Callable[[Random], Any],
         codec: Codec | None = None,
+        version: int | None = None,
     ) -> None:
         self.codec = codec
+        self.version = version
         self._make_state = make_state
         self._draw = draw
 

@@ -89,6 +89,7 @@ class SnapshotHead(msgspec.Struct, frozen=True, kw_only=True):
         checksum: The rolling checksum at ``position`` (R9).
         level: The cluster's feature level.
         tokens: The state of the fencing tokens at ``position`` (R11).
+        version: The version of the state machine in force there; 0 before the first change (V8).
     """
 
     format_version: int = FORMAT_VERSION
@@ -102,6 +103,7 @@ class SnapshotHead(msgspec.Struct, frozen=True, kw_only=True):
     checksum: int
     level: int = 1
     tokens: Tokens = NO_TOKENS
+    version: int = 1
 
 
 class Totals(msgspec.Struct):
@@ -139,6 +141,8 @@ def encode(
     fields = msgspec.structs.asdict(head) | {"configuration": kept}
     if head.tokens == NO_TOKENS:
         del fields["tokens"]  # the same bytes as versions without the field write
+    if head.version == 1:
+        del fields["version"]
     content = _encode_head(fields)
     if len(content) > LARGEST_HEAD_BYTES:
         raise SnapshotError(

@@ -29,12 +29,14 @@ class StateSuite(Suite):
             import path.
         changes: The number of changes in the standalone check.
         seeds: The number of simulated clusters, each with different faults.
+        version: The declared version of the state to check; by default its newest.
     """
 
     state: ClassVar[str | Callable[[], State]]
     change: ClassVar[str | Callable[[random.Random], Any]]
     changes: ClassVar[int] = 500
     seeds: ClassVar[int] = 10
+    version: ClassVar[int | None] = None
 
     def test_it_is_a_state_machine(self) -> None:
         """The state machine must be deterministic across members and restarts: it must not depend
@@ -42,7 +44,7 @@ class StateSuite(Suite):
         saved.
         """
         state, change = self._parts()
-        findings = check_state(state, change, changes=self.changes)
+        findings = check_state(state, change, changes=self.changes, version=self.version)
         require(findings.ok, findings.describe())
 
     def test_clusters_of_it_agree(self) -> None:
@@ -50,9 +52,9 @@ class StateSuite(Suite):
         failure names its seed; see ``docs/simulation.md`` for how to replay it.
         """
         state, change = self._parts()
-        loaded, function = load_state(state), load_workload(change)
+        loaded, function = load_state(state, self.version), load_workload(change)
         for seed in range(self.seeds):
-            workload = OwnWorkload(loaded.factory, function, loaded.codec)
+            workload = OwnWorkload(loaded.factory, function, loaded.codec, loaded.version)
             result = run(draw(seed), workload=workload)
             require(result.violation is None, f"seed {seed}: {result.violation}")
 

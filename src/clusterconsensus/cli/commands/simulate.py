@@ -45,7 +45,7 @@ path, and a run must not fail by chance.
 
 _SEEDS = ("seeds", "first_seed", "seed", "minutes")
 _ONE_SEED = ("actions", "until", "verbose")
-_PLAN = ("members", "seconds", "faults", "workload", "state")
+_PLAN = ("members", "seconds", "faults", "workload", "state", "state_version")
 _BATCH = ("keep_going", "require_rare", "jobs")
 
 
@@ -96,6 +96,8 @@ def _check_combinations(options: argparse.Namespace) -> None:
     else:
         for name in _given(options, _ONE_SEED):
             refuse(f"{name}: requires --seed")
+    if options.state_version is not None and options.state is None:
+        refuse("--state-version: requires --state")
     if options.seeds is not None and options.minutes is not None:
         refuse("--minutes: not allowed with --seeds")
     if options.verbose and options.json:
@@ -149,6 +151,7 @@ class _Run:
             workload=options.workload if options.state is None else None,
             state=options.state or "",
             changes=(options.workload or "") if options.state is not None else "",
+            version=options.state_version,
             actions=options.actions,
             until=options.until,
             mutant=options.mutant or "",
@@ -206,7 +209,7 @@ class _Run:
         settings = self.settings
         print(f"checking {settings.state} in isolation", file=self.out, flush=True)
         with self._own_prints():
-            findings = check_state(settings.state, settings.changes)
+            findings = check_state(settings.state, settings.changes, version=settings.version)
         print(textwrap.indent(findings.describe(), "  "), file=self.out, flush=True)
         return not findings.errors
 

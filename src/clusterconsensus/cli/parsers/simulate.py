@@ -83,6 +83,12 @@ def add_to(commands: Commands) -> None:
         help="your own state machine to check and simulate, as package.module:Factory",
     )
     what.add_argument(
+        "--state-version",
+        type=values.whole_number(1, 2**31 - 2),
+        metavar="N",
+        help="with --state: the declared version to run (default: the newest)",
+    )
+    what.add_argument(
         "--actions",
         type=_numbers,
         metavar="N,N",

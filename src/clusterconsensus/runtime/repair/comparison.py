@@ -2,43 +2,38 @@
 
 The master names a sequence that no member has passed. Each member summarises its copy there, and
 the followers send their summaries to the master. The core receives the outcomes (V4).
-
-A round starts when a follower has restarted or the master is new, before a transfer, after changes
-while members run different programs, and otherwise periodically. The time that the digests take
-limits how often.
+``schedule`` decides when a round starts, and how much it compares.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import sys
 from collections.abc import Callable
 from functools import partial
 
 import msgspec
 
 from clusterconsensus.consensus import effects, events, messages
-from clusterconsensus.consensus.handover import COMPARE_TIMEOUTS, LEVEL_ENTRIES
+from clusterconsensus.consensus.handover import LEVEL_ENTRIES
 from clusterconsensus.consensus.messages import Condition
 from clusterconsensus.consensus.progress import Progress
-from clusterconsensus.consensus.trust import LIBRARY_PROGRAM, REPAIR_LEVEL, likely
+from clusterconsensus.consensus.quorum import is_majority
+from clusterconsensus.consensus.trust import LIBRARY_PROGRAM, REPAIR_LEVEL, certain, likely
 from clusterconsensus.consensus.types import Incarnation
+from clusterconsensus.consensus.versions import declares_same
 from clusterconsensus.printable import printable
 from clusterconsensus.runtime.host import Host
+from clusterconsensus.runtime.repair.acknowledged import check_acknowledged
 from clusterconsensus.runtime.repair.digester import Digester, Digests, Summary
+from clusterconsensus.runtime.repair.schedule import Depth, Schedule, is_unmatched
+from clusterconsensus.runtime.repair.vote import outvoters, takes_part
 
-PERIOD_TIMEOUTS = 5
-"""The minimum interval between periodic rounds, in election timeouts."""
-PERIODIC_SHARE = 0.005
-"""The share of the time that periodic digests may take."""
-DEPLOY_SHARE = 0.01
-"""The same while members run different programs."""
-URGENT_SHARE = 0.005
-"""The share of the time for rounds after restarts and elections, in the long run."""
-URGENT_BURST = 8
-"""The number of such rounds that may run without a pause, as during a rolling restart."""
 ABSENT_HEARTBEATS = 2
 """A voter that has not responded to a new master for this many heartbeats is not waited for."""
+MAX_POSTPONED = 2
+"""How often a vote is repeated for a late voter, before the ranks decide."""
 NAMED_PARTS = 3
 
 _decode_digests = msgspec.msgpack.Decoder(Digests).decode
@@ -56,8 +51,18 @@ def difference(one: Digests, other: Digests, *, is_same_program: bool) -> str:
 class Round:
     """One comparison, at the master."""
 
-    def __init__(self, request: messages.CompareState, members: list[Incarnation]) -> None:
+    def __init__(
+        self,
+        request: messages.CompareState,
+        members: list[Incarnation],
+        depth: Depth,
+        *,
+        is_urgent: bool,
+    ) -> None:
         self.request = request
+        self.depth = depth
+        self.is_urgent = is_urgent
+        """Whether a follower has not matched since it or the master started."""
         self.seq = request.seq
         self.pending = members
         """The followers whose outcome is not decided yet."""
@@ -91,21 +96,19 @@ class StateComparison:
         self._round: Round | None = None
         self._included: set[Incarnation] = set()
         """The followers that took part in a finished round of this mastership."""
-        self._asked: list[Incarnation] = []
-        """The followers of the latest round."""
-        self._baseline: Summary | None = None
-        """The master's first summary with digests since its latest change."""
-        self._last_seq = 0
-        self._led_since = self._ended_at = self._urgent_at = -math.inf
+        self._schedule = Schedule(host, digester)
+        self._inherited_rank = sys.maxsize
+        """This member's rank when it began to serve as master."""
+        self._postponed = 0
+        self._led_since = -math.inf
         self._timer: asyncio.TimerHandle | None = None
 
     def on_leader(self) -> None:
         """Drop the current round, because the master has changed."""
         self.stop()
         self._included.clear()
-        self._asked.clear()
-        self._baseline = None
-        self._led_since = self._host.clock()
+        self._schedule.on_leader()
+        self._led_since, self._inherited_rank = self._host.clock(), sys.maxsize
 
     def stop(self) -> None:
         """Drop the current round, and start none until the core requests one."""
@@ -137,7 +140,9 @@ class StateComparison:
             self._host.messenger.send(source, messages.StateReport(ballot, number, 0, 0, b""))
         else:
             self._requested, self._report = number, None
-            self._digester.request(message.seq, respond, with_digests=message.with_digests)
+            self._digester.request(
+                message.seq, respond, with_digests=message.with_digests, sample=message.sample
+            )
             self._resume()
 
     # -- scheduling
@@ -146,25 +151,32 @@ class StateComparison:
         """On the master, start or end a round if that is due, and set the timer."""
         if self._timer is not None:
             self._timer.cancel()
-        if not self._local.is_established or not self._master.progress:
+        if not self._local.is_established or not self._master.progress or not self._passes_check():
             return
         now, settings = self._host.clock(), self._settings
         if self._round is not None and self._is_over(self._round, now):
             self._end(self._round)
         elif self._round is not None and now >= self._round.asked_at + settings.heartbeat_seconds:
             self._ask(self._round)
+        if self._local.build.is_new and self._round is None and self._is_confirmed():
+            self._local.build = self._host.parts.replay.on_matched()
         followers = self._followers()
-        due_at = self._due_at(followers, now) if self._round is None else self._round.deadline
+        if self._round is not None:
+            due_at = self._round.deadline
+        elif self._master.is_verifying and not self._included.issuperset(followers):
+            due_at = now
+        else:
+            due_at = self._schedule.due_at(followers)
         if self._round is None and now >= due_at:
-            self._begin(self._local.commit, list(followers), with_digests=True)
+            self._begin(self._local.commit, list(followers), self._schedule.depth(followers))
         if self._master.is_verifying and self._is_verified(followers, now):
             self._host.post(events.Verified(self._master.ballot))
         # Nothing notifies this object of applied changes, or of a follower that has caught up.
         is_alert = (
             self._round is not None
             or self._master.is_verifying
-            or self._is_mixed(followers)
-            or any(self._is_new(name) for name in self._responsive())
+            or self._schedule.is_mixed(followers)
+            or any(map(is_unmatched, self._responsive().values()))
         )
         seconds = settings.heartbeat_seconds if is_alert else settings.election_timeout_seconds
         if due_at > now:
@@ -199,32 +211,6 @@ class StateComparison:
             if progress.match >= oldest and not progress.probing
         }
 
-    def _is_mixed(self, followers: dict[Incarnation, Progress]) -> bool:
-        return any(each.program != self._local.program for each in followers.values())
-
-    def _due_at(self, followers: dict[Incarnation, Progress], now: float) -> float:
-        """Return when the next round should start."""
-        heartbeat, cost = self._settings.heartbeat_seconds, self._digester.seconds
-        due_at = math.inf
-        if followers and self._digester.has_digests:
-            period = PERIOD_TIMEOUTS * self._settings.election_timeout_seconds
-            due_at = self._ended_at + max(period, cost / PERIODIC_SHARE)
-        if self._is_mixed(followers) and self._applier.changed > self._last_seq:
-            due_at = min(due_at, self._ended_at + max(heartbeat, cost / DEPLOY_SHARE))
-        for name, progress in followers.items():
-            if name not in self._included and self._master.is_verifying:
-                return now
-            if self._is_new(name):
-                pause = heartbeat if name in self._asked else 0.0
-                earliest = max(
-                    self._ended_at + pause,
-                    self._urgent_at - URGENT_BURST * cost / URGENT_SHARE,
-                    # Until its next acknowledgement, a follower that matched looks uncompared.
-                    progress.matched_at + 2 * heartbeat,
-                )
-                due_at = min(due_at, earliest)
-        return due_at
-
     def _is_verified(self, followers: dict[Incarnation, Progress], now: float) -> bool:
         """Return whether a new master has applied its log and compared it with all it can reach."""
         is_early = now < self._led_since + ABSENT_HEARTBEATS * self._settings.heartbeat_seconds
@@ -243,9 +229,13 @@ class StateComparison:
     def on_serving(self) -> None:
         """Warn if this member became master with changes that it may have computed differently."""
         local, trust = self._local, self._local.trust
+        self._inherited_rank = trust.rank
         is_checked = local.program > LIBRARY_PROGRAM and len(local.log.voters) > 1
         is_checked = is_checked and self._applier.level >= REPAIR_LEVEL
-        if is_checked and trust.rank < likely(trust.changed):
+        is_declared = trust.acknowledged.seq and not declares_same(
+            trust.acknowledged.build, local.build
+        )
+        if is_checked and not is_declared and trust.rank < likely(trust.changed):
             self._host.parts.logger.warning(
                 "took over although no copy confirms the changes up to sequence %d, because their "
                 "master is absent or has crashed. If it ran another version of the program, or the "
@@ -263,29 +253,26 @@ class StateComparison:
             return
         if current is not None:
             self._end(current)
-        # Changes wait meanwhile. Digests that could make the transfer time out are only worth
-        # that risk if the program differs.
-        limit = COMPARE_TIMEOUTS * self._settings.election_timeout_seconds / 2
-        program = self._local.program
-        is_worthwhile = (
-            followers[effect.member].program != program or self._digester.seconds < limit
-        )
-        if program > LIBRARY_PROGRAM and is_worthwhile:
-            self._begin(effect.seq, list(followers), with_digests=True)
-        else:  # equal results alone must not raise the trust in the other followers
-            self._begin(effect.seq, [effect.member], with_digests=False)
+        depth = self._schedule.depth_for_transfer(followers[effect.member])
+        # Equal results alone must not raise the trust in a follower with an undeclared change.
+        self._begin(effect.seq, list(followers) if depth is Depth.WHOLE else [effect.member], depth)
         self.plan()
 
     # -- one round
 
-    def _begin(self, seq: int, members: list[Incarnation], *, with_digests: bool) -> None:
+    def _begin(self, seq: int, members: list[Incarnation], depth: Depth) -> None:
         self._number += 1
-        with_digests = with_digests and self._digester.has_digests
-        request = messages.CompareState(self._master.ballot, self._number, seq, with_digests)
-        current = self._round = Round(request, members)
-        self._last_seq, self._asked = seq, members.copy()
+        with_digests = depth is Depth.WHOLE and self._digester.has_digests
+        sample = self._digester.next_sample if depth is Depth.SAMPLE else ()
+        request = messages.CompareState(
+            self._master.ballot, self._number, seq, with_digests, sample
+        )
+        is_urgent = any(is_unmatched(self._master.progress[name]) for name in members)
+        current = self._round = Round(request, members, depth, is_urgent=is_urgent)
+        self._schedule.on_begun(seq, members, depth)
         self._ask(current)
-        self._digester.request(seq, partial(self._on_own, current), with_digests=with_digests)
+        done = partial(self._on_own, current)
+        self._digester.request(seq, done, with_digests=with_digests, sample=sample)
         self._resume()
 
     def _ask(self, current: Round) -> None:
@@ -295,23 +282,11 @@ class StateComparison:
                 self._host.messenger.send(name, current.request)
 
     def _on_own(self, current: Round, own: Summary) -> None:
-        now, cost = self._host.clock(), self._digester.seconds
+        digester = self._digester
+        cost = digester.seconds if current.depth is Depth.WHOLE else digester.sample_seconds
         current.own = own
-        if own.digests and (self._baseline is None or self._baseline.changed != own.changed):
-            self._baseline = own
-        current.deadline = now + self._settings.election_timeout_seconds + 4 * cost
-        if any(self._is_new(name) for name in current.pending):
-            self._urgent_at = max(self._urgent_at, now) + cost / URGENT_SHARE
+        current.deadline = self._host.clock() + self._settings.election_timeout_seconds + 4 * cost
         self._evaluate(current)
-
-    def _is_new(self, name: Incarnation) -> bool:
-        """Return whether a follower has not matched since it or this master started."""
-        progress = self._master.progress.get(name)
-        return (
-            progress is None
-            or progress.condition is not Condition.INTACT
-            or progress.matched_at == -math.inf
-        )
 
     def on_report(self, source: Incarnation, message: messages.StateReport) -> None:
         """Record a follower's summary."""
@@ -327,49 +302,99 @@ class StateComparison:
             self._evaluate(current)
 
     def _evaluate(self, current: Round) -> None:
-        """Pass on the outcome for each follower that has reported."""
-        if current.own is None:
+        """Pass on the outcome for each follower that has reported, unless a vote may decide it."""
+        if current.own is None or not self._passes_check():
             return
+        voting = self._voting(current)
         for name in [name for name in current.pending if name in current.reports]:
-            self._conclude(current, name)
+            if name not in voting or not self._difference(current, name):
+                self._conclude(current, name)
         self.plan()
+
+    def _passes_check(self) -> bool:
+        """Check a new master's results, before it judges other copies by them (V9)."""
+        if self._master.is_verifying and not check_acknowledged(self._host):
+            self.stop()
+            return False
+        return True
 
     def _difference(self, current: Round, name: Incarnation) -> str:
         progress, report = self._master.progress.get(name), current.reports[name]
         if current.own is None or progress is None or report.checksum != current.own.checksum:
             return ""
         is_same_program = progress.program == self._local.program
+        if current.depth is not Depth.WHOLE and not is_same_program:
+            return ""  # samples depend on the layout of the class
         return difference(current.own.digests, report.digests, is_same_program=is_same_program)
 
-    def _has_drifted(self, own: Summary, name: Incarnation, report: Summary) -> bool:
-        """Return whether the master's copy changed by itself, and a voter's did not (V4).
+    def _voting(self, current: Round) -> dict[Incarnation, Summary]:
+        """Return the reports that take part in a vote (V10)."""
+        own, followers = current.own, self._master.progress
+        if own is None or current.depth is not Depth.WHOLE:
+            return {}
+        return {
+            name: report
+            for name, report in current.reports.items()
+            if name in followers and takes_part(self._local, own, followers[name], report)
+        }
 
-        Nothing less proves the master wrong: followers that agree may share another dependency.
-        """
-        baseline = self._baseline
-        return (
-            baseline is not None
-            and baseline.changed == own.changed
-            and baseline.digests == report.digests
-            and name in self._local.log.voters
-        )
-
-    def _conclude(self, current: Round, name: Incarnation) -> None:
+    def _conclude(self, current: Round, name: Incarnation, *, is_outvoted: bool = False) -> None:
         own, report = current.own, current.reports[name]
         assert own is not None
         parts = self._difference(current, name)
+        is_partial = self._digester.has_digests and current.depth is not Depth.WHOLE
+        if parts and is_partial:
+            self._schedule.needs_digests, parts = True, ""
         current.pending.remove(name)
         self._included.add(name)
-        if parts and self._has_drifted(own, name, report):
-            self._host.post(events.CopyFailed(f"its state ({parts}) has changed outside the log"))
-        else:
-            self._host.post(
-                events.Compared(
-                    name, current.seq, report.trust, own.checksum, report.checksum, parts
-                )
+        rank = 0 if is_outvoted else report.trust
+        self._host.post(
+            events.Compared(
+                name, current.seq, rank, own.checksum, report.checksum, parts, is_partial
             )
+        )
 
     def _end(self, current: Round) -> None:
-        self._round, self._ended_at = None, self._host.clock()
-        if current.own is not None:
+        self._round = None
+        self._schedule.on_ended(current.depth, was_urgent=current.is_urgent)
+        if current.own is not None and not self._count_votes(current, current.own):
             self._included.update(current.pending)
+
+    def _count_votes(self, current: Round, own: Summary) -> bool:
+        """Decide on the remaining reports, and return whether this member is outvoted (V10)."""
+        local, voting = self._local, self._voting(current)
+        remaining = [name for name in current.pending if name in current.reports]
+        # Its rank has risen by changes that the voting copies computed with the same program.
+        rank = min(own.trust, self._inherited_rank)
+        copies = {**voting, local.name: msgspec.structs.replace(own, trust=rank)}
+        if majority := outvoters(local, copies, local.name):
+            parts = self._difference(current, majority[0])
+            self._host.post(events.Outvoted(tuple(majority), current.seq, parts))
+            return True
+        if self._awaits_votes(current, remaining):
+            self._postponed, self._schedule.needs_digests = self._postponed + 1, True
+            return False
+        self._postponed = 0
+        for name in remaining:
+            is_outvoted = name in voting and local.name in outvoters(local, copies, name)
+            self._conclude(current, name, is_outvoted=is_outvoted)
+        return False
+
+    def _awaits_votes(self, current: Round, dissenters: list[Incarnation]) -> bool:
+        """Return whether running voters missed a round, and could have completed a majority."""
+        master = self._master
+        if (
+            not dissenters
+            or self._postponed >= MAX_POSTPONED
+            or master.is_verifying
+            or master.holding
+        ):
+            return False
+        late = [name for name in self._responsive() if name not in current.reports]
+        return bool(late) and is_majority(self._local.log.voters, dissenters + late)
+
+    def _is_confirmed(self) -> bool:
+        """Return whether this master's copy was compared, and is certain or matches all others."""
+        trust = self._local.trust
+        has_matched_all = not any(map(is_unmatched, self._master.progress.values()))
+        return bool(self._included) and (trust.rank >= certain(trust.changed) or has_matched_all)

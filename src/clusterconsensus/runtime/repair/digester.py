@@ -1,13 +1,14 @@
 """Digests of the local state at an agreed sequence (V3).
 
 The apply loop stops at that sequence. A ``Machine`` is digested in slices, and applying waits for
-the last one. Any other state returns bytes, or an iterable over a copy, which a worker consumes
-while applying continues.
+the last one; for a sample, applying waits only until its values are collected. Any other state
+returns bytes, or an iterable over a copy, which a worker consumes while applying continues.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 from collections.abc import Callable, Iterable
 from hashlib import blake2b
@@ -18,6 +19,7 @@ import msgspec
 from clusterconsensus.clock import duration_clock
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.digest import digest_steps
+from clusterconsensus.machine.sample import START, Path, Sample
 from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.replicated_data import started
@@ -29,7 +31,13 @@ Digests = dict[str, int]
 """A digest for each part of a state, by name. Empty if the state cannot be compared."""
 
 WHOLE_STATE = "state_digest"
+SAMPLE = "sample"
 NO_STOP = sys.maxsize
+
+SMALL_SECONDS = 0.02
+"""A ``state_digest`` that takes less is computed for every comparison."""
+BYTES_PER_SECOND = 10_000_000
+"""Estimates the duration of digests from the size of a snapshot."""
 
 
 class Summary(msgspec.Struct, frozen=True):
@@ -38,8 +46,6 @@ class Summary(msgspec.Struct, frozen=True):
     checksum: int
     trust: int
     digests: Digests
-    changed: int = 0
-    """The newest entry with changes. Followers do not report it."""
 
 
 class Digester:
@@ -55,11 +61,18 @@ class Digester:
         self._machine = state if isinstance(state, Machine) and is_plain else None
         self._method: Callable[[], Any] | None = getattr(state, WHOLE_STATE, None)
         self.has_digests = is_plain or self._method is not None
+        self.has_samples = is_plain
         self.seq = NO_STOP
         """The sequence at which the apply loop must stop and call ``advance``."""
         self.seconds = 0.0
-        """How long the latest digests took."""
+        """How long the latest digests of the whole state took."""
+        self.sample_seconds = 0.0
+        self.next_sample = START
+        self._is_large = False
+        """Whether the ``Machine`` exceeded one sample when it was last examined."""
         self._with_digests = False
+        self._sample: Path = ()
+        self._sampling: asyncio.Handle | None = None
         self._done: Callable[[Summary], None] = lambda _: None
         self._steps: SlicedSteps[Digests] | None = None
         self._began = 0.0
@@ -70,21 +83,46 @@ class Digester:
     @property
     def is_busy(self) -> bool:
         """Whether a request is waiting for its sequence, or for its digests."""
-        return self.seq != NO_STOP or self._pacer is not None
+        return self.seq != NO_STOP or self._pacer is not None or self._sampling is not None
 
-    def request(self, seq: int, done: Callable[[Summary], None], *, with_digests: bool) -> None:
+    @property
+    def expected_seconds(self) -> float:
+        """The expected duration of whole digests. A large ``Machine`` has no recent ones."""
+        if self.seconds and not self._is_large:
+            return self.seconds
+        snapshot = self._parts.replica.local.snapshot
+        return max(self.seconds, snapshot.size_bytes / BYTES_PER_SECOND if snapshot else 0.0)
+
+    @property
+    def was_small(self) -> bool:
+        """The latest result of ``is_small``."""
+        return not self._is_large if self.has_samples else self.expected_seconds < SMALL_SECONDS
+
+    def is_small(self) -> bool:
+        """Return whether digests of the whole state delay changes no more than a sample does."""
+        if self._machine is not None and not self._is_large:
+            with contextlib.suppress(Exception):  # the digests report it
+                self._is_large = not Sample(self._machine, START).is_whole
+        return self.was_small
+
+    def request(
+        self, seq: int, done: Callable[[Summary], None], *, with_digests: bool, sample: Path = ()
+    ) -> None:
         """Summarise the copy once ``seq`` is applied, in place of any earlier request.
 
         ``done`` is not called if the copy has passed that sequence, or is replaced meanwhile.
         """
         self.cancel()
         self.seq, self._done, self._with_digests = seq, done, with_digests and self.has_digests
+        self._sample = sample
 
     def cancel(self) -> None:
         """Drop the current request."""
         if self._pacer is not None:
             self._pacer.abandoned = True
-        self.seq, self._steps, self._pacer = NO_STOP, None, None
+        if self._sampling is not None:
+            self._sampling.cancel()
+        self.seq, self._steps, self._pacer, self._sampling = NO_STOP, None, None, None
 
     def advance(self) -> bool:
         """Work for one slice, after ``seq`` was reached. Return whether applying may continue."""
@@ -95,7 +133,7 @@ class Digester:
         if self._steps is None:
             self._began = self._clock()
         rank = self._parts.replica.local.trust.rank
-        summary = Summary(applier.checksum, rank, {}, applier.changed)
+        summary = Summary(applier.checksum, rank, {})
         try:
             if self._with_digests and self._machine is not None:
                 self._steps = self._steps or SlicedSteps(digest_steps(self._machine))
@@ -104,12 +142,34 @@ class Digester:
                 self._finish(summary, self._steps.result())
             elif self._with_digests and self._method is not None:
                 self._consume(summary, started(self._method))
+            elif self._sample and self._machine is not None:
+                sample = Sample(self._machine, self._sample)
+                self.seq, self.next_sample = NO_STOP, sample.following
+                self._is_large, self.sample_seconds = (
+                    not sample.is_whole,
+                    self._clock() - self._began,
+                )
+                self._digest_sample(summary, SlicedSteps(sample.digest_steps()))
             else:
                 self.seq = NO_STOP
                 self._done(summary)
         except Exception as error:
             self._fail(summary, error)
         return True
+
+    def _digest_sample(self, summary: Summary, steps: SlicedSteps[int]) -> None:
+        """Work on a sample for one slice, and schedule the next."""
+        if not steps.advance(self._clock, self._parts.settings.apply_slice_seconds):
+            loop = asyncio.get_running_loop()
+            self._sampling = loop.call_soon(self._digest_sample, summary, steps)
+            return
+        self.sample_seconds += steps.seconds
+        try:
+            digest = steps.result()
+        except Exception as error:
+            self._fail(summary, error)
+        else:
+            self._finish(summary, {SAMPLE: digest})
 
     def _consume(self, summary: Summary, content: Any) -> None:
         """Hash the return value of ``state_digest`` on a worker."""
@@ -143,6 +203,7 @@ class Digester:
         self._finish(summary, {})
 
     def _finish(self, summary: Summary, digests: Digests) -> None:
-        self.seconds = self._clock() - self._began
+        if self._with_digests:
+            self.seconds = self._clock() - self._began
         self.cancel()
         self._done(msgspec.structs.replace(summary, digests=digests))

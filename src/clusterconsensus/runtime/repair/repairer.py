@@ -16,6 +16,7 @@ from collections.abc import Callable
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.election import LAST_RESORT_WAITS
 from clusterconsensus.consensus.messages import Condition
+from clusterconsensus.consensus.trust import LIBRARY_PROGRAM
 from clusterconsensus.errors import DivergedError, ReplayError
 from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.runtime.host import Host
@@ -43,9 +44,12 @@ SHOWN_SECONDS = 600.0
 """How long ``status`` reports a difference after its repair."""
 
 CAUSES = (
-    "This is expected while a changed method is being deployed. Otherwise the state machine is not "
-    "deterministic, its snapshots lack something, or the state was changed outside apply"
+    "If a deploy changes what a method does, declare a version and branch on context.version: "
+    "'class Till(Machine, version={version})', or '__state_version__ = {version}' in a custom "
+    "state. Otherwise the state machine is not deterministic, its snapshots lack something, or the "
+    "state was changed outside apply"
 )
+OUTDATED = "It stores the log and votes, but serves no reads until it is updated"
 
 
 class Repairer:
@@ -130,8 +134,10 @@ class Repairer:
             self._settled.set()
             self._report(effect.reason, "It needs a version that can load the master's state")
         else:
-            causes = "" if self._applier.failure else f". {CAUSES}"
-            self._report(effect.reason, f"It requests a snapshot of the master{causes}")
+            consequence = "It requests a snapshot of the master"
+            if self._local.program > LIBRARY_PROGRAM and not self._applier.failure:
+                consequence += f". {CAUSES.format(version=max(1, self._local.version) + 1)}"
+            self._report(effect.reason, consequence)
         if not self._applier.failure:
             # After a failure the stored data is right, and a fitting version can start from it.
             self._store(records.Quarantine(self._applier.applied, self._reason))
@@ -154,7 +160,7 @@ class Repairer:
         return min(self._gap, max(timeouts * self._timeout, COST_FACTOR * self._repair_seconds))
 
     def _request(self) -> None:
-        if not self._stopped:
+        if not (self._stopped or self._applier.is_outdated):
             self._requested_at = self._host.clock()
             self._host.post(events.RepairDue())
 
@@ -184,6 +190,7 @@ class Repairer:
         now = self._host.clock()
         self.divergences += 1
         self._reason = printable(reason, LONGEST_ERROR)
+        consequence = OUTDATED if self._applier.is_outdated else consequence
         detail = f"member {self._parts.member.id!r} has diverged: {self._reason}. {consequence}"
         self._is_logged = self._series < 2 or now >= self._logged_at + self._gap
         if self._is_logged:
@@ -233,7 +240,7 @@ class Repairer:
         self._parts.logger.critical("%s", detail)
         self._host.publish(Trouble(DivergedError.code, detail))
         self._is_accepted = True
-        self._host.post(events.CopyReplaced())
+        self._host.post(events.CopyReplaced(is_forced=True))
 
     async def wait_for_repair(self) -> None:
         """Wait for the repair of a member whose new program failed to load its data.

@@ -58,6 +58,7 @@ _ATTRIBUTES: dict[Any, tuple[str, ...]] = {
 """For other types of the standard library, the attributes that determine their behaviour."""
 _IGNORED = frozenset(Machine.__annotations__) | {"__annotate__", "__annotate_func__"}
 """Caches, and Python 3.14's function for annotations, which refers to the class's line number."""
+_VERSIONS = ("__state_version__", "__oldest_state_version__")
 
 
 def is_application_code(owner: Any) -> bool:
@@ -123,7 +124,8 @@ def _parts(value: Any) -> Iterator[Any]:
         for owner in filter(is_application_code, value.__mro__):
             for name, member in list(vars(owner).items()):
                 is_added = name in _IGNORED or type(member) is InheritedMethod
-                if not is_added and (name[:2] != "__" or type(member) is FunctionType):
+                is_code = name[:2] != "__" or name in _VERSIONS or type(member) is FunctionType
+                if is_code and not is_added:
                     yield from (name, member)
             yield [field.default for field in record_fields(owner) or ()]
     elif is_application_code(kind):

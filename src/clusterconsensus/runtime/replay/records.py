@@ -13,12 +13,14 @@ from typing import TypeVar
 import msgspec
 
 from clusterconsensus.checksum import crc32
+from clusterconsensus.consensus.messages import NO_BUILD, Build
 from clusterconsensus.machine.guard import Description
 from clusterconsensus.storage.files import Files
 
 PROGRAM = "replay-program"
 CHECKPOINTS = "replay-checkpoints"
 QUARANTINE = "quarantine"
+ACKNOWLEDGED = "acknowledged"
 
 _HEADER = struct.Struct("<II")
 RecordT = TypeVar("RecordT")
@@ -33,6 +35,7 @@ class Program(msgspec.Struct, frozen=True):
     """The snapshot that it first started from. It may be unable to apply earlier entries."""
     code: int = 0
     """Its ``program_of``; 0 in records of feature level 4."""
+    build: Build = NO_BUILD
 
 
 class Checkpoint(msgspec.Struct, frozen=True):

@@ -21,9 +21,11 @@ from typing import Any
 
 import msgspec
 
+from clusterconsensus.consensus.messages import Build
 from clusterconsensus.consensus.sessions import CLIENT, AppliedGroup, decode_groups, decode_requests
-from clusterconsensus.consensus.trust import certain
+from clusterconsensus.consensus.trust import likely
 from clusterconsensus.consensus.types import Entry, EntryKind
+from clusterconsensus.consensus.versions import declares_same
 from clusterconsensus.errors import DamagedError, ReplayError
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.guard import Guard
@@ -46,8 +48,9 @@ REPLAY_BYTES = 4 * 1024 * 1024
 
 REMEDY = (
     "No data was lost. Start the version of the program that wrote these entries and take a "
-    "snapshot (a clean close takes one) before deploying this version. To accept the difference "
-    "instead, start once with the setting verify_replay=False and take a snapshot"
+    "snapshot (a clean close takes one) before deploying this version, or declare a version "
+    "that keeps the old behaviour for them. To accept the difference instead, start once with the "
+    "setting verify_replay=False and take a snapshot"
 )
 UNKNOWN_PREDECESSOR = (
     ". If only the library was upgraded, the call had already failed for its caller, and "
@@ -66,6 +69,7 @@ class Replay:
         reader: Worker,
         applier: Applier,
         codec: Codec,
+        packages: int,
     ) -> None:
         self._files = files
         self._directory = directory
@@ -79,8 +83,10 @@ class Replay:
         self._is_strict = False
         self._is_new = True
         """Whether the program is not the one that is recorded in the directory."""
+        self._is_build_new = False
         self.recorder: Recorder | None = None
         self.code = program_of(applier.state)
+        self.build = Build(applier.versions[-1], applier.versions[0])
         self.since_seq = 0
         """This program may be unable to apply entries up to this sequence."""
         self.problem = ""
@@ -97,6 +103,7 @@ class Replay:
         if isinstance(state, Machine) and type(state).apply is Machine.apply:
             self._guard = Guard(state, self._is_client)
         if self._guard is not None or is_application_code(type(state)):
+            self.build = msgspec.structs.replace(self.build, packages=packages)
             description = None if self._guard is None else self._guard.description
             self._program = Program(fingerprint(state), description, code=self.code)
             self.recorder = Recorder(files, directory, reader, applier, self._guard)
@@ -143,10 +150,10 @@ class Replay:
             self.changed = max(self.changed, self._applier.changed)
             if self.problem:
                 self.trust = 0
-            elif self._is_new and self._applier.changed:
+            elif (self._is_new or self._is_build_new) and self._applier.changed:
                 # The check of a changed program can miss a different state. This copy loses to one
                 # that is confirmed up to the newest changes, but not to one that has missed them.
-                self.trust = min(self.trust, certain(self.changed - 1))
+                self.trust = min(self.trust, likely(self.changed - 1))
         return commit
 
     def _identify(self, previous: Program | None, snapshot_seq: int, *, verify: bool) -> None:
@@ -155,7 +162,10 @@ class Replay:
         if program is None:
             return
         if previous is not None and previous == msgspec.structs.replace(
-            program, since_seq=previous.since_seq, code=previous.code and program.code
+            program,
+            since_seq=previous.since_seq,
+            code=previous.code and program.code,
+            build=previous.build,
         ):
             self._program, self._is_new = previous, False
         elif previous is not None or self._guard is not None:
@@ -163,11 +173,30 @@ class Replay:
             self._is_strict = verify
         assert self._program is not None
         self.since_seq = min(self._program.since_seq, snapshot_seq)
+        if previous is not None:
+            self._compare_builds(previous)
+
+    def _compare_builds(self, previous: Program) -> None:
+        """Mark a changed build. The marks outlast restarts, until the copy matches another (V3)."""
+        old, is_other_code = previous.build, previous.code not in (0, self.code)
+        self._is_build_new = is_other_code or old.packages != self.build.packages
+        self.build = msgspec.structs.replace(
+            self.build,
+            is_new=old.is_new or self._is_build_new,
+            is_undeclared=old.is_undeclared or (is_other_code and declares_same(old, self.build)),
+        )
+
+    def on_matched(self) -> Build:
+        """Clear the marks of a changed build, and return the build."""
+        if self.build.is_new:
+            self.build = msgspec.structs.replace(self.build, is_new=False, is_undeclared=False)
+            self.save_program()
+        return self.build
 
     def _on_failed(self, error: ReplayError, previous: Program | None) -> None:
         self.problem = self.refusal = str(error)
         self.cause = error
-        if not self._applier.failure:  # the snapshot was installed
+        if not (self._applier.failure or self._applier.is_outdated):  # the snapshot was installed
             self.refusal = f"cannot replay the log in {self._directory}: {error}. {REMEDY}"
             self.refusal += UNKNOWN_PREDECESSOR if previous is None and self._guard else ""
         self._applier.failure = self.problem
@@ -175,8 +204,8 @@ class Replay:
 
     def save_program(self) -> None:
         """Record the program in the background, unless it is recorded already."""
-        program = self._program
-        if self._is_new and program is not None:
+        if self._program is not None and (self._is_new or self._program.build != self.build):
+            program = self._program = msgspec.structs.replace(self._program, build=self.build)
             self._reader.call(lambda: self._save(program), lambda *_: None)
         self._is_new = False
 

@@ -179,6 +179,7 @@ class SnapshotManager:
             checksum=capture.checksum,
             level=capture.level or self._local.rules_level,
             tokens=capture.tokens,
+            version=capture.version,
         )
 
     def on_taken(self, snapshot: SnapshotId, older_seq: int) -> None:

@@ -133,6 +133,7 @@ class SnapshotTransfers:
                 state,
                 head.level,
                 head.tokens,
+                head.version,
             )
 
         def done(installed: Installed | None, error: Exception | None) -> None:
@@ -159,7 +160,9 @@ class SnapshotTransfers:
             applier.end_install(installed)
         self._snapshotter.on_installed()
         self._listener.on_installed()
-        host.post(events.Applied(applier.applied, applier.checksum, applier.level))
+        host.post(
+            events.Applied(applier.applied, applier.checksum, applier.level, 0, applier.version)
+        )
         if error is not None:
             host.post(events.CopyFailed(str(error)))
         elif is_repair:

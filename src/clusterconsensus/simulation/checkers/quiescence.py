@@ -68,7 +68,7 @@ KEPT = frozenset(
         "DivergenceDetector._order",
         "DivergenceDetector._own",
         "Applier._checksums",
-        "StateComparison._asked",
+        "Schedule._asked",
         "StateComparison._included",
         "Round.pending",  # comparisons are periodic
         "Round.reports",

@@ -45,7 +45,17 @@ from clusterconsensus.simulation.checkers.invariants import (
     decode_configuration,
 )
 from clusterconsensus.simulation.checkers.member_view import plain
-from clusterconsensus.state import Codec, Context, Readable, State, hooks_of, set_hooks, whole
+from clusterconsensus.state import (
+    Codec,
+    Context,
+    Readable,
+    State,
+    chosen_version,
+    hooks_of,
+    set_hooks,
+    versions_of,
+    whole,
+)
 
 if TYPE_CHECKING:
     from clusterconsensus.simulation.checkers.replay import Memory, Replay
@@ -98,6 +108,7 @@ class ClusterChecker(InvariantChecker):
         """The reference member. If None, snapshot contents are not checked."""
         self._contexts: list[Context] = []
         self._tokens = NO_TOKENS
+        self._version = 1
         self._sessions = SessionTable()
         self._done: dict[tuple[int, int], Ballot] = {}
 
@@ -143,6 +154,7 @@ class ClusterChecker(InvariantChecker):
         sequence = entry.seq + self._tokens.sequence_offset
         for group in decode_groups(entry.payload):
             level, token = group.level, self._tokens.first(entry.seq, group.level)
+            self._version = max(self._version, group.version)
             if group.acked_below > group.first:
                 text = (
                     f"request {group.first} after acknowledging all outcomes below "
@@ -175,6 +187,7 @@ class ClusterChecker(InvariantChecker):
                                 token + index,
                                 group.level,
                                 position,
+                                self._version,
                             )
                         )
                         index += 1
@@ -344,6 +357,7 @@ class InstrumentedState:
         member: The member's id.
         state, codec: The wrapped state machine and codec.
         spend: Keeps the machine busy for the given number of seconds.
+        version: The newest version to report; by default the one that the state declares.
     """
 
     def __init__(
@@ -353,7 +367,10 @@ class InstrumentedState:
         state: State,
         codec: Codec,
         spend: Callable[[float], None],
+        version: int | None = None,
     ) -> None:
+        self.__oldest_state_version__ = versions_of(state)[0]
+        self.__state_version__ = chosen_version(state, version)
         self._checker = checker
         self._member = member
         self.state = state

@@ -24,6 +24,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         workload: The name of a built-in workload; random if None.
         state: ``package.module:Factory`` of a user's own state, or "".
         changes: ``package.module:function`` that generates changes for that state, or "".
+        version: The declared version of that state to run; its newest if None.
         actions: The numbers of the plan's actions to keep; all if None.
         until: The virtual time in seconds at which to end fault injection early, or None.
         mutant: The name of a deliberate bug to run with, or "".
@@ -36,6 +37,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     workload: str | None = None
     state: str = ""
     changes: str = ""
+    version: int | None = None
     actions: tuple[int, ...] | None = None
     until: float | None = None
     mutant: str = ""
@@ -83,8 +85,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
             return None
         from clusterconsensus.simulation.state_checks import load_state, load_workload
 
-        loaded = load_state(self.state)
-        return OwnWorkload(loaded.factory, load_workload(self.changes), loaded.codec)
+        loaded = load_state(self.state, self.version)
+        return OwnWorkload(
+            loaded.factory, load_workload(self.changes), loaded.codec, loaded.version
+        )
 
     def command(self, seed: int, plan: Plan | None = None) -> str:
         """Return the shell command that replays a seed.
@@ -106,6 +110,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
             ("--seconds", self.seconds),
             ("--faults", None if self.faults is None else ",".join(self.faults) or "none"),
             ("--state", self.state or None),
+            ("--state-version", self.version),
             ("--workload", self.changes or self.workload),
             ("--actions", None if actions is None else ",".join(map(str, actions)) or "none"),
             ("--until", until),

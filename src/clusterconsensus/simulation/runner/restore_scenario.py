@@ -43,7 +43,14 @@ class RestoreScenario:
         self._old = old
         self._clients = clients
         self._rng = old.world.chance("restoring")
-        self._new = Cluster(old.world, old.make_state, old.settings, old.codec, network=old.network)
+        self._new = Cluster(
+            old.world,
+            old.make_state,
+            old.settings,
+            old.codec,
+            network=old.network,
+            version=old.version,
+        )
         self._new.uses_leases = old.uses_leases
         self._new.trace = old.trace
 

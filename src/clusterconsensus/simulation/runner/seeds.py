@@ -35,7 +35,7 @@ from clusterconsensus.simulation.report.recording import Recorder, Recording
 from clusterconsensus.simulation.runner.degraded import Minority
 from clusterconsensus.simulation.runner.final_checks import FinalChecks
 from clusterconsensus.simulation.runner.restore_scenario import RestoreScenario
-from clusterconsensus.simulation.workloads import PLAIN, Workload, built_in
+from clusterconsensus.simulation.workloads import PLAIN, OwnWorkload, Workload, built_in
 from clusterconsensus.simulation.world.loop import StalledError, World
 from clusterconsensus.simulation.world.wire_formats import check_of
 
@@ -116,7 +116,8 @@ def run(
         StoreWorkload(plan.workload) if plan.workload in RECIPES else built_in(plan.workload)
     )
     world = World(plan.seed)
-    cluster = Cluster(world, work.make_state, plan.settings, work.codec, recorder)
+    version = work.version if isinstance(work, OwnWorkload) else None
+    cluster = Cluster(world, work.make_state, plan.settings, work.codec, recorder, version=version)
     cluster.uses_leases = plan.settings.lease_reads or "settings" in plan.faults
     cluster.network.check = None if isinstance(work, StoreWorkload) else check_of(plan.seed)
     trial = Trial(world, cluster, plan, work)

@@ -95,7 +95,7 @@ def draw(workload: Workload, codec: Codec, seed: int, count: int) -> list[bytes]
     return changes
 
 
-def place_in_log(changes: list[bytes], seed: int) -> list[Step]:
+def place_in_log(changes: list[bytes], seed: int, version: int) -> list[Step]:
     """Assign realistic contexts: one to three changes per entry, three sessions, and gaps in the
     sequence for other kinds of entries.
     """
@@ -109,7 +109,8 @@ def place_in_log(changes: list[bytes], seed: int) -> list[Step]:
             time += rng.choice((0.0, 0.001, 0.25, 90.0))
             session = rng.choice((1, 2, 3))
         name = f"change {number} of seed {seed}"
-        steps.append(Step(data, Context(sequence, index, time, session, number), name))
+        context = Context(sequence, index, time, session, number, version=version)
+        steps.append(Step(data, context, name))
         index, left = index + 1, left - 1
     return steps
 

@@ -49,7 +49,7 @@ def main() -> None:
         own = draw(load_workload(task.workload), loaded.codec, task.seed, len(task.changes))
         reply(ChildReply("workload", 0, digest_all(own)))
     state = loaded.factory()
-    steps = place_in_log(task.changes, task.seed)
+    steps = place_in_log(task.changes, task.seed, task.version)
     every = max(1, len(steps) // 10)
     for number, step in enumerate(steps, 1):
         answer = perform(state, loaded.codec, step)

@@ -88,7 +88,7 @@ def compare_processes(
     text = ", ".join(map(str, environments))
     changes = [step.data for step in trial.steps]
     try:
-        runs = _run(environments, names, seed, changes)
+        runs = _run(environments, names, seed, changes, trial.loaded.version)
     except FoundError as error:
         return Comparison([error.finding], text, False)
     found: list[Finding] = []
@@ -182,7 +182,11 @@ def _describe_divergence(trial: Trial, one: bytes, other: bytes) -> str:
 
 
 def _run(
-    environments: list[ProcessEnvironment], names: tuple[str, str], seed: int, changes: list[bytes]
+    environments: list[ProcessEnvironment],
+    names: tuple[str, str],
+    seed: int,
+    changes: list[bytes],
+    version: int,
 ) -> list[list[ChildReply]]:
     """Run the subprocesses, and return the replies of each.
 
@@ -196,7 +200,7 @@ def _run(
         try:
             output = answer(
                 *("-m", "clusterconsensus.simulation.state_checks.child"),
-                given=msgspec.json.encode(Task(names[0], names[1], seed, changes, ahead)),
+                given=msgspec.json.encode(Task(names[0], names[1], seed, changes, ahead, version)),
                 timeout=TIMEOUT_SECONDS,
                 PYTHONHASHSEED=str(environment.hash_seed),
                 TZ="XXX-13:45" if environment.elsewhere else "UTC0",

@@ -17,7 +17,8 @@ from typing import Any, TypeAlias
 import msgspec
 
 from clusterconsensus.codec import MsgpackCodec
-from clusterconsensus.state import Codec, State
+from clusterconsensus.errors import SettingsError
+from clusterconsensus.state import Codec, State, chosen_version
 
 Workload: TypeAlias = Callable[[random.Random], Any]
 """A function that returns one change, using only the random generator that it is passed."""
@@ -37,21 +38,25 @@ class LoadedState(msgspec.Struct, frozen=True):
         name: The name that was given, or the factory's own.
         factory: Creates an empty state.
         codec: The ``codec`` attribute of the factory or its module, or the default codec.
+        version: The declared version to test.
     """
 
     name: str
     factory: Callable[[], State]
     codec: Codec
+    version: int = 1
 
 
-def load_state(name: str | Callable[[], State]) -> LoadedState:
+def load_state(name: str | Callable[[], State], version: int | None = None) -> LoadedState:
     """Load a state factory, and verify that it creates a valid state.
 
     Arguments:
         name: ``package.module:Factory``, or the factory itself.
+        version: The declared version to test; by default the newest.
 
     Raises:
-        LoadError: the factory is missing, cannot be called, or does not return a state.
+        LoadError: the factory is missing, cannot be called, or does not return a state that has
+            this version.
     """
     if isinstance(name, str):
         factory = _find(name, "state", "package.module:Factory")
@@ -80,7 +85,11 @@ def load_state(name: str | Callable[[], State]) -> LoadedState:
                 f"{method} of {name}() is async: it must be a plain method, because the library "
                 "does not await it"
             )
-    return LoadedState(name, factory, _find_codec(name, factory))
+    try:
+        version = chosen_version(state, version)
+    except SettingsError as error:
+        raise LoadError(str(error)) from None
+    return LoadedState(name, factory, _find_codec(name, factory), version)
 
 
 def load_workload(name: str | Workload) -> Workload:

@@ -16,6 +16,7 @@ class Task(msgspec.Struct, frozen=True):
         seed: The seed of the changes.
         changes: The changes, encoded.
         clock_ahead_seconds: The offset to add to ``time.time``.
+        version: The declared version to apply the changes with.
     """
 
     state: str
@@ -23,6 +24,7 @@ class Task(msgspec.Struct, frozen=True):
     seed: int
     changes: list[bytes]
     clock_ahead_seconds: int
+    version: int
 
 
 class ChildReply(msgspec.Struct, frozen=True):

@@ -43,6 +43,7 @@ def check_state(
     changes: int = 500,
     seed: int = 1,
     hash_seeds: Sequence[int] = (0, 1, 2),
+    version: int | None = None,
 ) -> Findings:
     """Apply generated changes to a state machine, and report bugs that would break a cluster.
 
@@ -57,6 +58,7 @@ def check_state(
         seed: The seed for generating the changes.
         hash_seeds: The ``PYTHONHASHSEED`` values of the processes to compare, each from 0
             to 4294967295. The first is used for two processes.
+        version: The declared version of the state to check; by default its newest.
 
     Returns:
         The findings, and which checks ran. The comparison between processes is skipped if a
@@ -70,7 +72,7 @@ def check_state(
         raise ValueError(f"changes must be at least 2, got {changes}")
     if not hash_seeds:
         raise ValueError("hash_seeds must not be empty")
-    loaded = load_state(factory)
+    loaded = load_state(factory, version)
     function = load_workload(workload)
     examination = _Examination()
     try:
@@ -79,7 +81,8 @@ def check_state(
             _check_workload(function, drawn, draw(function, loaded.codec, seed, changes))
         )
         foreign = draw(function, loaded.codec, seed + 1, min(changes, MAX_FOREIGN_CHANGES))
-        trial = Trial(loaded, place_in_log(drawn, seed), place_in_log(foreign, seed + 1))
+        steps = place_in_log(drawn, seed, loaded.version)
+        trial = Trial(loaded, steps, place_in_log(foreign, seed + 1, loaded.version))
         names = (
             factory if isinstance(factory, str) else import_name(factory),
             workload if isinstance(workload, str) else import_name(workload),

@@ -14,7 +14,7 @@ from typing import Any, TypeAlias, get_args
 import msgspec
 from google.protobuf.descriptor import Descriptor
 
-from clusterconsensus.consensus.messages import Message
+from clusterconsensus.consensus.messages import NO_BUILD, NOTHING_ACKNOWLEDGED, Message
 from clusterconsensus.transport.envelope import Header
 from clusterconsensus.transport.grpc import members_pb2 as pb
 
@@ -42,15 +42,24 @@ class _Shape:
         self._fields: list[tuple[str, Convert, Convert]] = []
         self._defaults: list[tuple[int, str, Any]] = []
         """The fields with a nonzero default, which applies if they are absent."""
+        self._omitted: list[tuple[str, Any]] = []
+        """The submessages that are not sent while they consist of zeros."""
         for index, field in enumerate(info.fields):
             inner = proto.fields_by_name[field.name].message_type
             self._fields.append((field.name, *_conversions(field.type, inner)))
-            if inner is None and field.default not in (msgspec.NODEFAULT, 0, "", b""):
+            if inner is None and field.default not in (msgspec.NODEFAULT, 0, "", b"", ()):
                 self._defaults.append((index, field.name, field.default))
+            if field.default in (NO_BUILD, NOTHING_ACKNOWLEDGED):
+                self._omitted.append((field.name, field.default))
 
     def outward(self, value: Any) -> dict[str, Any]:
         """Convert a struct to nested dicts, which is faster than building each submessage."""
-        return {name: convert(getattr(value, name)) for name, convert, _ in self._fields}
+        omitted = [name for name, default in self._omitted if getattr(value, name) == default]
+        return {
+            name: convert(getattr(value, name))
+            for name, convert, _ in self._fields
+            if name not in omitted
+        }
 
     def inward(self, proto: Any) -> Any:
         """Convert a protocol buffer to the struct."""

@@ -266,6 +266,34 @@ class Position(_message.Message):
     seq: int
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., seq: _Optional[int] = ...) -> None: ...
 
+class Build(_message.Message):
+    __slots__ = ("version", "oldest_version", "packages", "is_new", "is_undeclared")
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_VERSION_FIELD_NUMBER: _ClassVar[int]
+    PACKAGES_FIELD_NUMBER: _ClassVar[int]
+    IS_NEW_FIELD_NUMBER: _ClassVar[int]
+    IS_UNDECLARED_FIELD_NUMBER: _ClassVar[int]
+    version: int
+    oldest_version: int
+    packages: int
+    is_new: bool
+    is_undeclared: bool
+    def __init__(self, version: _Optional[int] = ..., oldest_version: _Optional[int] = ..., packages: _Optional[int] = ..., is_new: bool = ..., is_undeclared: bool = ...) -> None: ...
+
+class Acknowledged(_message.Message):
+    __slots__ = ("seq", "is_final", "checksum", "program", "build")
+    SEQ_FIELD_NUMBER: _ClassVar[int]
+    IS_FINAL_FIELD_NUMBER: _ClassVar[int]
+    CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    PROGRAM_FIELD_NUMBER: _ClassVar[int]
+    BUILD_FIELD_NUMBER: _ClassVar[int]
+    seq: int
+    is_final: bool
+    checksum: int
+    program: int
+    build: Build
+    def __init__(self, seq: _Optional[int] = ..., is_final: bool = ..., checksum: _Optional[int] = ..., program: _Optional[int] = ..., build: _Optional[_Union[Build, _Mapping]] = ...) -> None: ...
+
 class Entry(_message.Message):
     __slots__ = ("seq", "ballot", "kind", "time", "payload", "crc")
     SEQ_FIELD_NUMBER: _ClassVar[int]
@@ -329,7 +357,7 @@ class Prepare(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., base: _Optional[int] = ..., last: _Optional[_Union[Position, _Mapping]] = ..., transfer_from: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
 
 class Promise(_message.Message):
-    __slots__ = ("ballot", "refusal", "promised", "last", "suffix", "more", "wall_seconds")
+    __slots__ = ("ballot", "refusal", "promised", "last", "suffix", "more", "wall_seconds", "acknowledged")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     PROMISED_FIELD_NUMBER: _ClassVar[int]
@@ -337,6 +365,7 @@ class Promise(_message.Message):
     SUFFIX_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     WALL_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     refusal: Refusal
     promised: Ballot
@@ -344,7 +373,8 @@ class Promise(_message.Message):
     suffix: _containers.RepeatedCompositeFieldContainer[Entry]
     more: bool
     wall_seconds: float
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, str]] = ..., promised: _Optional[_Union[Ballot, _Mapping]] = ..., last: _Optional[_Union[Position, _Mapping]] = ..., suffix: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., more: bool = ..., wall_seconds: _Optional[float] = ...) -> None: ...
+    acknowledged: Acknowledged
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, str]] = ..., promised: _Optional[_Union[Ballot, _Mapping]] = ..., last: _Optional[_Union[Position, _Mapping]] = ..., suffix: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., more: bool = ..., wall_seconds: _Optional[float] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ...) -> None: ...
 
 class PromisePull(_message.Message):
     __slots__ = ("ballot", "first")
@@ -375,23 +405,25 @@ class TransferMaster(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., last_seq: _Optional[int] = ...) -> None: ...
 
 class Accept(_message.Message):
-    __slots__ = ("ballot", "previous", "entries", "commit", "round", "level")
+    __slots__ = ("ballot", "previous", "entries", "commit", "round", "level", "acknowledged")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
+    ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     previous: Position
     entries: _containers.RepeatedCompositeFieldContainer[Entry]
     commit: int
     round: int
     level: int
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., previous: _Optional[_Union[Position, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., commit: _Optional[int] = ..., round: _Optional[int] = ..., level: _Optional[int] = ...) -> None: ...
+    acknowledged: Acknowledged
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., previous: _Optional[_Union[Position, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., commit: _Optional[int] = ..., round: _Optional[int] = ..., level: _Optional[int] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ...) -> None: ...
 
 class Accepted(_message.Message):
-    __slots__ = ("ballot", "match", "round", "applied", "checksum", "level", "leases", "recovering", "lease_seconds", "condition", "trust", "program", "wall_seconds")
+    __slots__ = ("ballot", "match", "round", "applied", "checksum", "level", "leases", "recovering", "lease_seconds", "condition", "trust", "program", "wall_seconds", "build")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     MATCH_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -405,6 +437,7 @@ class Accepted(_message.Message):
     TRUST_FIELD_NUMBER: _ClassVar[int]
     PROGRAM_FIELD_NUMBER: _ClassVar[int]
     WALL_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    BUILD_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     match: int
     round: int
@@ -418,7 +451,8 @@ class Accepted(_message.Message):
     trust: int
     program: int
     wall_seconds: float
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., match: _Optional[int] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., checksum: _Optional[int] = ..., level: _Optional[int] = ..., leases: bool = ..., recovering: bool = ..., lease_seconds: _Optional[float] = ..., condition: _Optional[_Union[Condition, str]] = ..., trust: _Optional[int] = ..., program: _Optional[int] = ..., wall_seconds: _Optional[float] = ...) -> None: ...
+    build: Build
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., match: _Optional[int] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., checksum: _Optional[int] = ..., level: _Optional[int] = ..., leases: bool = ..., recovering: bool = ..., lease_seconds: _Optional[float] = ..., condition: _Optional[_Union[Condition, str]] = ..., trust: _Optional[int] = ..., program: _Optional[int] = ..., wall_seconds: _Optional[float] = ..., build: _Optional[_Union[Build, _Mapping]] = ...) -> None: ...
 
 class Reject(_message.Message):
     __slots__ = ("ballot", "refusal", "promised", "previous_seq", "hint", "round")
@@ -695,16 +729,18 @@ class MachineInterface(_message.Message):
     def __init__(self, methods: _Optional[bytes] = ..., is_response: bool = ...) -> None: ...
 
 class CompareState(_message.Message):
-    __slots__ = ("ballot", "number", "seq", "with_digests")
+    __slots__ = ("ballot", "number", "seq", "with_digests", "sample")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
     WITH_DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    SAMPLE_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     number: int
     seq: int
     with_digests: bool
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., number: _Optional[int] = ..., seq: _Optional[int] = ..., with_digests: bool = ...) -> None: ...
+    sample: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., number: _Optional[int] = ..., seq: _Optional[int] = ..., with_digests: bool = ..., sample: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StateReport(_message.Message):
     __slots__ = ("ballot", "number", "checksum", "trust", "digests")

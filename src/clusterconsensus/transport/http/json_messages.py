@@ -156,6 +156,8 @@ def named(message: Message) -> Any:
         _show_entry(entry)
     if kind is messages.Submit:
         _show_group(form.group)
+    if getattr(message, "acknowledged", None) == messages.NOTHING_ACKNOWLEDGED:
+        form.acknowledged = UNSET
     return form
 
 

@@ -13,7 +13,7 @@ from clusterconsensus.simulation.world.disk import Disk, PowerFailure
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.simulation.world.network import Network
 from clusterconsensus.simulation.world.worker import SimulatedWorker
-from clusterconsensus.verification.deploys.versions import SETTINGS, Ledger
+from clusterconsensus.verification.deploys.versions import HIDDEN_CHANGES, SETTINGS, Ledger
 
 
 class Process:
@@ -42,6 +42,7 @@ class Process:
             chance=rng,
             pause=lambda _: None,
             cpu_seconds=lambda: 0.0,
+            packages=lambda: 2 if version in HIDDEN_CHANGES else 1,
         )
         self.member = Participant(
             cluster="deploys",

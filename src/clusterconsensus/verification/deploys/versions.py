@@ -37,6 +37,7 @@ class Booking:
     number: int
     token: int
     balance: int
+    note: str = ""
 
 
 class Ledger(Machine):
@@ -48,12 +49,15 @@ class Ledger(Machine):
     balance: int = 0
     turnover: int = 0
     """Appears in no result."""
+    audit: list[tuple[int, str]] = []  # noqa: RUF012
+    """The balance and the turnover after each call, with its sequence."""
 
     def book(self, number: int, cents: int = 1) -> tuple[int, int]:
         """Record a booking, and return its token and the new balance."""
         self.balance += self._charge(cents)
         self.turnover += self._count(cents)
         self.bookings.append(self._record(number, self.context.token, self.balance))
+        self.audit.append((self.context.sequence, f"{self.balance} {self.turnover}"))
         return self.context.token, self.balance
 
     def _charge(self, cents: int) -> int:

@@ -1,0 +1,52 @@
+"""The master's decision to put a newer version of the state machine in force (V8).
+
+Each member reports the newest version that its state machine supports. Once all members have a
+newer one, the master logs the lowest. Every member switches at that entry, so no copy differs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from clusterconsensus.consensus.messages import Accepted, Build, Condition
+from clusterconsensus.consensus.progress import Progress
+from clusterconsensus.consensus.replica_state import ReplicaState
+from clusterconsensus.consensus.types import Incarnation
+
+
+def declares_same(one: Build, other: Build) -> bool:
+    """Return whether two builds declare the same versions. Earlier releases have only version 1."""
+    first, second = ((each.version or 1, each.oldest_version or 1) for each in (one, other))
+    return first == second
+
+
+def supported_versions(
+    local: ReplicaState, followers: Mapping[Incarnation, Progress]
+) -> dict[Incarnation, int]:
+    """Return the newest version that the master can rely on for each member; 0 if there is none.
+
+    A member that is silent may return with an older version. So may one whose copy is not
+    confirmed, because its start can still fail.
+    """
+    since = local.now - local.settings.election_timeout_seconds
+    versions = {local.name: local.build.version}
+    for name in local.log.configuration.everyone:
+        if (progress := followers.get(name)) is not None:
+            is_present = not progress.probing and progress.contact_at > since
+            is_confirmed = is_present and progress.condition is Condition.INTACT
+            versions[name] = progress.build.version if is_confirmed else 0
+    return versions
+
+
+def ignores_version(local: ReplicaState, message: Accepted) -> bool:
+    """Return whether a follower runs a release of the library that ignores the version in force.
+
+    The master keeps such a member in quarantine, because it would undo the version as master.
+    """
+    return local.version > 1 and not message.build.version
+
+
+def first_version(local: ReplicaState, followers: Mapping[Incarnation, Progress]) -> int:
+    """Return the version for a cluster's first change. Absent members are assumed to support it."""
+    reported = [each.build.version for each in followers.values() if each.level]
+    return min([local.build.version, *reported])

@@ -1,0 +1,99 @@
+"""A digest of a bounded part of a ``Machine``, which members with one program compare (V3).
+
+Successive samples walk through the state, depth first. They find its parts by position, so equal
+dicts with another order have other samples. A sample therefore decides nothing: if it differs, the
+members compare the digests of their whole states.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable
+from itertools import islice
+from typing import Any
+
+from clusterconsensus.checksum import small_crc32 as crc32
+from clusterconsensus.codec.nesting import SETS
+from clusterconsensus.machine.base import Machine, attributes_of
+from clusterconsensus.machine.digest import BYTES_PER_COST, TEXT_SLICE, is_scalar, parts_of
+from clusterconsensus.machine.digest_encoding import encode_key, encode_scalar
+
+SAMPLE_OBJECTS = 8_000
+"""The size of a sample. It ends after the set or text that exceeds this."""
+STEP_OBJECTS = 200
+MAX_DEPTH = 64
+
+Path = tuple[int, ...]
+"""The indexes that lead to an object."""
+START: Path = (0,)
+
+_END = ()
+"""Follows the parts of a container. No scalar is a tuple."""
+
+
+class Sample:
+    """The scalars and sets from a path on, as they are when this object is created.
+
+    Collecting them is quick. They are immutable or copied, so the machine may change before their
+    digest is computed.
+    """
+
+    def __init__(self, machine: Machine, first: Path) -> None:
+        self._values: list[Any] = []
+        self._left = SAMPLE_OBJECTS
+        attributes = map(vars(machine).get, attributes_of(type(machine)).annotations)
+        self.following = self._collect(attributes, first, 0) or START
+        """The path of the next sample."""
+        self.is_whole = first == START and self._left > 0
+        """Whether the whole state is smaller than a sample."""
+
+    def _collect(self, parts: Iterable[Any], start: Path, depth: int) -> Path:
+        """Add parts from ``start`` on. Return the path of the first that does not fit, or ()."""
+        skipped, start = (start[0], start[1:]) if start else (0, ())
+        for index, value in enumerate(islice(parts, skipped, None), skipped):
+            if self._left <= 0:
+                return (index,)
+            self._left -= 1
+            kind: Any = type(value)
+            if issubclass(kind, (str, bytes, bytearray)):
+                self._values.append(bytes(value) if kind is bytearray else value)
+                self._left -= len(value) // BYTES_PER_COST
+            elif is_scalar(kind):
+                self._values.append(value)
+            elif issubclass(kind, SETS):  # without a common order, only all members are comparable
+                self._values.append(list(value))
+                self._left -= len(value)
+            elif depth < MAX_DEPTH:
+                inner = value.items() if isinstance(value, dict) else parts_of(value) or ()
+                if rest := self._collect(inner, start, depth + 1):
+                    return (index, *rest)
+            start = ()
+        self._values.append(_END)
+        return ()
+
+    def digest_steps(self) -> Generator[None, None, int]:
+        """Compute the digest in short steps."""
+        digest = 0
+        for count, value in enumerate(self._values):
+            if type(value) is list:
+                data = encode_scalar((yield from _sum_steps(value)))
+            elif isinstance(value, (str, bytes)) and len(value) > TEXT_SLICE:
+                for start in range(0, len(value), TEXT_SLICE):
+                    digest = crc32(encode_scalar(value[start : start + TEXT_SLICE]), digest)
+                    yield
+                continue
+            else:
+                data = b"]" if value is _END else encode_scalar(value)
+            digest = crc32(data, digest)
+            if count % STEP_OBJECTS == 0:
+                yield
+        return digest
+
+
+def _sum_steps(members: list[Any]) -> Generator[None, None, int]:
+    """Compute a sum over the members of a set that does not depend on their order."""
+    total = 0
+    for count, member in enumerate(members, 1):
+        total += crc32(encode_key(member, set(), is_exact=False)) ** 2
+        if count % STEP_OBJECTS == 0:
+            yield
+    return total

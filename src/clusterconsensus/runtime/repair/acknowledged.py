@@ -1,0 +1,22 @@
+"""The check of a copy against the results that a master has acknowledged (V9)."""
+
+from __future__ import annotations
+
+from clusterconsensus.consensus import events
+from clusterconsensus.runtime.host import Host
+
+
+def check_acknowledged(host: Host) -> bool:
+    """Return whether this member may keep its copy. If not, have it quarantined.
+
+    A copy passes if it has not reached the acknowledged results, or its checksum there is unknown.
+    """
+    local = host.parts.replica.local
+    record = local.trust.acknowledged
+    if local.quarantined or not local.trust.must_reproduce(local.program, local.build.packages):
+        return True
+    if host.parts.applier.checksum_at(record.seq) in (None, record.checksum):
+        return True
+    reason = f"its results up to sequence {record.seq} differ from those that a master acknowledged"
+    host.post(events.CopyFailed(reason))
+    return False

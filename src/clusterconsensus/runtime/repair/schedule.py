@@ -1,0 +1,157 @@
+"""When the master compares the members' copies, and how much of them (V3).
+
+A round starts when a follower has restarted or the master is new, before a transfer, after changes
+while members run different programs, and otherwise periodically.
+
+Digests of a whole ``Machine`` pause its changes. Members that run the same program, or declare
+different versions, can differ only by a fault. They compare a large state by its results and by
+periodic samples, and as a whole only after a sample has differed. The time that a round takes
+limits how often it runs.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from enum import Enum, auto
+
+from clusterconsensus.consensus.handover import COMPARE_TIMEOUTS
+from clusterconsensus.consensus.messages import Condition
+from clusterconsensus.consensus.progress import Progress
+from clusterconsensus.consensus.trust import LIBRARY_PROGRAM
+from clusterconsensus.consensus.types import Incarnation
+from clusterconsensus.consensus.versions import declares_same
+from clusterconsensus.runtime.host import Host
+from clusterconsensus.runtime.repair.digester import Digester
+
+PERIOD_TIMEOUTS = 5
+"""The minimum interval between periodic digests of the whole state, in election timeouts."""
+PERIODIC_SHARE = 0.005
+"""The share of the time that periodic rounds may take."""
+DEPLOY_SHARE = 0.01
+"""The same while members run different programs."""
+URGENT_SHARE = 0.005
+"""The share of the time for rounds after restarts and elections, in the long run."""
+URGENT_BURST = 8
+"""The number of such rounds that may run without a pause, as during a rolling restart."""
+
+Followers = Mapping[Incarnation, Progress]
+
+
+class Depth(Enum):
+    """What a round compares. Each includes the rolling checksum of the results."""
+
+    RESULTS = auto()
+    SAMPLE = auto()
+    WHOLE = auto()
+
+
+def is_unmatched(progress: Progress) -> bool:
+    """Return whether a follower has not matched since it or this master started."""
+    return progress.condition is not Condition.INTACT or progress.matched_at == -math.inf
+
+
+class Schedule:
+    """The timing and the depth of the rounds of one member."""
+
+    def __init__(self, host: Host, digester: Digester) -> None:
+        self._clock = host.clock
+        self._settings = host.settings
+        self._local = host.parts.replica.local
+        self._applier = host.parts.applier
+        self._digester = digester
+        self.needs_digests = False
+        """Whether a sample has differed, or a vote was postponed, since the last whole round."""
+        self._asked: list[Incarnation] = []
+        """The followers of the latest round."""
+        self._last_seq = 0
+        self._ended_at = self._examined_at = self._digested_at = self._urgent_at = -math.inf
+
+    def on_leader(self) -> None:
+        """Start the period of the periodic rounds again."""
+        self._asked = []
+        self._examined_at = self._digested_at = self._clock()
+
+    def on_begun(self, seq: int, members: list[Incarnation], depth: Depth) -> None:
+        """Record the start of a round."""
+        self._last_seq, self._asked = seq, members.copy()
+        self.needs_digests &= depth is not Depth.WHOLE
+
+    def on_ended(self, depth: Depth, *, was_urgent: bool) -> None:
+        """Record the end of a round."""
+        now = self._ended_at = self._clock()
+        if depth is not Depth.RESULTS:
+            self._examined_at = now
+        if depth is Depth.WHOLE:
+            self._digested_at = now
+            if was_urgent:
+                self._urgent_at = max(self._urgent_at, now) + self._digester.seconds / URGENT_SHARE
+
+    def is_mixed(self, followers: Followers) -> bool:
+        """Return whether some follower runs another program than this member."""
+        return any(each.program != self._local.program for each in followers.values())
+
+    def due_at(self, followers: Followers) -> float:
+        """Return when the next round should start."""
+        heartbeat = self._settings.heartbeat_seconds
+        is_whole = self._digester.was_small or self._is_undeclared(followers.values())
+        cost = self._digester.seconds if is_whole else 0.0
+        due_at = self._periodic(is_whole)[0] if followers else math.inf
+        if self.is_mixed(followers) and self._applier.changed > self._last_seq:
+            due_at = min(due_at, self._ended_at + max(heartbeat, cost / DEPLOY_SHARE))
+        for name, progress in followers.items():
+            if is_unmatched(progress):
+                earliest = max(
+                    self._ended_at + (heartbeat if name in self._asked else 0.0),
+                    self._urgent_at - URGENT_BURST * cost / URGENT_SHARE if cost else -math.inf,
+                    # Until its next acknowledgement, a follower that matched looks uncompared.
+                    progress.matched_at + 2 * heartbeat,
+                )
+                due_at = min(due_at, earliest)
+        return due_at
+
+    def depth(self, followers: Followers) -> Depth:
+        """Return the depth of a round that starts now."""
+        if self._is_undeclared(followers.values()) or self._digester.is_small():
+            return Depth.WHOLE
+        due_at, depth = self._periodic(is_whole=False)
+        return depth if self._clock() >= due_at else Depth.RESULTS
+
+    def depth_for_transfer(self, successor: Progress) -> Depth:
+        """Return the depth of the round before a transfer, during which changes wait."""
+        local, digester = self._local, self._digester
+        if local.program <= LIBRARY_PROGRAM:
+            return Depth.RESULTS
+        if digester.is_small():
+            return Depth.WHOLE
+        is_undeclared = self._is_undeclared([successor])
+        if successor.program != local.program:
+            return Depth.WHOLE if is_undeclared else Depth.RESULTS
+        # With the same program, digests are not worth the risk that the transfer times out.
+        limit = COMPARE_TIMEOUTS * self._settings.election_timeout_seconds / 2
+        may_differ = is_undeclared or successor.build.packages != local.build.packages
+        return Depth.WHOLE if may_differ and digester.expected_seconds < limit else Depth.RESULTS
+
+    def _is_undeclared(self, followers: Iterable[Progress]) -> bool:
+        """Return whether copies may differ because a program changed without declaring a version.
+
+        Members below feature level 6 count too, because they do not report such a change.
+        """
+        local = self._local
+        return local.build.is_undeclared or any(
+            each.build.is_undeclared
+            or not each.build.version
+            or (each.program != local.program and declares_same(each.build, local.build))
+            for each in followers
+        )
+
+    def _periodic(self, is_whole: bool) -> tuple[float, Depth]:
+        """Return the time and the depth of the next periodic round."""
+        digester, timeout = self._digester, self._settings.election_timeout_seconds
+        if not digester.has_digests:
+            return math.inf, Depth.RESULTS
+        if is_whole or self.needs_digests or not digester.has_samples:
+            pause = max(PERIOD_TIMEOUTS * timeout, digester.seconds / PERIODIC_SHARE)
+            return self._digested_at + pause, Depth.WHOLE
+        pause = max(timeout, digester.sample_seconds / PERIODIC_SHARE)
+        return self._examined_at + pause, Depth.SAMPLE

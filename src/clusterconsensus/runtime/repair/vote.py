@@ -1,0 +1,49 @@
+"""The narrow conditions under which a majority of equal copies overrules a rank (V10).
+
+Ranks assume that the master's memory is intact. If it is not, the master would repair every right
+copy from its own. But a majority may also agree on something that was never acknowledged, as after
+the upgrade of a dependency. So only copies that were computed in the same way take part: they have
+the same results, program and packages, and have matched since those last changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from clusterconsensus.consensus.progress import Progress
+from clusterconsensus.consensus.quorum import is_majority
+from clusterconsensus.consensus.replica_state import ReplicaState
+from clusterconsensus.consensus.trust import LIBRARY_PROGRAM, uncertain
+from clusterconsensus.consensus.types import Incarnation
+from clusterconsensus.runtime.repair.digester import Summary
+
+Copies = Mapping[Incarnation, Summary]
+
+
+def takes_part(local: ReplicaState, own: Summary, progress: Progress, report: Summary) -> bool:
+    """Return whether a follower's copy was computed in the same way as the master's."""
+    return (
+        report.checksum == own.checksum
+        and bool(report.digests and own.digests)
+        and (progress.program, progress.build.packages) == (local.program, local.build.packages)
+        and not (progress.build.is_new or local.build.is_new)
+    )
+
+
+def outvoters(local: ReplicaState, copies: Copies, loser: Incarnation) -> list[Incarnation]:
+    """Return a majority of the voters whose equal copies differ from that of ``loser``, or [].
+
+    Their ranks must reach as far as the loser's. Otherwise they may have recomputed changes that
+    another program acknowledged. All versions of the library's own states compute the same.
+    """
+    lowest = uncertain(copies[loser].trust) if local.program > LIBRARY_PROGRAM else 0
+    others = {
+        name: copy.digests
+        for name, copy in copies.items()
+        if copy.trust >= lowest and copy.digests != copies[loser].digests
+    }
+    for digests in others.values():
+        equal = [name for name in others if others[name] == digests]
+        if is_majority(local.log.voters, equal):
+            return equal
+    return []

@@ -1,0 +1,235 @@
+"""What members compare, and which copy wins, in simulated clusters (V3, V10)."""
+
+import asyncio
+
+import pytest
+
+from clusterconsensus.consensus.trust import likely
+from clusterconsensus.runtime.repair import digester
+from clusterconsensus.simulation.world.network import kind_of
+from clusterconsensus.verification.deploys.deployment import Deployment
+from clusterconsensus.verification.deploys.scenarios import traffic
+from clusterconsensus.verification.deploys.versions import FIRST, HIDDEN_CHANGES, REWRITING
+from tests.machine.declared import DECLARED, corrupt, state_of, treat_as_large, wait_for
+
+pytestmark = pytest.mark.usefixtures("ranks")
+
+HIDDEN = HIDDEN_CHANGES[1]
+
+
+@pytest.fixture(params=["small", "large"])
+def size(request, monkeypatch):
+    if request.param == "large":
+        treat_as_large(monkeypatch, 12)
+
+
+async def settle(cluster, master="a"):
+    await cluster.lead(master)
+    for _ in range(3):
+        await cluster.book(master)
+    await asyncio.sleep(6)
+
+
+async def turnovers(cluster):
+    return {state.turnover for state in (await cluster.states()).values()}
+
+
+async def notes(cluster):
+    return {state.bookings[0].note for state in (await cluster.states()).values()}
+
+
+@pytest.mark.parametrize("version", [FIRST, DECLARED[3]])
+def test_restarts_elections_and_transfers_digest_no_large_state(monkeypatch, digests, version):
+    treat_as_large(monkeypatch, 20)
+
+    async def scenario(cluster):
+        await settle(cluster)
+        digests.clear()
+        async with traffic(cluster, 0.5):
+            await cluster.deploy("a", version)
+            for name in "bca":
+                await cluster.lead(name)
+                await cluster.start(name, version)
+                await asyncio.sleep(3)
+            await asyncio.sleep(20)
+        assert (digests, cluster.divergences) == ([], 0)
+
+    Deployment(1).run(scenario)
+
+
+def test_undeclared_change_that_is_rolled_back_unnoticed_is_digested(monkeypatch):
+    """Both followers have the master's program again, and agree on a state that is wrong."""
+    treat_as_large(monkeypatch)
+
+    async def scenario(cluster):
+        await settle(cluster)
+        await cluster.deploy("bc", REWRITING)
+        await asyncio.sleep(1)
+        cluster.network.blocked_kinds = {"CompareState"}
+        await cluster.book("a", is_checked=False)
+        await asyncio.sleep(0.3)
+        await cluster.deploy("bcbc", FIRST)  # the mark outlasts a second restart
+        cluster.network.blocked_kinds = set()
+        await asyncio.sleep(3)
+        assert await turnovers(cluster) == {4}
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.parametrize(("bytes_per_second", "is_digested"), [(10**7, True), (1, False)])
+def test_transfer_to_other_packages_digests_a_state_if_that_is_quick_enough(
+    monkeypatch, digests, bytes_per_second, is_digested
+):
+    treat_as_large(monkeypatch)
+    monkeypatch.setattr(digester, "BYTES_PER_SECOND", bytes_per_second)
+
+    async def scenario(cluster):
+        await settle(cluster)
+        await cluster.deploy("b", HIDDEN)
+        await cluster.processes["a"].run(lambda member: member.snapshot())
+        digests.clear()
+        await cluster.lead("b")
+        assert bool(digests) == is_digested
+
+    Deployment(1).run(scenario)
+
+
+def test_equal_results_make_a_copy_only_likely_right(monkeypatch):
+    treat_as_large(monkeypatch)
+
+    async def scenario(cluster):
+        await settle(cluster)
+        await cluster.start("b", FIRST)
+        await asyncio.sleep(3)
+        trust = cluster.processes["b"].member._driver.replica.local.trust
+        assert trust.rank == likely(trust.changed)
+
+    Deployment(1).run(scenario)
+
+
+def test_dict_order_causes_no_repair_and_few_digests(monkeypatch, digests):
+    treat_as_large(monkeypatch)
+    finish = digester.Digester._finish
+
+    def with_other_samples(self, summary, found):
+        self._began -= 0.25
+        finish(self, summary, {"sample": id(self)} if "sample" in found else found)
+
+    async def scenario(cluster):
+        await settle(cluster)
+        monkeypatch.setattr(digester.Digester, "_finish", with_other_samples)
+        digests.clear()
+        await asyncio.sleep(120)
+        assert not cluster.divergences
+        assert 0 < len(digests) <= 3 * 3
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.usefixtures("size")
+@pytest.mark.parametrize("names", ["abc", "abcde"])
+@pytest.mark.parametrize("victim", "ab")
+def test_one_corrupt_copy_loses_under_steady_writes(names, victim):
+    async def scenario(cluster):
+        await settle(cluster)
+        corrupt(cluster, victim)
+        async with traffic(cluster, 20):
+            assert await wait_for(lambda: cluster.status(victim).repairs, 100)
+        assert (await notes(cluster), cluster.divergences) == ({""}, 1)
+        assert "bookings" in cluster.status(victim).divergence
+
+    Deployment(1, names).run(scenario)
+
+
+def test_corrupt_former_master_loses_despite_its_rank(monkeypatch):
+    treat_as_large(monkeypatch, 12)
+
+    async def scenario(cluster):
+        await settle(cluster)
+        await cluster.lead("a")
+        corrupt(cluster, "a")
+        await cluster.processes["a"].run(lambda member: member.transfer_master("b"))
+        await asyncio.sleep(30)
+        assert (await notes(cluster), cluster.divergences) == ({""}, 1)
+
+    Deployment(1).run(scenario)
+
+
+def test_follower_that_has_just_restarted_votes():
+    async def scenario(cluster):
+        await settle(cluster)
+        cluster.processes["c"].crash(power_share=0)
+        await cluster.book("a", is_checked=False)
+        corrupt(cluster, "a")
+        await cluster.start("c", FIRST)
+        await asyncio.sleep(10)
+        assert (await notes(cluster), cluster.divergences) == ({""}, 1)
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.parametrize(("seconds", "note"), [(7, ""), (40, "corrupt")])
+def test_vote_waits_for_a_late_voter_but_not_forever(seconds, note):
+    async def scenario(cluster):
+        await settle(cluster)
+        cluster.network.filter = lambda _, to, data: to == "c" and kind_of(data) == "CompareState"
+        corrupt(cluster, "a")
+        await asyncio.sleep(seconds)
+        cluster.network.filter = None
+        await asyncio.sleep(15)
+        assert await notes(cluster) == {note}
+
+    Deployment(1).run(scenario)
+
+
+def test_master_wins_if_no_majority_can_vote():
+    async def scenario(cluster):
+        await settle(cluster)
+        await cluster.stop("c")
+        corrupt(cluster, "b")
+        await asyncio.sleep(7)
+        assert (cluster.status("b").repairs, await notes(cluster)) == (1, {""})
+        await cluster.start("c", FIRST)
+
+    Deployment(1).run(scenario)
+
+
+def test_followers_that_differ_from_each_other_do_not_outvote_the_master():
+    async def scenario(cluster):
+        await settle(cluster)
+        corrupt(cluster, "b", 0)
+        corrupt(cluster, "c", 1)
+        await asyncio.sleep(10)
+        assert [cluster.status(name).repairs for name in "abc"] == [0, 1, 1]
+
+    Deployment(1).run(scenario)
+
+
+def test_followers_with_other_results_do_not_outvote_the_master():
+    async def scenario(cluster):
+        await settle(cluster)
+        for name in "bc":
+            vars(state_of(cluster, name))["balance"] += 5
+        await cluster.book("a", is_checked=False)
+        await asyncio.sleep(10)
+        assert [cluster.status(name).repairs for name in "abc"] == [0, 1, 1]
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.parametrize("version", [REWRITING, HIDDEN])
+def test_copies_recomputed_after_a_full_restart_do_not_outvote_the_right_one(version):
+    async def scenario(cluster):
+        await cluster.deploy("a", version)
+        await settle(cluster)
+        await cluster.book("a", is_checked=False)
+        for name in "bca":
+            await cluster.stop(name)
+        for name in "bc":
+            await cluster.start(name, version)
+        await asyncio.sleep(10)
+        await cluster.start("a", version)
+        await asyncio.sleep(10)
+        assert await turnovers(cluster) == {-4}
+
+    Deployment(1).run(scenario)
