@@ -110,6 +110,7 @@ nav:
       - Errors: errors.md
       - Performance: performance.md
       - A rehearsal of production: rehearsal.md
+      - Changing a state machine: versions.md
       - What is public and stable: stability.md
   - Internals:
       - Design: design.md

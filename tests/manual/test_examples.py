@@ -220,6 +220,13 @@ def test_replicated_class_accepts_the_generated_calls(page, capsys):
     options = one_member(page, "~/till-data")
     with sync.Participant(cluster="shop", state=page["Till"](), **options) as shop:
         assert shop.submit(page["any_call"](Mock(randrange=min))) == 3
+        assert shop.call(page["Till"].sell, -1) == 2
+    page.run("version=2")
+    with (
+        sync.Participant(cluster="shop", state=page["Till"](), **options) as shop,
+        pytest.raises(clusterconsensus.ApplyError, match="must be positive"),
+    ):
+        shop.call(page["Till"].sell, -1)
 
 
 @examples_of("docs/embedding.md")
