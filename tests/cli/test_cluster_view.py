@@ -10,6 +10,8 @@ from clusterconsensus.cli import cluster_view
 from clusterconsensus.cli.cluster_view import ClusterView
 from clusterconsensus.cli.tables import headline
 from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
+from clusterconsensus.monitoring.health import Rank
+from clusterconsensus.printable import printable
 
 
 def state(member: str, master: str, *members: str) -> dict[str, Any]:
@@ -109,3 +111,36 @@ def test_headline_shows_unfinished_upgrade_unless_a_silent_member_explains_the_l
     assert (f"feature level {level} of" in headline(view).plain) == (level < FEATURE_LEVEL)
     view.take("silent", {"cluster": "shop", "member": "b", "reason": "Connection refused"})
     assert ("feature level" in headline(view).plain) == (2 < level < FEATURE_LEVEL)
+
+
+def view_with(**findings):
+    view = ClusterView()
+    for name, found in findings.items():
+        view.take("state", state(name, "a", *findings) | {"findings": found})
+    return view
+
+
+def test_causes_come_first_also_among_findings_of_earlier_versions():
+    view = view_with(
+        a=[{"level": "warning", "text": "old warning"}, {"level": "error", "text": "old error"}],
+        b=[{"level": "error", "text": "effect", "rank": Rank.CONSEQUENCE}],
+        c=[{"level": "warning", "text": "cause", "rank": Rank.CAUSE}],
+    )
+    texts = [each["text"] for each in view.findings]
+    assert texts == ["cause", "old error", "effect", "old warning"]
+
+
+@pytest.mark.parametrize("width", [20, 40, 44, 45, 60, 80, 200])
+def test_finding_is_complete_at_any_width(width):
+    command = "`clusterconsensus member add b [::1]:701`"
+    text = f"b is not in the cluster\x1b\0. Start it on an empty directory and run {command}"
+    shown = headline(view_with(a=[{"level": "error", "text": text}]), width).plain
+    assert max(map(len, shown.splitlines())) <= width
+    assert printable(text).replace(" ", "") in "".join(shown.split())
+    assert (command in shown) == (width >= len(command) + 4)
+
+
+def test_silent_listener_is_reported_with_reason_and_next_step():
+    view = view_with(a=[], b=[])
+    view.take("silent", {"cluster": "shop", "member": "b", "reason": "b:2: refused"})
+    assert "b did not answer (b:2: refused). Check that it runs" in headline(view).plain

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,15 @@ import pytest
 from msgspec.structs import replace
 
 from clusterconsensus import Member, Role, Status
-from clusterconsensus.monitoring.health import duration, findings, why_not_alive, why_not_ready
+from clusterconsensus.consensus.types import Seat, Standing
+from clusterconsensus.monitoring.health import (
+    duration,
+    findings,
+    missing_voters,
+    why_not_alive,
+    why_not_ready,
+)
+from clusterconsensus.runtime.status import TransferProgress
 from tests.participant.helpers import cluster, run
 from tests.patience import until
 
@@ -28,7 +37,9 @@ def master_fixture(tmp_path_factory: pytest.TempPathFactory) -> Status:
 
 
 def told(status: Status, **changes: Any) -> list[tuple[str, str]]:
-    return [(found.level, found.text) for found in findings(replace(status, **changes))]
+    """Return the level and the first sentence of each finding."""
+    found = findings(replace(status, **changes))
+    return [(each.level, each.text.partition(". ")[0]) for each in found]
 
 
 def test_healthy_cluster_has_no_findings(master: Status) -> None:
@@ -71,11 +82,15 @@ def test_full_slow_or_corrupt_disk_is_reported(master: Status) -> None:
     name = master.member.id
     assert told(master, disk_full=True, sync_seconds=2.5, damage=("a file",)) == [
         ("error", f"{name}: its disk is full"),
-        ("error", f"{name}: its disk has not finished a write for 2.5 s"),
         ("warning", f"{name}: recovered from data corruption: a file"),
     ]
+    assert master.directory.endswith(f"/{name}")
+    assert master.directory in findings(replace(master, disk_full=True))[0].text
+    assert told(master, sync_seconds=2.5) == [
+        ("error", f"{name}: its disk has not finished a write for 2.5 s")
+    ]
     found = told(master, role=Role.FOLLOWER, recovering=True, damage=("a file",))
-    assert found[-1] == ("warning", f"{name}: data corruption: a file")
+    assert found[0] == ("warning", f"{name}: data corruption: a file")
 
 
 def test_failing_snapshots_are_reported_as_error(master: Status) -> None:
@@ -87,9 +102,9 @@ def test_failing_snapshots_are_reported_as_error(master: Status) -> None:
     ("left_days", "whole_days", "expected"),
     [
         (8, 365, []),
-        (3, 365, [("warning", "its certificate expires in 3 d")]),
+        (3, 365, [("warning", "its certificate expires in 3 d: replace the files")]),
         (0.5, 1, []),
-        (0.125, 1, [("warning", "its certificate expires in 3 h")]),
+        (0.125, 1, [("warning", "its certificate expires in 3 h: replace the files")]),
         (-1, 365, [("error", "its certificate expired 1 d ago: replace the files")]),
     ],
 )
@@ -115,3 +130,91 @@ def test_expiring_certificate_is_reported(
 )
 def test_durations_are_formatted_with_suitable_units(seconds: float, text: str) -> None:
     assert duration(seconds) == text
+
+
+def seats(standings):
+    """Return members a, b, ...: "v" is a voter, "l" a learner, and "p" one awaiting promotion."""
+    return tuple(
+        Seat(
+            name, "1", f"{name}:1", Standing.VOTER if kind == "v" else Standing.LEARNER, kind == "p"
+        )
+        for name, kind in zip("abcde", standings, strict=False)
+    )
+
+
+@pytest.mark.parametrize(
+    ("standings", "missing", "levels", "lacking"),
+    [
+        ("v", "", [], 0),
+        ("vl", "", [], 0),
+        ("vvv", "", [], 0),
+        ("vvvl", "", [], 0),
+        ("v", "x", ["error"] * 2, 1),
+        ("v", "xy", ["error"] * 3, 2),
+        ("vv", "x", ["error"] * 2, 1),
+        ("vv", "", ["warning"], 1),
+        ("vvp", "", ["warning"], 1),
+        ("vll", "", ["warning"], 2),
+        ("vvv", "xy", ["warning"] * 2, 2),
+    ],
+)
+def test_findings_and_metric_agree_on_missing_voters(master, standings, missing, levels, lacking):
+    listed = tuple(Member(name, f"{name}:1") for name in missing)
+    status = replace(master, members=seats(standings), missing_members=listed)
+    assert [each.level for each in findings(status)] == levels
+    assert missing_voters(status) == lacking
+
+
+def test_unreachable_learner_costs_no_fault_tolerance(master):
+    found = told(master, members=seats("vl"), followers_seconds={"b": 12.0})
+    assert found == [("error", "b has not answered the master for 12 s")]
+
+
+def test_unreachable_member_is_reported_with_reason_and_command(master):
+    changes = {"followers_seconds": {"b": 12.0}, "connection_errors": {"b": "refused"}}
+    text = findings(replace(master, members=seats("vvv"), **changes))[0].text
+    assert text.startswith("b has not answered the master for 12 s (b:1: refused). Start it")
+    assert text.endswith("`clusterconsensus member replace b b:1`")
+
+
+def test_transfer_to_silent_member_is_not_reported_as_progress(master):
+    transfers = {"b": TransferProgress(2**20, 2**22, None)}
+    found = told(master, followers_seconds={"b": 12.0}, transfers=transfers)
+    assert found[0][1].endswith("12 s (snapshot transfer: 1.0 of 4.0 MiB (25 %), stalled)")
+    assert "is receiving" not in str(found)
+
+
+STEP = re.compile(
+    r".*[.:] (Add|Bring|Check|Delete|Finish|Fix|Free|If|Keep|Start|Stop|raise|replace) [^.]*"
+)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"stopped": "broken"},
+        {"role": Role.REMOVED},
+        {"role": Role.UNJOINED},
+        {"role": Role.UNJOINED, "master": None},
+        {"role": Role.CANDIDATE, "master": None},
+        {"recovering": True, "damage": ("a file",)},
+        {"damage": ("a file",)},
+        {"diverged": True},
+        {"divergence": "results differ"},
+        {"disk_full": True},
+        {"out_of_files": True},
+        {"sync_seconds": 5.0},
+        {"snapshot_trouble": "no space"},
+        {"store": {"quota_used_percent": 90}},
+        {"followers_seconds": {"b": 12.0}},
+        {"last_sequence": 90_000},
+        {"transfers": {"b": TransferProgress(1, 2, 3.0)}},
+        {"members": seats("vv"), "missing_members": (Member("c", "c:1"),)},
+        {"members": seats("vvp")},
+    ],
+    ids="-".join,
+)
+def test_each_finding_ends_with_the_next_step(master, changes):
+    found = findings(replace(master, **{"followers": {"b": 1}} | changes))
+    assert found
+    assert [each.text for each in found if not STEP.fullmatch(each.text)] == []

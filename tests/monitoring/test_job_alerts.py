@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
-from clusterconsensus.monitoring.job_health import job_findings
+from clusterconsensus.monitoring.job_health import START_RUNNER, job_findings
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.testing import TemporaryStore
 from tests.monitoring.alerts import Alerts
@@ -34,7 +34,10 @@ def test_an_entry_that_stays_ready_raises_an_alert(queue_names):
             await store.advance(200)
             assert problems(store, queue_names) == (
                 ["QueueEntriesWait"],
-                ["entries have waited for over 5 minutes in queues 'a', 'b', 'c' and 1 more"],
+                [
+                    "entries have waited for over 5 minutes in queues 'a', 'b', 'c' and 1 more. "
+                    "Start more consumers"
+                ],
             )
             for queue in queues:
                 await store.run_until_empty(queue, repr)
@@ -56,14 +59,16 @@ def test_a_failed_or_overdue_schedule_raises_an_alert():
             await store.advance(0)
             assert problems(store) == ([], [])
             await store.advance(year.replace(year=year.year + 1))
-            text = "the latest run of schedule 'report' did not succeed"
+            text = (
+                "the latest run of schedule 'report' did not succeed. Check the log of its runner"
+            )
             assert problems(store) == (["ScheduleFailed"], [text])
             await store.advance(year.replace(year=year.year + 2))
             await stop(runner)
             await store.advance(year.replace(year=year.year + 3, minute=3))
             assert problems(store) == ([], [])
             await store.advance(180)
-            text = "a tick of schedule 'report' is overdue by more than 5 minutes"
+            text = f"a tick of schedule 'report' is overdue by more than 5 minutes. {START_RUNNER}"
             assert problems(store) == (["ScheduleOverdue"], [text])
             async with schedule.claim():
                 assert problems(store) == ([], [])

@@ -118,6 +118,7 @@ def test_every_alert_is_documented_and_uses_existing_metrics() -> None:
         f"clusterconsensus_{metric.name}"
         for metric in (*METRICS, *QUEUE_METRICS, *SCHEDULE_METRICS)
     }
+    assert rules.count("description: ") == rules.count("- alert: "), "each names the next step"
     used = re.findall(r"clusterconsensus_\w+", rules)
     assert used
     for name in used:

@@ -19,7 +19,7 @@ import msgspec
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.monitoring.event_text import Notice, notice
 from clusterconsensus.participant import Participant
-from clusterconsensus.runtime.status import SnapshotTaken, Status
+from clusterconsensus.runtime.status import CatchUp, SnapshotTaken, Status
 
 SAMPLE_SECONDS = 1.0
 START_SECONDS = 0.05
@@ -85,6 +85,8 @@ class History:
                 try:
                     async with asyncio.timeout_at(sampled_at + SAMPLE_SECONDS):
                         event = await anext(stream)
+                    if isinstance(event, CatchUp) and not event.sequence:
+                        continue  # a snapshot transfer, whose progress is a finding
                     if isinstance(event, SnapshotTaken):
                         if loop.time() < snapshot_at + SNAPSHOT_NOTICE_SECONDS:
                             continue

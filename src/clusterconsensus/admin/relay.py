@@ -18,7 +18,7 @@ from clusterconsensus.admin.event_stream import Put, encode
 from clusterconsensus.admin.history import History
 from clusterconsensus.client.admin import AdminClient, ExpiredError, NoResponseError
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
-from clusterconsensus.monitoring.health import Finding
+from clusterconsensus.monitoring.health import Finding, Rank
 from clusterconsensus.transport.tls import Tls
 
 RETRY_SECONDS = 1.0
@@ -116,7 +116,9 @@ async def _relay(
                     continue  # a history event has no cluster id, so wait for the first state
                 if other := _other_cluster(event, own_id()):
                     reason = f"this is a member of another cluster {source['cluster']!r} ({other})"
-                    found = [Finding("error", f"{source['member']} at {address}: {reason}")]
+                    step = "Correct --others, or start it on an empty directory and replace it"
+                    text = f"{source['member']} at {address}: {reason}. {step}"
+                    found = [Finding("error", text, Rank.CAUSE)]
                     break
                 for held in early:
                     await put(held)
@@ -125,7 +127,7 @@ async def _relay(
             reason = str(error)
             if isinstance(error, ExpiredError):
                 text = f"{source['member']}: its certificate has expired: replace the files"
-                found = [Finding("error", text)]
+                found = [Finding("error", text, Rank.CAUSE)]
         finally:
             await events.aclose()
         await put(encode("silent", source, reason=f"{address}: {reason}", findings=found))

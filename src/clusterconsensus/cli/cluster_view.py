@@ -10,6 +10,7 @@ from typing import Any
 
 from clusterconsensus.client.admin import AdminClient
 from clusterconsensus.errors import NotAppliedError
+from clusterconsensus.monitoring.health import Rank
 from clusterconsensus.runtime.logger import duration
 
 COMPLETE_SECONDS = 5.0
@@ -41,7 +42,7 @@ class MemberView:
     def __init__(self, member_id: str) -> None:
         self.id = member_id
         self.status: dict[str, Any] | None = None
-        self.findings: list[dict[str, str]] = []
+        self.findings: list[dict[str, Any]] = []
         self.silent = ""
         self.fields: list[str] = []
         self.last_contact_at = 0.0
@@ -134,10 +135,20 @@ class ClusterView:
         return self.master or next(iter(self._statuses()), None)
 
     @property
-    def findings(self) -> list[dict[str, str]]:
-        """The problems that members report, each once, errors first."""
+    def findings(self) -> list[dict[str, Any]]:
+        """The problems that members report, each once, causes first."""
         found = {each["text"]: each for member in self.members.values() for each in member.findings}
-        return sorted(found.values(), key=lambda finding: finding["level"])
+        return sorted(found.values(), key=_rank)
+
+    @property
+    def problems(self) -> list[dict[str, Any]]:
+        """The findings or, if there are none, a warning for each member that has not reported."""
+        step = "Check that it runs, and that its admin address is right (--others)"
+        return self.findings or [
+            {"level": "warning", "text": f"{each.id} did not answer ({each.silent}). {step}"}
+            for each in self.members.values()
+            if each.silent
+        ]
 
     @property
     def summary(self) -> str:
@@ -221,6 +232,11 @@ def ballot(status: dict[str, Any]) -> str:
     """Format a ballot as in log messages: ``3:b``."""
     owner = status["ballot"]["owner"].partition("@")[0]
     return f"{status['ballot']['instance']}:{owner}"
+
+
+def _rank(finding: dict[str, Any]) -> int:
+    """Return the rank of a finding. Members of earlier versions report only its level."""
+    return int(finding.get("rank", Rank.SYMPTOM if finding["level"] == "error" else Rank.OTHER))
 
 
 def _number(value: int | None) -> str:

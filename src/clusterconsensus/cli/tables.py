@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import textwrap
+
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
@@ -16,6 +19,7 @@ NARROWEST_TABLE = 142
 """Minimum table width when the output is not a terminal."""
 
 LEVELS = {"error": "bold red", "warning": "yellow"}
+INDENT = "    "
 RIGHT = ("behind", "committed", "disk p99", "loop lag p99", "running for")
 
 
@@ -31,19 +35,33 @@ def plain_text(value: object, style: str = "") -> Text:
     return Text(printable(value, LONGEST_ERROR), style)
 
 
-def headline(view: ClusterView) -> Text:
-    findings = view.findings
+def _wrapped(line: str, width: int | None) -> str:
+    """Indent a line of untrusted text, and wrap it with a hanging indent unless ``width`` is None.
+
+    A command in backquotes stays on one line if it fits, so that it can be copied.
+    """
+    line = printable(line, LONGEST_ERROR)
+    if width is None:
+        return f"  {line}"
+    for command in re.findall(r"`[^`]+`", line):
+        if len(command) + len(INDENT) <= width:
+            line = line.replace(command, command.replace(" ", "\0"))
+    line = textwrap.fill(f"  {line}", width, subsequent_indent=INDENT, break_on_hyphens=False)
+    return line.replace("\0", " ")
+
+
+def headline(view: ClusterView, width: int | None = None) -> Text:
+    """Return the cluster's problems and its master, wrapped at ``width`` if that is given."""
+    findings = view.problems
     text = plain_text(f"{view.cluster}: ", "bold")
     if findings:
         for finding in findings:
-            text.append("\n  ").append(plain_text(finding["text"], LEVELS[finding["level"]]))
-    elif unheard := [seen.id for seen in view.members.values() if seen.silent]:
-        text.append(f"{printable(', '.join(unheard))} did not answer", LEVELS["warning"])
+            text.append(f"\n{_wrapped(finding['text'], width)}", LEVELS[finding["level"]])
     elif view.known is None:
         text.append("not known yet", LEVELS["warning"])
     else:
         text.append("all is well", "green")
-    text.append("\n  ").append(plain_text(view.summary))
+    text.append(f"\n{_wrapped(view.summary, width)}")
     if view.master:
         level = view.master.get("feature_level", FEATURE_LEVEL)
         # A master of an earlier version reports the oldest level while a member is silent.

@@ -1,20 +1,22 @@
 """Derives liveness, readiness and a list of problems from a member's status.
 
 The probes, the admin page and the commands all use this module, so they never disagree. Each
-finding is one sentence that needs no knowledge of the protocol.
+finding needs no knowledge of the protocol, and ends with the operator's next step.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from enum import IntEnum
 from typing import Literal
 
 import msgspec
 
 from clusterconsensus.consensus.quorum import majority_size
-from clusterconsensus.consensus.types import Role, Standing
+from clusterconsensus.consensus.types import Role, Seat
 from clusterconsensus.runtime.logger import duration
 from clusterconsensus.runtime.monitors.clock_monitor import describe_skews
-from clusterconsensus.runtime.monitors.quorum_monitor import SILENT_SECONDS
+from clusterconsensus.runtime.monitors.quorum_monitor import SILENT_SECONDS, TOLERANT_VOTERS
 from clusterconsensus.runtime.status import Status
 
 BEHIND_ENTRIES = 10_000
@@ -27,12 +29,28 @@ CERTIFICATE_PART = 0.2
 and this fraction of its lifetime.
 """
 
+FRAGILE = "one more failure will block all writes"
+WAIT = "Keep the members running until it has caught up"
+CHECK_VERSIONS = "Finish any deploy; otherwise check that the state machine is deterministic"
+
+Level = Literal["error", "warning"]
+
+
+class Rank(IntEnum):
+    """The position of a finding in a list that combines those of all members."""
+
+    CAUSE = 0
+    SYMPTOM = 1
+    CONSEQUENCE = 2
+    OTHER = 3
+
 
 class Finding(msgspec.Struct, frozen=True):
     """A problem for an operator. An ``error`` needs action now, a ``warning`` soon."""
 
-    level: Literal["error", "warning"]
+    level: Level
     text: str
+    rank: Rank = Rank.OTHER
 
 
 def why_not_alive(status: Status) -> str:
@@ -49,7 +67,10 @@ def why_not_ready(status: Status) -> str:
     if status.role is Role.REMOVED:
         return "it was removed from its cluster"
     if status.role is Role.UNJOINED and not status.recovering:
-        return "it belongs to no cluster yet"
+        if status.master is None:
+            return "it belongs to no cluster yet"
+        transfer = status.transfers.get(status.member.id)
+        return "it is joining the cluster" + (f" from a snapshot: {transfer}" if transfer else "")
     if status.recovering:
         return "it has lost data and is recovering it from the other members"
     if status.diverged:
@@ -59,78 +80,136 @@ def why_not_ready(status: Status) -> str:
     return ""
 
 
+def missing_voters(status: Status) -> int:
+    """On a master, return how many voters the cluster lacks for its list or for fault tolerance.
+
+    A single voter lacks none if no other member is listed and it has at most one learner.
+    """
+    voters, missing = sum(seat.is_voter for seat in status.members), len(status.missing_members)
+    if voters == 1 and len(status.members) + missing < TOLERANT_VOTERS:
+        return missing
+    return max(missing, TOLERANT_VOTERS - voters)
+
+
 def findings(status: Status) -> list[Finding]:
-    """Return a member's problems, the most serious first. A master also reports its followers'."""
-    found: list[Finding] = []
+    """Return a member's problems, causes first. A master also reports those of the cluster."""
     name = status.member.id
-    serious = status.role is not Role.UNJOINED and not status.recovering
-    if why := why_not_ready(status):
-        if status.obstacle:
-            is_new = status.role is Role.UNJOINED and not status.recovering
-            why = status.obstacle if is_new else f"{why}: {status.obstacle}"
-        found.append(Finding("error" if serious else "warning", f"{name}: {why}"))
-    if status.rival and status.rival != status.obstacle:
-        found.append(Finding("error", f"{name}: {status.rival}"))
-    if status.divergence and not status.diverged:
-        count = f"divergences since its start: {status.divergences}"
-        found.append(Finding("warning", f"{name}: had diverged ({count}): {status.divergence}"))
-    if status.disk_full:
-        found.append(Finding("error", f"{name}: its disk is full"))
-    if status.out_of_files:
-        limit = "raise the limit (ulimit -n, LimitNOFILE)"
-        found.append(Finding("error", f"{name}: its process has too many open files: {limit}"))
-    if status.sync_seconds > SLOW_SECONDS:
-        waits = duration(status.sync_seconds)
-        found.append(Finding("error", f"{name}: its disk has not finished a write for {waits}"))
-    if status.snapshot_trouble:
-        why = f"no snapshot can be taken, and its log grows: {status.snapshot_trouble}"
-        found.append(Finding("error", f"{name}: {why}"))
-    if (percent := status.store.get("quota_used_percent", 0)) > QUOTA_WARNING_PERCENT:
-        found.append(Finding("warning", f"{name}: the store uses {percent} % of its quota"))
-    found += _certificate_findings(status)
+    found = [Finding(level, f"{name}: {text}", rank) for level, text, rank in _own(status)]
     if status.role is Role.MASTER:
         found += _follower_findings(status)
+        found += _size_findings(status)
+    return sorted(found, key=lambda finding: finding.rank)
+
+
+def _own(status: Status) -> Iterator[tuple[Level, str, Rank]]:
+    """Yield the problems of the member itself."""
+    disk = f"the disk of {status.directory}"
+    if status.rival and status.rival != status.obstacle:
+        yield "error", status.rival, Rank.CAUSE
+    if status.disk_full:
+        step = f"Free space on {disk}; no restart is needed"
+        yield "error", f"its disk is full. {step}", Rank.CAUSE
+    elif status.out_of_files:
+        step = "raise the limit (ulimit -n, LimitNOFILE)"
+        yield "error", f"its process has too many open files: {step}", Rank.CAUSE
+    elif status.sync_seconds > SLOW_SECONDS:
+        waits = duration(status.sync_seconds)
+        yield "error", f"its disk has not finished a write for {waits}. Check {disk}", Rank.CAUSE
+    if status.snapshot_trouble:
+        why = f"no snapshot can be taken, and its log grows: {status.snapshot_trouble}"
+        yield "error", f"{why}. Fix that; the member retries within five minutes", Rank.CAUSE
+    if (seconds := status.transport.get("now_certificate_seconds")) is not None:
+        lifetime = status.transport["now_certificate_whole_seconds"]
+        if seconds <= 0:
+            text = f"its certificate expired {duration(-seconds)} ago: replace the files"
+            yield "error", text, Rank.CAUSE
+        elif seconds < min(CERTIFICATE_SECONDS, CERTIFICATE_PART * lifetime):
+            text = f"its certificate expires in {duration(seconds)}: replace the files"
+            yield "warning", text, Rank.OTHER
     # Corruption is reported until the process exits, even after it was repaired.
-    now = "data corruption" if status.recovering else "recovered from data corruption"
-    found += [Finding("warning", f"{name}: {now}: {damage}") for damage in status.damage]
-    return found
+    for damage in status.damage:
+        if status.recovering:
+            yield "warning", f"data corruption: {damage}. Check {disk}", Rank.CAUSE
+        else:
+            step = f"Check {disk}; a restart clears this warning"
+            yield "warning", f"recovered from data corruption: {damage}. {step}", Rank.OTHER
+    if why := why_not_ready(status):
+        yield _not_ready(status, why)
+    if status.divergence and not status.diverged:
+        why = f"had diverged (divergences since its start: {status.divergences})"
+        yield "warning", f"{why}: {status.divergence}. {CHECK_VERSIONS}", Rank.OTHER
+    if (percent := status.store.get("quota_used_percent", 0)) > QUOTA_WARNING_PERCENT:
+        step = "Delete keys, compact the history or raise the quota"
+        yield "warning", f"the store uses {percent} % of its quota. {step}", Rank.OTHER
 
 
-def _certificate_findings(status: Status) -> list[Finding]:
-    seconds = status.transport.get("now_certificate_seconds")
-    if seconds is None:
-        return []
-    name, lifetime = status.member.id, status.transport["now_certificate_whole_seconds"]
-    if seconds <= 0:
-        text = f"{name}: its certificate expired {duration(-seconds)} ago: replace the files"
-        return [Finding("error", text)]
-    if seconds < min(CERTIFICATE_SECONDS, CERTIFICATE_PART * lifetime):
-        return [Finding("warning", f"{name}: its certificate expires in {duration(seconds)}")]
-    return []
+def _not_ready(status: Status, why: str) -> tuple[Level, str, Rank]:
+    """Add the next step to the reason why a member cannot serve."""
+    if status.stopped:
+        return "error", f"{why}. Fix the cause that its log shows, and restart it", Rank.CAUSE
+    if status.role is Role.REMOVED:
+        return "error", f"{why}. Stop it; to add it again, empty its directory first", Rank.CAUSE
+    if status.role is Role.UNJOINED and not status.recovering:
+        text = f"{why}. {WAIT}" if status.master else status.obstacle or f"{why}. Check its log"
+        return "warning", text, Rank.OTHER if status.cluster_id else Rank.CAUSE
+    level: Level = "warning" if status.recovering else "error"
+    if status.obstacle:  # includes the remedy
+        return level, f"{why}: {status.obstacle}", Rank.SYMPTOM
+    if status.recovering or status.diverged:
+        return level, f"{why}. {WAIT if status.recovering else CHECK_VERSIONS}", Rank.CAUSE
+    return level, f"{why}. If no election follows, check the members' logs", Rank.SYMPTOM
 
 
-def _follower_findings(status: Status) -> list[Finding]:
-    found: list[Finding] = []
-    voters = [seat.id for seat in status.members if seat.standing is Standing.VOTER]
-    unreachable = {
-        name: silent
-        for name, silent in status.followers_seconds.items()
-        if silent > SILENT_SECONDS and any(seat.id == name for seat in status.members)
-    }
-    for name, silent in unreachable.items():
-        found.append(Finding("error", f"{name} has not answered the master for {duration(silent)}"))
-    reachable = sum(name not in unreachable for name in voters)
-    if unreachable and reachable <= majority_size(len(voters)):
-        found.append(
-            Finding(
-                "error",
-                f"{reachable} of {len(voters)} voters are left: one more failure will block all "
-                "writes",
-            )
+def _follower_findings(status: Status) -> Iterator[Finding]:
+    voters = [seat.id for seat in status.members if seat.is_voter]
+    behind, lost = status.behind(), []
+    for seat in status.members:
+        name, transfer = seat.id, status.transfers.get(seat.id)
+        if (silent := status.followers_seconds.get(name, 0.0)) > SILENT_SECONDS:
+            lost += [name] if seat.is_voter else []
+            text = f"{name} has not answered the master for {duration(silent)}"
+            yield Finding("error", text + _advice_on_silence(status, seat), Rank.SYMPTOM)
+        elif transfer is not None:
+            yield Finding("warning", f"{name} is receiving a snapshot: {transfer}. {WAIT}")
+        elif behind.get(name, 0) > BEHIND_ENTRIES:
+            lag = f"{behind[name]:,} entries".replace(",", " ")
+            step = "If the lag does not shrink, check its disk and network"
+            yield Finding("warning", f"{name} is {lag} behind and is catching up. {step}")
+    if lost and (left := len(voters) - len(lost)) <= majority_size(len(voters)):
+        text = f"{left} of {len(voters)} voters are left: {FRAGILE}"
+        step = f"Bring back {', '.join(lost)} before you stop another member"
+        yield Finding("error", f"{text}. {step}", Rank.CONSEQUENCE)
+    yield from (Finding("warning", text) for text in describe_skews(status.clock_skews, voters))
+
+
+def _advice_on_silence(status: Status, seat: Seat) -> str:
+    """Return the rest of the sentence about a follower that does not respond, and the next step."""
+    if reason := status.connection_errors.get(seat.id):
+        return (
+            f" ({seat.address}: {reason}). Start it, or repair its connection. If its data is "
+            "lost, start it on an empty directory and run "
+            f"`clusterconsensus member replace {seat.id} {seat.address}`"
         )
-    for name, entries in status.behind().items():
-        if name not in unreachable and entries > BEHIND_ENTRIES:
-            lag = f"{entries:,} entries".replace(",", " ")
-            found.append(Finding("warning", f"{name} is {lag} behind and is catching up"))
-    found += [Finding("warning", text) for text in describe_skews(status.clock_skews, voters)]
-    return found
+    transfer = status.transfers.get(seat.id)
+    during = f" (snapshot transfer: {transfer})" if transfer else ""
+    return f"{during}. Check its host, its free disk space and its log"
+
+
+def _size_findings(status: Status) -> Iterator[Finding]:
+    """Yield the listed members that are not in the cluster, and the lack of fault tolerance."""
+    voters = sum(seat.is_voter for seat in status.members)
+    is_fragile = voters < TOLERANT_VOTERS and missing_voters(status) > 0
+    level: Level = "error" if is_fragile and status.missing_members else "warning"
+    for member in status.missing_members:
+        text = (
+            f"{member.id} is on the member list, but not in the cluster. If it is no longer "
+            "needed, take it off the list; otherwise start it on an empty directory and run "
+            f"`clusterconsensus member add {member.id} {member.address}`"
+        )
+        yield Finding(level, text, Rank.SYMPTOM if is_fragile else Rank.OTHER)
+    if is_fragile:
+        step = "Add members or promote learners until there are three voters"
+        if voters + sum(seat.promoting for seat in status.members) >= TOLERANT_VOTERS:
+            step = "Stop no voter until the new members have caught up"
+        count = "only 1 voter" if voters == 1 else f"only {voters} voters"
+        yield Finding(level, f"the cluster has {count}: {FRAGILE}. {step}", Rank.CONSEQUENCE)

@@ -20,6 +20,9 @@ LATE_MINUTES = 5
 
 NAMES_SHOWN = 3
 
+REQUEUE = "Fix the consumer, then run `clusterconsensus store requeue QUEUE`"
+START_RUNNER = "Start a runner, or check whether the previous job hangs"
+
 
 def job_findings(participant: Participant[Any], status: Status) -> list[Finding]:
     """Return the warnings about a store's jobs; none if the member's copy may be stale."""
@@ -29,16 +32,16 @@ def job_findings(participant: Participant[Any], status: Status) -> list[Finding]
     queues, schedules = Queues.read(inspector, True).rows, Schedules.read(inspector, True)
     late = 60 * LATE_MINUTES
     problems = {
-        "dead letters in {}": ("queue", [row.name for row in queues if row.dead]),
-        f"entries have waited for over {LATE_MINUTES} minutes in {{}}": (
+        f"dead letters in {{}}. {REQUEUE}": ("queue", [row.name for row in queues if row.dead]),
+        f"entries have waited for over {LATE_MINUTES} minutes in {{}}. Start more consumers": (
             "queue",
             [row.name for row in queues if (row.oldest_ready_seconds or 0) > late],
         ),
-        "the latest run of {} did not succeed": (
+        "the latest run of {} did not succeed. Check the log of its runner": (
             "schedule",
             [row.name for row in schedules.rows if row.state in FAILED_STATES],
         ),
-        f"a tick of {{}} is overdue by more than {LATE_MINUTES} minutes": (
+        f"a tick of {{}} is overdue by more than {LATE_MINUTES} minutes. {START_RUNNER}": (
             "schedule",
             [row.name for row in schedules.rows if schedules.overdue_seconds(row) > late],
         ),

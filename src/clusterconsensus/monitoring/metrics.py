@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Generic, Literal, TypeVar
 
 from clusterconsensus.consensus.types import Role, Standing
+from clusterconsensus.monitoring.health import missing_voters
 from clusterconsensus.runtime.monitors.histograms import Distribution
 from clusterconsensus.runtime.status import Status
 
@@ -193,6 +194,12 @@ METRICS: tuple[Metric[Status], ...] = (
             for standing in Standing
         },
         "standing",
+    ),
+    Metric(
+        "server_missing_voters",
+        "gauge",
+        "Number of voters missing for the member list or fault tolerance, reported by the master.",
+        lambda status: missing_voters(status) if status.role is Role.MASTER else None,
     ),
     Metric(
         "server_follower_lag_entries",

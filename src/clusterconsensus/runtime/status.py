@@ -7,8 +7,26 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.consensus.types import Ballot, Configuration, Member, Role, Seat
+from clusterconsensus.runtime.logger import duration
 from clusterconsensus.runtime.monitors.histograms import Distribution
+from clusterconsensus.settings import MIB
 from clusterconsensus.version import __version__
+
+
+class TransferProgress(msgspec.Struct, frozen=True):
+    """The progress of one snapshot transfer."""
+
+    done_bytes: int
+    total_bytes: int
+    seconds_left: float | None
+    """An estimate; None if the transfer has stalled."""
+
+    def __str__(self) -> str:
+        """Describe the progress, as in "2.0 of 8.0 MiB (25 %), about 12 s left"."""
+        done, total, seconds = self.done_bytes, self.total_bytes, self.seconds_left
+        percent = 100 * done // max(total, 1)  # a peer supplies the size
+        left = "stalled" if seconds is None else f"about {duration(seconds)} left"
+        return f"{done / MIB:,.1f} of {total / MIB:,.1f} MiB ({percent} %), {left}"
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,6 +168,22 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
 
     version: str = __version__
     """The version of this library in the member's process."""
+
+    directory: str = ""
+    """This member's data directory."""
+
+    missing_members: tuple[Member, ...] = ()
+    """On a master: the members on its member list that are not in the cluster. Removed members
+    count only while fewer than three members remain.
+    """
+
+    connection_errors: dict[str, str] = {}
+    """On a master: why it cannot connect to a follower, by id."""
+
+    transfers: dict[str, TransferProgress] = {}
+    """The snapshots that this member is sending or receiving, by the receiver's id. Each has
+    ``done_bytes``, ``total_bytes`` and ``seconds_left``, which is None if the transfer has stalled.
+    """
 
     def behind(self) -> dict[str, int]:
         """On a master, return the lag in entries of each follower that has responded, by id."""

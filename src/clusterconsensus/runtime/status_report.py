@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 
 from clusterconsensus.consensus.progress import Progress
-from clusterconsensus.consensus.types import member_id_of
+from clusterconsensus.consensus.types import Member, member_id_of
 from clusterconsensus.errors import OutOfFilesError
+from clusterconsensus.printable import printable
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.monitors.histograms import Distribution
+from clusterconsensus.runtime.monitors.quorum_monitor import TOLERANT_VOTERS
 from clusterconsensus.runtime.status import Status
 from clusterconsensus.state import hooks_of
 from clusterconsensus.storage.identity import Identity
@@ -97,7 +99,24 @@ def report(driver: Driver, identity: Identity) -> Status:
         snapshot_trouble=snapshots.snapshotter.trouble,
         rival=driver.quorum_monitor.rivals.trouble,
         obstacle="" if driver.error is not None else driver.quorum_monitor.obstacle(),
+        directory=printable(parts.directory),
+        missing_members=_missing_members(driver) if local.leads else (),
+        connection_errors=driver.quorum_monitor.connection_errors() if local.leads else {},
+        transfers=driver.quorum_monitor.transfers.read(),
     )
+
+
+def _missing_members(driver: Driver) -> tuple[Member, ...]:
+    """Return the listed members that are not in the cluster and are still needed.
+
+    Member lists change only at a restart, so they name a removed member for some time.
+    """
+    configuration = driver.replica.local.log.configuration
+    missing = [each for each in driver.parts.expected if not configuration.seat_of_id(each.id)]
+    if missing and len(configuration.seats) >= TOLERANT_VOTERS:
+        removed = set(map(member_id_of, configuration.removed))
+        return tuple(each for each in missing if each.id not in removed)
+    return tuple(missing)
 
 
 def _followers(driver: Driver) -> dict[str, Progress]:

@@ -116,13 +116,24 @@ function masterOf(all) {
 
 const VERDICTS = { error: "Action required", warning: "Needs attention", good: "All is well" };
 
-function drawHead(all, master, changes) {
+/** Return the problems of all members, each once, causes first; as `ClusterView` does. */
+function problemsOf(all) {
   const reported = all.flatMap(({ findings }) => findings);
   const problems = [...new Map(reported.map((finding) => [finding.text, finding])).values()];
-  problems.sort((a, b) => (a.level > b.level) - (a.level < b.level)); // errors before warnings
+  const rankOf = ({ rank, level }) => rank ?? (level === "error" ? 1 : 3); // earlier versions
+  if (problems.length) return problems.sort((a, b) => rankOf(a) - rankOf(b));
+  const step = "Check that it runs, and that its admin address is right (--others)";
+  return all
+    .filter(({ silent }) => silent)
+    .map(({ id, silent }) => ({ level: "warning", text: `${id} did not answer (${silent}). ${step}` }));
+}
+
+function drawHead(all, master, changes) {
+  const problems = problemsOf(all);
+  const worst = problems.find(({ level }) => level === "error") ?? problems[0];
   const known = master?.status ?? all.find(({ status }) => status)?.status;
   const leader = known?.master?.id;
-  const level = leader ? (problems[0]?.level ?? "good") : "error";
+  const level = leader ? (worst?.level ?? "good") : "error";
   const voters = all.filter(({ seat }) => seat?.standing === "voter").length;
   byId("headline").className = `headline ${known ? level : ""}`;
   setText(byId("verdict"), !known ? "Loading …" : leader ? VERDICTS[level] : "No master");

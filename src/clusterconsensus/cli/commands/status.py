@@ -30,6 +30,8 @@ async def status(admin: AdminClient, *, as_json: bool) -> int:
         print_json(**view.as_dict())
     else:
         console = table_console()
-        console.print(headline(view))
+        # In a pipe each finding is one line, so that a search finds all of it.
+        width = console.width if console.is_terminal else None
+        console.print(headline(view, width), soft_wrap=True)
         console.print(member_table(view, console.width))
     return UNHEALTHY if serious or view.master is None else 0

@@ -79,9 +79,10 @@ def picture(view: ClusterView, console: Console) -> RenderableType:
     width = console.width
     rate = view.rates[-1] if view.rates else 0.0
     label = f"{rate:,.0f} changes a second  "
-    room = console.height - len(view.members) - len(view.findings) - 8
+    head = headline(view, width)
+    room = console.height - len(view.members) - head.plain.count("\n") - 6
     return Group(
-        headline(view),
+        head,
         member_table(view, width),
         Text(""),
         Text(label).append(bars(view.rates, width - len(label), console), "cyan"),

@@ -22,8 +22,11 @@ from clusterconsensus.runtime.membership.leadership import Leadership
 from clusterconsensus.runtime.monitors.certificate_monitor import CertificateMonitor
 from clusterconsensus.runtime.monitors.clock_monitor import ClockMonitor
 from clusterconsensus.runtime.monitors.name_conflict_monitor import RivalMonitor
+from clusterconsensus.runtime.monitors.transfer_monitor import TransferMonitor
 from clusterconsensus.runtime.requests.membership_requests import JoinRequests
 
+TOLERANT_VOTERS = 3
+"""The fewest voters that survive the failure of one."""
 LOOK_SECONDS = 1.0
 SILENT_SECONDS = 3.0
 """A member counts as unreachable after this long without contact. It spans several election
@@ -66,6 +69,7 @@ class QuorumMonitor:
         self.certificate = CertificateMonitor(host)
         self.clocks = ClockMonitor(host)
         self.rivals = RivalMonitor(host)
+        self.transfers = TransferMonitor(host)
         self._loop = asyncio.get_running_loop()
         self._clock = host.clock
         self._host = host
@@ -111,6 +115,12 @@ class QuorumMonitor:
 
     # -- diagnosis
 
+    def connection_errors(self) -> dict[str, str]:
+        """Return ``Status.connection_errors``."""
+        members = map(self._messenger.address, self._local.log.configuration.seats)
+        reasons = {member.id: self._messenger.reason(member) for member in members}
+        return {name: printable(reason) for name, reason in reasons.items() if reason}
+
     def obstacle(self) -> str:
         """Return why there is no master, and the remedy.
 
@@ -122,6 +132,8 @@ class QuorumMonitor:
             return ""
         seats = local.log.configuration.seats
         if not seats:
+            if self._parts.replica.receiver.snapshot is not None:
+                return "its snapshot transfer is waiting for a master: check the voters"
             known = self._joins.obstacle or self._roster.obstacle or self._missed_elsewhere()
             if known or self._parts.expected:
                 return known or "the cluster forms when all of its members are there"
@@ -157,7 +169,7 @@ class QuorumMonitor:
         if left >= needed:
             here = f"{left} of {len(voters)} voters are reachable, but"
             if any(seat.priority for seat in voters if seat not in missing):
-                return f"{here} have not elected a master yet"
+                return f"{here} have not elected a master yet: check their disks and logs"
             eligible = "; ".join(
                 self._described(self._messenger.address(seat)) for seat in missing if seat.priority
             )
@@ -166,7 +178,7 @@ class QuorumMonitor:
                 f"priority: {eligible}. If that takes too long: clusterconsensus master elect"
             )
         if not any(seat.incarnation == local.name for seat in voters):
-            return "this member has no vote, and no master has contacted it"
+            return "this member has no vote, and no master has contacted it: check the voters"
         found = [self._messenger.address(seat) for seat in missing]
         who = "; ".join(map(self._described, found))
         count = f"{left} of {len(voters)} voters {'is' if left == 1 else 'are'} left, {needed} are"
@@ -225,6 +237,7 @@ class QuorumMonitor:
         self.certificate.look()
         self.clocks.look()
         self.rivals.look()
+        self.transfers.look()
         now = self._clock()
         since = self._leadership.leaderless_since()
         if since is not None:

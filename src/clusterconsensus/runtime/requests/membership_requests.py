@@ -210,7 +210,8 @@ class JoinRequests(PendingRequests[JoinRequest]):
     def obstacle(self) -> str:
         """Why this member has not joined yet; empty if no join is pending."""
         for request in self._waiting.values():
-            return f"it has not joined via {request.address} yet: {self._why_not(request)}"
+            why = f"it has not joined via {request.address} yet: {self._why_not(request)}"
+            return f"{why}. Check the member at that address"
         return ""
 
     def _why_not(self, request: JoinRequest) -> str:
