@@ -6,6 +6,7 @@ import argparse
 from typing import Any
 
 from clusterconsensus import calls
+from clusterconsensus.cli.catch_up import STALL_SECONDS, call_with_progress
 from clusterconsensus.cli.cluster_view import fetch_view
 from clusterconsensus.cli.connection import run_with_admin
 from clusterconsensus.cli.output import print_json
@@ -30,14 +31,20 @@ CONFIRMATIONS = {
 
 def run(options: argparse.Namespace) -> int:
     """Run the command and return its exit status."""
-    return run_with_admin(options, lambda admin: _perform(admin, options))
+    is_patient = options.timeout is None
+    options.timeout = options.timeout or STALL_SECONDS
+    return run_with_admin(options, lambda admin: _perform(admin, options, is_patient))
 
 
-async def _perform(admin: AdminClient, options: argparse.Namespace) -> int:
+async def _perform(admin: AdminClient, options: argparse.Namespace, is_patient: bool) -> int:
     if options.action == "list":
         return await members(admin, as_json=options.json)
+    call = call_of(options)
     async with await admin.client() as client:
-        await client.call(call_of(options))
+        if isinstance(call, calls.Add | calls.Replace | calls.Promote):
+            await call_with_progress(admin, client, call, is_patient=is_patient, quiet=options.json)
+        else:
+            await client.call(call)
     if options.json:
         print_json(action=options.action, member=options.id)
     else:
