@@ -17,6 +17,7 @@ STATUSES = (
     "Exit status: 0 success; {one}2 invalid options; 3 no response or no master, try again later; "
     "4 request rejected; 5 outcome unknown: the change may still be applied; 130 Ctrl-C."
 )
+PATIENT = "Unless --timeout is given, wait for as long as the member makes progress catching up."
 PRIORITY = "election priority: a higher one is preferred, and 0 does not start elections by itself"
 
 
@@ -101,6 +102,9 @@ def _add_member(commands: Commands) -> None:
     demote = _add(actions, "demote", "make a voter a learner (a non-voting member)")
     for parser in (remove, replace, move, promote, demote):
         _add_id(parser, with_address=parser in (replace, move))
+    for parser in (add, replace, promote):
+        parser.set_defaults(timeout=None)
+        parser.description = f"{parser.description} {PATIENT}"
     for parser in (remove, replace, demote):
         parser.add_argument(
             "--force",
