@@ -14,10 +14,10 @@ import pytest
 
 from clusterconsensus.cli import main
 from clusterconsensus.cli.commands import recover as recover_command
-from clusterconsensus.cli.commands import snapshot as snapshot_command
 from clusterconsensus.storage.disaster_recovery import RecoveryReport
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.identity import read_identity
+from clusterconsensus.store import Store
 from tests.participant.helpers import FAST, Cluster, Ports, cluster, run
 from tests.patience import until
 
@@ -104,6 +104,104 @@ def test_cluster_runs_from_recovered_member_directory(directory: Path, tmp_path:
     run(goes_on(tmp_path, arguments, WHOLE))
 
 
+@pytest.fixture
+def file(directory, capsys):
+    assert main(["snapshot", "save", str(directory), str(directory.parent / "backup")]) == 0
+    capsys.readouterr()
+    return str(directory.parent / "backup")
+
+
+@pytest.fixture(params=["restore", "recover"])
+def rebuild(request, directory, file):
+    """The arguments of a command that creates a cluster, up to its new directory."""
+    if request.param == "restore":
+        return ["snapshot", "restore", file]
+    return ["recover", "--accept-loss", str(directory)]
+
+
+def test_cluster_runs_from_new_volume_whose_lost_and_found_is_kept(rebuild, tmp_path):
+    (found := tmp_path / "made/lost+found").mkdir(parents=True)
+    (found / "#12").write_text("orphan")
+    run(goes_on(tmp_path, [*rebuild, str(tmp_path / "made")], WHOLE))
+    assert content(found) == {"#12": b"orphan"}
+
+
+def test_volume_with_another_file_is_refused_and_the_file_is_named(rebuild, tmp_path, capsys):
+    (tmp_path / "made/lost+found").mkdir(parents=True)
+    (tmp_path / "made/notes").touch()
+    assert main([*rebuild, str(tmp_path / "made"), *MEMBER]) == 2
+    assert "is not empty: it contains 'notes'" in capsys.readouterr().err
+    assert names(tmp_path / "made") == ["lost+found", "notes"]
+
+
+# -- defaults
+
+LISTED = "MEMBERS=a=h:1,b=h:2,host=h:3"
+
+
+def set_variables(monkeypatch, variables):
+    monkeypatch.setattr("socket.gethostname", lambda: "host.example.com")
+    for each in variables.split():
+        name, _, value = each.partition("=")
+        monkeypatch.setenv(f"CLUSTERCONSENSUS_{name}", value)
+
+
+@pytest.mark.parametrize(
+    ("variables", "options", "expected"),
+    [
+        (f"{LISTED} NAME=b ADDRESS=admin:7200 LISTEN=0.0.0.0:2", "", "store b h:2"),
+        (f"{LISTED} CLUSTER=shop", "", "shop host h:3"),
+        (f"{LISTED} NAME=b CLUSTER=shop", "--cluster bank --member a", "bank a h:1"),
+        (f"{LISTED} NAME=b", "--name z --peer-address h:9", "store z h:9"),
+        ("MEMBERS=invalid NAME=? CLUSTER=?", " ".join(MEMBER), "shop2 n 127.0.0.1:7001"),
+        ("DIRECTORY=/data", "", "store local 127.0.0.1:0"),
+    ],
+)
+def test_new_cluster_defaults_to_the_variables_of_serve(
+    rebuild, variables, options, expected, tmp_path, monkeypatch, capsys
+):
+    set_variables(monkeypatch, variables)
+    assert main([*rebuild, *options.split(), "--json", str(tmp_path / "made")]) == 0
+    made = json.loads(capsys.readouterr().out)
+    made = made.get("made", made)
+    assert [made["cluster"], *made["member"]] == expected.split()
+
+
+@pytest.mark.parametrize(
+    ("variables", "options", "message"),
+    [
+        (f"{LISTED} NAME=z", "", "member 'z' is not among CLUSTERCONSENSUS_MEMBERS: a, b, host"),
+        ("MEMBERS=a", "", "CLUSTERCONSENSUS_MEMBERS: invalid member"),
+        ("DIRECTORY=/data NAME=a", "", "give --address,"),
+        ("DIRECTORY=/data", "--address h:1", "give --member,"),
+        ("ADDRESS=h:7200 NAME=a CLUSTER=shop", "", "give --address,"),
+    ],
+)
+def test_incomplete_variables_are_refused(
+    rebuild, variables, options, message, tmp_path, monkeypatch, capsys
+):
+    set_variables(monkeypatch, variables)
+    with pytest.raises(SystemExit, match="2"):
+        main([*rebuild, str(tmp_path / "made"), *options.split()])
+    assert message in capsys.readouterr().err
+    assert not (tmp_path / "made").exists()
+
+
+def test_application_starts_on_backup_restored_with_only_its_directory_variable(
+    tmp_path, monkeypatch
+):
+    async def count():
+        async with Store.from_env(shared=False) as store:
+            return await store.counter("starts").add()
+
+    set_variables(monkeypatch, f"DIRECTORY={tmp_path}/old")
+    assert run(count()) == 1
+    assert main(["snapshot", "save", f"{tmp_path}/old", f"{tmp_path}/backup"]) == 0
+    set_variables(monkeypatch, f"DIRECTORY={tmp_path}/new")
+    assert main(["snapshot", "restore", f"{tmp_path}/backup"]) == 0
+    assert run(count()) == 2
+
+
 # -- what is told
 
 
@@ -178,10 +276,11 @@ def test_recover_reports_data_loss_and_requires_accept_loss_flag(
         "recovered",
         "known to be committed",
         "newest change",
-        "retired members",
+        "members",
         "voter",
     ):
         assert words in output.out
+    assert "never start" not in output.out.lower()
     assert output.err.startswith("clusterconsensus: nothing was done: --accept-loss is needed")
     assert not made.exists()
     assert main([*arguments, "--json"]) == 3
@@ -208,6 +307,7 @@ def test_recover_names_the_corrupt_journal_file(
     assert main(["snapshot", "save", str(tmp_path / "a"), str(tmp_path / "file")]) == 1
     assert "journal-00000001.log" in capsys.readouterr().err
     assert main([*arguments, "--accept-loss"]) == 0
+    assert "Never start the retired members" in capsys.readouterr().out
     assert main(["inspect", str(tmp_path / "made")]) == 0
 
 
@@ -304,12 +404,11 @@ def test_full_disk_exits_with_4_and_leaves_no_partial_output(
     file, made = tmp_path / "file", tmp_path / "made"
     assert main(["snapshot", "save", str(directory), str(file)]) == 0
 
-    class Full(RealFiles):
-        def create(self, path: str) -> Any:
-            raise OSError(errno.ENOSPC, "no space left on device", path)
+    def create(files: RealFiles, path: str) -> Any:
+        raise OSError(errno.ENOSPC, "no space left on device", path)
 
-    monkeypatch.setattr(recover_command, "RealFiles", Full)
-    monkeypatch.setattr(snapshot_command, "RealFiles", Full)
+    monkeypatch.setattr(RealFiles, "create", create)
+    (made / "lost+found").mkdir(parents=True)
     capsys.readouterr()
     for arguments in (
         ["snapshot", "save", str(directory), str(tmp_path / "other")],
@@ -319,7 +418,7 @@ def test_full_disk_exits_with_4_and_leaves_no_partial_output(
         assert main(arguments) == 4
         assert "no space left on device" in capsys.readouterr().err
     assert not (tmp_path / "other").exists()
-    assert names(made) == []
+    assert names(made) == ["lost+found"]
 
 
 @pytest.mark.parametrize(
@@ -327,6 +426,7 @@ def test_full_disk_exits_with_4_and_leaves_no_partial_output(
     [
         (["snapshot"], "ACTION"),
         (["snapshot", "save"], "FILE"),
+        (["snapshot", "restore", "a", *MEMBER], "DIRECTORY"),
         (["snapshot", "restore", "a", "b"], "--cluster, --member, --address"),
         (["recover", "a", "b"], "--cluster, --member, --address"),
         (
@@ -335,7 +435,7 @@ def test_full_disk_exits_with_4_and_leaves_no_partial_output(
         ),
         (
             ["recover", "a", "b", *MEMBER[:4], "--address", "host"],
-            "--address: the address 'host' is not host:port",
+            "--peer-address: the address 'host' is not host:port",
         ),
         (["recover", "a", "b", *MEMBER, "--accept"], "unrecognized arguments: --accept"),
     ],

@@ -12,6 +12,8 @@ from typing import NoReturn
 def check_writable(path: Path, option: str, refuse: Callable[[str], NoReturn]) -> None:
     """Check before a long run that its output file can be written."""
     directory = path.parent
+    if str(path) == "-":
+        refuse(f"{option} cannot write to standard output: give a file name")
     if path.is_dir():
         refuse(f"{option}: {path} is a directory")
     if not directory.is_dir():

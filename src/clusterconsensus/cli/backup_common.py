@@ -1,4 +1,4 @@
-"""Exit statuses and output that ``snapshot`` and ``recover`` share.
+"""Exit statuses, defaults and output that ``snapshot`` and ``recover`` share.
 
 Neither command needs an optional dependency for local files, so both work in an emergency.
 """
@@ -13,13 +13,19 @@ import sys
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime
+from typing import cast
 
 import msgspec
 
+from clusterconsensus import variables
+from clusterconsensus.cli.exit_status import explain
+from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import (
     ConsensusError,
     DamagedError,
+    DeniedError,
     DiskFullError,
+    NotAppliedError,
     StoragePoisonedError,
 )
 from clusterconsensus.paths import IDENTITY
@@ -28,6 +34,9 @@ from clusterconsensus.runtime.replay import records
 from clusterconsensus.storage import disaster_recovery
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.token_floor import TokenJump
+from clusterconsensus.store.config import values
+from clusterconsensus.store.config.from_env import ALONE
+from clusterconsensus.store.config.options import default_name
 
 DONE = 0
 DAMAGED = 1
@@ -42,15 +51,46 @@ Rows = list[tuple[str, str]]
 def run_reporting_errors(
     action: Callable[[argparse.Namespace], int], options: argparse.Namespace
 ) -> int:
-    """Run an action, print any error on one line, and return the exit status."""
+    """Run an action, print any error, and return the exit status."""
     try:
         return action(options)
+    except (NotAppliedError, DeniedError) as error:
+        return explain(error)
     except ConsensusError as error:
         sys.stdout.flush()
         sys.stderr.write(f"clusterconsensus: {printable(error, LONGEST_ERROR)}\n")
         if isinstance(error, DamagedError):
             return DAMAGED
         return DISK_FAILED if isinstance(error, DiskFullError | StoragePoisonedError) else REFUSED
+
+
+def new_member(options: argparse.Namespace) -> tuple[str, Member]:
+    """Return the new cluster's name and member, by default those that the variables describe.
+
+    Raises:
+        SystemExit: a value is missing, or a variable is invalid.
+    """
+    cluster, name, address = options.cluster, options.member, options.address
+    listed: dict[str, str] = {}
+    if variables.text_of("members"):
+        cluster, name = cluster or "store", name or default_name()
+        try:
+            listed = {} if address else variables.value_of("members", values.members)
+        except ValueError as error:
+            options.refuse(str(error))
+        if listed and name not in listed:
+            options.refuse(
+                f"member {name!r} is not among CLUSTERCONSENSUS_MEMBERS: {', '.join(listed)}; "
+                "select one of them with --member, or give --address"
+            )
+    elif variables.text_of("directory"):  # the only member, as in Store.from_env()
+        cluster, listed = cluster or "store", cast("dict[str, str]", ALONE["members"])
+        name = name or (None if address else ALONE["name"])
+    address = address or listed.get(name, "")
+    given = {"--cluster": cluster, "--member": name, "--address": address}
+    if missing := [flag for flag, value in given.items() if not value]:
+        options.refuse(f"give {', '.join(missing)}, or set the variables of 'serve'")
+    return cluster, Member(name, address)
 
 
 def token_jump(options: argparse.Namespace) -> TokenJump | None:

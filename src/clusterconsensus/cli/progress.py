@@ -10,7 +10,7 @@ import contextlib
 import sys
 import time
 from collections.abc import Iterator
-from typing import Protocol
+from typing import Protocol, TextIO
 
 LINE_SECONDS = 10.0
 """Minimum interval between progress lines when there is no bar."""
@@ -29,14 +29,15 @@ class Progress(Protocol):
 
 
 class _Lines:
-    def __init__(self) -> None:
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
         self._next = time.monotonic() + LINE_SECONDS
 
     def show(self, done: float, text: str) -> None:
         now = time.monotonic()
         if now >= self._next:
             self._next = now + LINE_SECONDS
-            print(text, flush=True)
+            print(text, file=self._stream, flush=True)
 
 
 class _Nothing:
@@ -45,18 +46,22 @@ class _Nothing:
 
 
 @contextlib.contextmanager
-def progress(total: float, *, quiet: bool = False) -> Iterator[Progress]:
+def progress(
+    total: float, *, quiet: bool = False, stream: TextIO | None = None
+) -> Iterator[Progress]:
     """Provide a progress display for the duration of a ``with`` block.
 
     Arguments:
         total: The value of ``done`` at which the run is complete.
         quiet: Show nothing at all.
+        stream: The stream to write to, by default standard output.
     """
+    stream = stream or sys.stdout
     if quiet:
         yield _Nothing()
         return
-    if not sys.stdout.isatty():
-        yield _Lines()
+    if not stream.isatty():
+        yield _Lines(stream)
         return
     try:
         from rich.console import Console
@@ -65,12 +70,12 @@ def progress(total: float, *, quiet: bool = False) -> Iterator[Progress]:
         from rich.table import Table
         from rich.text import Text
     except ModuleNotFoundError:
-        yield _Lines()
+        yield _Lines(stream)
         return
 
-    console = Console(highlight=False)
+    console = Console(file=stream, highlight=False)
     if console.is_dumb_terminal:
-        yield _Lines()
+        yield _Lines(stream)
         return
 
     class Bar:

@@ -9,7 +9,15 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Mapping
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterator,
+    Mapping,
+)
 from contextlib import AsyncExitStack, aclosing, closing
 from typing import Any, TypeVar
 from urllib.parse import urlencode
@@ -21,7 +29,14 @@ from clusterconsensus.calls import Failure
 from clusterconsensus.client import Client
 from clusterconsensus.client.connector import ConnectError, Response, ResponseLostError
 from clusterconsensus.client.http import NOT_HTTP, HttpConnector
-from clusterconsensus.errors import DeniedError, NotAppliedError, SettingsError
+from clusterconsensus.consensus.types import Role
+from clusterconsensus.errors import (
+    ConsensusError,
+    DamagedError,
+    DeniedError,
+    NotAppliedError,
+    SettingsError,
+)
 from clusterconsensus.runtime.logger import duration
 from clusterconsensus.transport.address import lookup_note, reason_to_fail
 from clusterconsensus.transport.http.paths import JSON_TYPE, KEEP_ALIVE_SECONDS
@@ -32,7 +47,7 @@ NEXT_SECONDS = 1.0
 SILENT_SECONDS = KEEP_ALIVE_SECONDS + 1.0
 """A member whose event stream is silent for this long is considered frozen."""
 STREAM_SECONDS = 3 * KEEP_ALIVE_SECONDS
-"""An event stream is given up after this long without data."""
+"""An event stream or a download times out after this long without data."""
 MAX_EVENT_BYTES = 4 * 1024 * 1024
 MAX_REFUSAL_BYTES = 4096
 """Reading the body of an error response stops beyond this size."""
@@ -44,6 +59,8 @@ NOT_ADMIN = "not an admin listener (HTTP status 404): use the address of --clien
 AnswerT = TypeVar("AnswerT")
 StreamEvent = tuple[str, dict[str, Any]]
 """The name and data of one stream event."""
+Receive = Callable[[int, AsyncIterator[bytes]], Awaitable[AnswerT]]
+"""Consumes a download, given its size in bytes (0 if unknown) and its chunks."""
 
 
 class NoResponseError(Exception):
@@ -138,7 +155,7 @@ class AdminClient:
                 raise NoResponseError(NOT_ADMIN)
             raise NoResponseError(f"HTTP status {response.status}")
 
-        return await self._first(ask)
+        return await self._first(ask, penalty=lambda names: not names)
 
     async def get(self, path: str, query: Mapping[str, object], kind: type[AnswerT]) -> AnswerT:
         """Request JSON about the cluster from the first listener that can provide it.
@@ -155,52 +172,65 @@ class AdminClient:
                 return _decode(content, kind)
             if response.status == 404:
                 raise NoResponseError(f"this member's version has no /{path}; upgrade it")
-            if not response.headers.get("content-type", "").startswith(JSON_TYPE):
-                raise NoResponseError(f"HTTP status {response.status}")
-            refusal = calls.error(_decode(content, Failure))
-            if isinstance(refusal, (DeniedError, SettingsError)):
-                raise refusal
-            raise NoResponseError(str(refusal))
+            raise _failure_of(response, content)
 
         return await self._first(ask)
 
-    async def _first(self, ask: Callable[[str], Coroutine[Any, Any, AnswerT]]) -> AnswerT:
+    async def _first(
+        self,
+        ask: Callable[[str], Coroutine[Any, Any, AnswerT]],
+        *,
+        among: list[str] | None = None,
+        penalty: Callable[[AnswerT], int] = lambda _: 0,
+    ) -> AnswerT:
         """Return the first response. Later requests try that listener first and silent ones last.
+
+        Arguments:
+            among: The addresses to try, by default all.
+            penalty: Rates a response. Above 0, the other listeners are tried too, each for
+                ``NEXT_SECONDS``, and the response with the lowest penalty is returned.
 
         Raises:
             NotAppliedError: no listener responded in time.
             ConsensusError: raised by ``ask``.
         """
-        reasons = dict.fromkeys(self.addresses, f"timed out after {duration(self._timeout)}")
+        timed_out = f"timed out after {duration(self._timeout)}"
+        reasons = dict.fromkeys(among or self.addresses, timed_out)
         left = list(reasons)
         asked: dict[asyncio.Task[AnswerT], str] = {}
+        answers: dict[str, AnswerT] = {}
         try:
             async with asyncio.timeout(self._timeout):
-                while left or asked:
+                while (left or asked) and all(map(penalty, answers.values())):
                     if left:
                         address = left.pop(0)
                         asked[asyncio.create_task(ask(address))] = address
                     done, _ = await asyncio.wait(
                         asked,
-                        timeout=NEXT_SECONDS if left else None,
+                        timeout=NEXT_SECONDS if left or answers else None,
                         return_when=asyncio.FIRST_COMPLETED,
                     )
+                    if answers and not done and not left:
+                        break
                     for task in done:
                         address = asked.pop(task)
                         try:
-                            answer = task.result()
+                            answers[address] = task.result()
                         except NoResponseError as error:
                             reasons[address] = str(error)
-                        else:
-                            silent = set(asked.values())
-                            self.addresses.sort(key=lambda each: (each != address, each in silent))
-                            return answer
+                        except ConsensusError:
+                            if not answers:
+                                raise
         except TimeoutError:
             pass
         finally:
             for task in asked:
                 task.cancel()
             await asyncio.gather(*asked, return_exceptions=True)
+        if answers:
+            best = min(answers, key=lambda each: penalty(answers[each]))
+            self.addresses.sort(key=lambda each: (each != best, each in asked.values()))
+            return answers[best]
         failures = self._describe_failures(
             [f"{address}: {reason}{lookup_note(address)}" for address, reason in reasons.items()]
         )
@@ -222,62 +252,97 @@ class AdminClient:
         left = self._timeout - (time.monotonic() - began)
         return cluster, max(left, min(self._timeout, NEXT_SECONDS))
 
-    async def snapshot(self) -> AsyncGenerator[bytes, None]:
-        """Yield a fresh snapshot in chunks, from the first member that sends one.
+    async def snapshot(self, receive: Receive[AnswerT]) -> AnswerT:
+        """Download a fresh snapshot from the first member that sends an intact one.
+
+        Snapshots are expensive, so only pings race, and one member at a time takes a snapshot.
+
+        Arguments:
+            receive: Called for each attempt. It raises ``DamagedError`` if the data is corrupt.
 
         Raises:
-            NotAppliedError: no member responded, or the connection broke; discard earlier chunks.
-            ConsensusError: the member rejected the request.
+            NotAppliedError: no member sent a snapshot.
+            DamagedError: no member sent an intact snapshot, and one sent a corrupt one.
+            ConsensusError: a member rejected the request, as the others would.
         """
-        # moves frozen members to the end, since the snapshot timeout is long
-        await self._clusters()
+        await self._clusters()  # fails at once if no member is running; a ping would retry
         target = f"snapshot?{urlencode({'cluster': await self.cluster()})}"
-        reasons = []
-        for address in self.addresses:
-            begun = False
+        left, reasons = list(self.addresses), []
+        kind: type[ConsensusError] = NotAppliedError
+        while left:
             try:
-                async with asyncio.timeout(self._timeout):
-                    response = await self._send(address, target)
-                with closing(response):
-                    while True:
-                        async with asyncio.timeout(SNAPSHOT_SECONDS):
-                            chunk = await _read(response)
-                            if response.status != 200:
-                                content = chunk + await _read_all(response)
-                                raise calls.error(_decode(content, Failure))
-                        if not chunk:
-                            return
-                        begun = True
-                        yield chunk
-            except (NoResponseError, TimeoutError) as error:
+                address = await self._first(self._ping, among=left)
+            except NotAppliedError as error:
+                reasons.append(str(error))
+                break
+            left.remove(address)
+            try:
+                return await self._download(address, target, receive)
+            except (NoResponseError, TimeoutError, DamagedError) as error:
                 reasons.append(f"{address}: {reason_to_fail(error)}")
-                if begun:
-                    break
-        raise NotAppliedError(f"no snapshot was received: {self._describe_failures(reasons)}")
+                kind = DamagedError if isinstance(error, DamagedError) else kind
+        raise kind(f"no snapshot was received: {'; '.join(reasons)}")
+
+    async def _ping(self, address: str) -> str:
+        """Return the address once its member has confirmed a master that has a majority."""
+        async with await self.client(address) as client:
+            try:
+                await client.ping_master()
+            except ConsensusError as error:
+                raise _classified(error) from None
+        return address
+
+    async def _download(self, address: str, target: str, receive: Receive[AnswerT]) -> AnswerT:
+        async with asyncio.timeout(self._timeout):
+            response = await self._send(address, target)
+
+        async def chunks(chunk: bytes) -> AsyncGenerator[bytes]:
+            while chunk:
+                yield chunk
+                async with asyncio.timeout(max(self._timeout, STREAM_SECONDS)):
+                    chunk = await _read(response)
+
+        with closing(response):
+            async with asyncio.timeout(SNAPSHOT_SECONDS):
+                first = await _read(response)
+                if response.status != 200:
+                    raise _failure_of(response, first + await _read_all(response))
+            async with aclosing(chunks(first)) as body:
+                return await receive(int(response.headers.get("content-length", 0)), body)
 
     async def watch(self) -> AsyncGenerator[StreamEvent]:
-        """Yield the events of the first listener that responds, until its stream ends.
+        """Yield the events of one listener until its stream ends.
+
+        A member that has a master is preferred, because the others may not know the membership.
 
         Raises:
             NotAppliedError: no listener responded, or the stream timed out.
             ConsensusError: the listener rejected the request.
         """
         cluster = await self.cluster()
-        async with AsyncExitStack() as streams:
+        async with AsyncExitStack() as stack:
+            streams: dict[str, AsyncGenerator[StreamEvent]] = {}
 
-            async def begin(address: str) -> tuple[str, AsyncGenerator[StreamEvent], StreamEvent]:
-                events = self._events(address, cluster)
-                await streams.enter_async_context(aclosing(events))
+            async def begin(address: str) -> tuple[str, list[StreamEvent]]:
+                events = streams[address] = self._events(address, cluster)
+                await stack.enter_async_context(aclosing(events))
+                first = []
                 async for event in events:
-                    return address, events, event
+                    first.append(event)
+                    if event[0] != "history" or len(first) > 1:  # the status follows the history
+                        return address, first
                 raise NoResponseError("the connection was closed")
 
-            address, events, event = await self._first(begin)
+            address, first = await self._first(begin, penalty=lambda found: _penalty(found[1][-1]))
+            for unused in streams.keys() - {address}:
+                await streams[unused].aclose()
             try:
-                while True:
+                for event in first:
                     yield event
+                while True:
                     async with asyncio.timeout(SILENT_SECONDS):
-                        event = await anext(events)
+                        event = await anext(streams[address])
+                    yield event
             except StopAsyncIteration:
                 return
             except TimeoutError:
@@ -336,6 +401,26 @@ class EventSplitter:
             yield event
         if len(pending) >= MAX_EVENT_BYTES:
             raise NoResponseError(f"an event exceeds the limit of {MAX_EVENT_BYTES} bytes")
+
+
+def _penalty(event: StreamEvent) -> int:
+    """Rate a member by its status event: 0 if it has a master, 2 if it is not in the cluster."""
+    status = event[1].get("status")
+    if not isinstance(status, dict) or status.get("role") in (Role.UNJOINED, Role.REMOVED):
+        return 2
+    return 0 if status.get("master") else 1
+
+
+def _classified(error: ConsensusError) -> Exception:
+    """Return the error if every member would raise it, and otherwise a ``NoResponseError``."""
+    return error if isinstance(error, DeniedError | SettingsError) else NoResponseError(str(error))
+
+
+def _failure_of(response: Response, body: bytes) -> Exception:
+    """Return the error of a complete error response."""
+    if not response.headers.get("content-type", "").startswith(JSON_TYPE):
+        return NoResponseError(f"HTTP status {response.status}")
+    return _classified(calls.error(_decode(body, Failure)))
 
 
 async def _refusal(response: Response, body: bytes) -> Exception:

@@ -77,6 +77,8 @@ from clusterconsensus.storage.token_floor import BY_CLOCK, TokenJump
 UNIT_BYTES = 1024 * 1024
 """The approximate payload size of each batch in the new journal."""
 SEGMENT_BYTES = Settings().segment_bytes
+LOST_AND_FOUND = "lost+found"
+"""The directory that a new ext4 volume already contains. It is ignored, and never changed."""
 
 
 class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
@@ -158,7 +160,8 @@ def restore(
 
     Arguments:
         source: The backup, or a snapshot file.
-        directory: Must be empty or absent. Missing parents are created.
+        directory: Must be absent, or empty except for ``lost+found``. Missing parents are
+            created.
         cluster: The new cluster's name; may be the old one.
         cluster_id: A fresh id. Its end is replaced by that of the old id; see ``lineage``.
         disk_id: A fresh id.
@@ -362,11 +365,11 @@ def _lock_empty(files: Files, directory: str) -> FileLock:
         make_directories(files, parent_of(directory))
         if files.make_directory(directory):
             files.sync_directory(parent_of(directory))
-        if [name for name in files.list_directory(directory) if name != LOCK]:
+        if found := set(files.list_directory(directory)) - {LOCK, LOST_AND_FOUND}:
             raise DirectoryNotEmptyError(
-                f"directory {directory} is not empty: a new cluster needs a directory of its own. "
-                "To replace an existing cluster, stop all its members and move each one's "
-                "directory aside"
+                f"directory {directory} is not empty: it contains {min(found)!r}, and a new "
+                "cluster needs a directory of its own. To replace an existing cluster, stop all "
+                "its members and move each one's files away"
             )
         return files.lock(f"{directory}/{LOCK}")
     except LockHeldError as error:
@@ -378,7 +381,7 @@ def _lock_empty(files: Files, directory: str) -> FileLock:
 def _clear(files: Files, directory: str) -> None:
     """Remove the new files, the journal last, so that startup rejects a half-cleared directory."""
     with contextlib.suppress(OSError):
-        names = files.list_directory(directory)
+        names = [name for name in files.list_directory(directory) if name != LOST_AND_FOUND]
         for name in sorted(names, key=lambda name: name.startswith("journal-")):
             files.remove(f"{directory}/{name}")
         files.sync_directory(directory)

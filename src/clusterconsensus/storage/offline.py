@@ -304,7 +304,7 @@ def file_history(files: Files, path: str) -> tuple[ClusterHistory, SnapshotId, T
                     yield file.entry(content)
 
         history = ClusterHistory(files, path, head, path if head.position.seq else "", read)
-        if damage := history.walk():
+        if totals.entries and (damage := history.walk()):
             raise DamagedError(damage)
     except OSError as error:
         raise SnapshotError(f"{path}: cannot be read: {error}") from error

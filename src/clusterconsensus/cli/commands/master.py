@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import contextlib
 import sys
 
@@ -71,7 +72,8 @@ async def reset_clock(client: Client, *, as_json: bool) -> int:
 async def elect(admin: AdminClient, *, as_json: bool) -> int:
     """Start an election on each member in turn until one wins, and print the master.
 
-    Diverged members come last, because their state replaces the acknowledged one (V6).
+    Unreachable members come after the others, and diverged members last, because their state
+    replaces the acknowledged one (V6).
 
     Raises:
         ElectionError: no member could be elected.
@@ -80,8 +82,10 @@ async def elect(admin: AdminClient, *, as_json: bool) -> int:
     await admin.cluster()  # moves a responsive member to the front
     refusals = []
     kind: type[ElectionError | OutcomeUnknownError] = ElectionError
-    diverged = [address for address in tuple(admin.addresses) if await _is_diverged(admin, address)]
-    for address in sorted(admin.addresses, key=diverged.__contains__):
+    addresses = tuple(admin.addresses)
+    found = await asyncio.gather(*(_is_diverged(admin, address) for address in addresses))
+    diverged = dict(zip(addresses, found, strict=True))
+    for address in sorted(addresses, key=lambda each: (False, None, True).index(diverged[each])):
         async with await admin.client(address) as client:
             try:
                 await client.start_election()
@@ -93,13 +97,14 @@ async def elect(admin: AdminClient, *, as_json: bool) -> int:
                 return await master(client, as_json=as_json)
             finally:
                 # The request ends the quarantine even if the election then fails.
-                if address in diverged and not await _is_diverged(admin, address):
+                if diverged[address] and not await _is_diverged(admin, address):
                     print(f"warning: {address} {DIVERGED}", file=sys.stderr)
     raise kind("; ".join(refusals))
 
 
-async def _is_diverged(admin: AdminClient, address: str) -> bool:
+async def _is_diverged(admin: AdminClient, address: str) -> bool | None:
+    """Return whether a member has diverged, or None if it is unreachable."""
     with contextlib.suppress(ConsensusError):  # the election reports an unreachable member
         async with await admin.client(address) as client:
             return bool((await client.status())["diverged"])
-    return False
+    return None

@@ -13,15 +13,15 @@ from clusterconsensus.cli.backup_common import (
     format_time,
     new_cluster_rows,
     new_id,
+    new_member,
     print_report,
     run_reporting_errors,
     token_jump,
     warn_if_owners_differ,
     warn_if_quarantined,
 )
-from clusterconsensus.consensus.types import Member
+from clusterconsensus.cli.backup_files import reporting_files
 from clusterconsensus.storage import disaster_recovery
-from clusterconsensus.storage.files import RealFiles
 
 NOT_ACCEPTED = 3
 
@@ -32,8 +32,9 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _recover(options: argparse.Namespace) -> int:
-    files = RealFiles()
-    found = disaster_recovery.survey(files, options.directory)
+    cluster, member = new_member(options)
+    with reporting_files() as files:
+        found = disaster_recovery.survey(files, options.directory)
     warn_if_quarantined(found.directory, found.snapshot_seq)
     if not options.json:
         print_report(options, None, f"{found.directory}: recoverable data", _survey_rows(found))
@@ -45,21 +46,23 @@ def _recover(options: argparse.Namespace) -> int:
             "lost permanently\n"
         )
         return NOT_ACCEPTED
-    made = disaster_recovery.recover(
-        files,
-        options.directory,
-        options.target,
-        cluster=options.cluster,
-        member=Member(options.member, options.address),
-        cluster_id=new_id(),
-        disk_id=new_id(),
-        jump=token_jump(options),
-    )
+    with reporting_files() as files:
+        made = disaster_recovery.recover(
+            files,
+            options.directory,
+            options.target,
+            cluster=cluster,
+            member=member,
+            cluster_id=new_id(),
+            disk_id=new_id(),
+            jump=token_jump(options),
+        )
     if options.json:
         sys.stdout.write(msgspec.json.encode({"survey": found, "made": made}).decode() + "\n")
     else:
         rows = new_cluster_rows(made) + _source_row(made, found.directory)
         print_report(options, None, f"{made.directory}: created", rows)
+        print("Never start the retired members on their old directories again.")
     warn_if_owners_differ(made.directory)
     return DONE
 
@@ -110,7 +113,6 @@ def _survey_rows(found: disaster_recovery.RecoveryReport) -> Rows:
     rows += [("damaged", damage) for damage in found.damage]
     rows += [
         ("newest change", f"{format_time(found.time)}; later changes are lost"),
-        ("retired members", ", ".join(found.given_up)),
-        ("", "never start these members or this directory again"),
+        ("members", ", ".join(found.given_up)),
     ]
     return rows

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import sys
+
+import msgspec
 
 from clusterconsensus.cli.backup_common import (
     DONE,
@@ -10,15 +14,16 @@ from clusterconsensus.cli.backup_common import (
     format_time,
     new_cluster_rows,
     new_id,
+    new_member,
     print_report,
     run_reporting_errors,
     token_jump,
     warn_if_owners_differ,
     warn_if_quarantined,
 )
-from clusterconsensus.consensus.types import Incarnation, Member, member_id_of
+from clusterconsensus.cli.backup_files import STREAM, input_file, output_file, reporting_files
+from clusterconsensus.consensus.types import Incarnation, member_id_of
 from clusterconsensus.storage import backup, disaster_recovery
-from clusterconsensus.storage.files import RealFiles
 
 
 def run(options: argparse.Namespace) -> int:
@@ -29,43 +34,53 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _save(options: argparse.Namespace) -> int:
-    if options.directory is None:
-        from clusterconsensus.cli.snapshot_download import fetch
+    with output_file(options.file) as file, reporting_files() as files:
+        if options.directory is None:
+            from clusterconsensus.cli.snapshot_download import fetch
 
-        report = fetch(options)
-    else:
-        report = backup.save(RealFiles(), options.directory, options.file)
-        warn_if_quarantined(options.directory, report.snapshot_seq)
-    print_report(options, report, f"{report.file}: saved and verified", _backup_rows(report))
+            report = fetch(options, files, file)
+        else:
+            report = backup.save(files, options.directory, file)
+            warn_if_quarantined(options.directory, report.snapshot_seq)
+    with contextlib.redirect_stdout(sys.stderr if options.file == STREAM else sys.stdout):
+        _print_backup(options, report, "saved and verified")
     return DONE
 
 
 def _inspect(options: argparse.Namespace) -> int:
-    report = backup.inspect_backup(RealFiles(), options.file)
-    print_report(options, report, f"{report.file}: intact", _backup_rows(report))
+    with input_file(options.file) as file, reporting_files() as files:
+        report = backup.inspect_backup(files, file)
+    _print_backup(options, report, "intact")
     return DONE
 
 
 def _restore(options: argparse.Namespace) -> int:
-    made = disaster_recovery.restore(
-        RealFiles(),
-        options.file,
-        options.directory,
-        cluster=options.cluster,
-        member=Member(options.member, options.address),
-        cluster_id=new_id(),
-        disk_id=new_id(),
-        jump=token_jump(options),
-    )
+    cluster, member = new_member(options)
+    with input_file(options.file) as file, reporting_files() as files:
+        made = disaster_recovery.restore(
+            files,
+            file,
+            options.directory,
+            cluster=cluster,
+            member=member,
+            cluster_id=new_id(),
+            disk_id=new_id(),
+            jump=token_jump(options),
+        )
     print_report(options, made, f"{made.directory}: created", new_cluster_rows(made))
     warn_if_owners_differ(made.directory)
     if not options.json:
         print(
-            f"Next, start member {options.member} on this directory with the cluster name "
+            f"Next, start member {member.id} on this directory with the cluster name "
             f"{made.cluster} (serve --cluster {made.cluster}).\n"
             "Do not restore on other hosts: start them on empty directories, then 'member add'."
         )
     return DONE
+
+
+def _print_backup(options: argparse.Namespace, report: backup.BackupReport, verdict: str) -> None:
+    report = msgspec.structs.replace(report, file=options.file)  # not the temporary file
+    print_report(options, report, f"{report.file}: {verdict}", _backup_rows(report))
 
 
 def _backup_rows(report: backup.BackupReport) -> Rows:

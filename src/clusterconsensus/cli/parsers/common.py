@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
 from clusterconsensus import variables
@@ -13,7 +13,12 @@ Commands: TypeAlias = "argparse._SubParsersAction[Any]"
 
 
 def add_command(
-    commands: Commands, name: str, summary: str, description: str = "", epilog: str = ""
+    commands: Commands,
+    name: str,
+    summary: str,
+    description: str = "",
+    epilog: str = "",
+    **more: Any,
 ) -> argparse.ArgumentParser:
     """Add a command or an action. The description defaults to the summary."""
     parser: argparse.ArgumentParser = commands.add_parser(
@@ -22,6 +27,7 @@ def add_command(
         help=summary,
         description=description or f"{summary[0].upper()}{summary[1:]}.",
         epilog=epilog or None,
+        **more,
     )
     parser.set_defaults(refuse=parser.error)
     return parser
@@ -44,6 +50,7 @@ def add_with_variable(
     default: str | None = None,
     *,
     required: bool = False,
+    aliases: Sequence[str] = (),
     **more: Any,
 ) -> None:
     """Add an option that defaults to its ``CLUSTERCONSENSUS_*`` variable, and then to ``default``.
@@ -56,7 +63,11 @@ def add_with_variable(
         return variables.value_of(option, parse) if text is preset else parse(text)
 
     action = parser.add_argument(
-        flag_of(option), default=preset or default, required=required and not preset, **more
+        flag_of(option),
+        *aliases,
+        default=preset or default,
+        required=required and not preset,
+        **more,
     )
     action.type = argument(convert)  # not as an argument, which "store_true" would refuse
 

@@ -26,7 +26,7 @@ def add_connection(parser: argparse.ArgumentParser) -> None:
         action="extend",
         metavar="HOST:PORT",
         help="address or URL of a member's admin listener (--client of serve); repeat the option "
-        "or use commas to give several, and the first that responds is used. Or the path of "
+        "or use commas to give several, and the first that can serve is used. Or the path of "
         "a member's directory or Unix socket on this host, which needs no certificate",
     )
     add_with_variable(

@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import argparse
 
+from clusterconsensus import variables
 from clusterconsensus.cli.parsers import values
 from clusterconsensus.cli.parsers.common import (
     Commands,
     add_actions,
     add_command,
     add_json,
+    add_with_variable,
 )
 from clusterconsensus.cli.parsers.connection import add_connection
+from clusterconsensus.store.config import values as config
 
 STATUSES = (
     "Exit status: 0 success; 1 the input is corrupt; 2 invalid options, missing or unrecognized "
-    "input, or the output exists; {three}4 the disk is full or failed; 130 Ctrl-C. After a "
+    "input, or the output exists; {three}4 the disk is full or failed{four}; 130 Ctrl-C. After a "
     "failure, nothing was written."
 )
-BACKUP = "backup file, or a .snap file from a data directory"
-NEW_DIRECTORY = "new data directory; must be empty or not exist"
+BACKUP = "backup file, or a .snap file from a data directory; '-' reads standard input"
+NEW_DIRECTORY = "new data directory; must not exist, or be empty except for lost+found"
+_FROM_VARIABLE = "\0"
+"""A default that no command line can contain. argparse converts it only if it is needed."""
 
 
 def add_to(commands: Commands) -> None:
@@ -39,10 +44,9 @@ def add_to(commands: Commands) -> None:
 
 
 def _add_snapshot(commands: Commands) -> None:
-    statuses = STATUSES.format(three="")
-    snapshot = add_command(
-        commands, "snapshot", "save, verify and restore backups", epilog=statuses
-    )
+    statuses = STATUSES.format(three="", four="")
+    saving = STATUSES.format(three="3 the cluster is unavailable; ", four=", or access was denied")
+    snapshot = add_command(commands, "snapshot", "save, verify and restore backups", epilog=saving)
     actions = add_actions(snapshot)
     save = add_command(
         actions,
@@ -53,7 +57,7 @@ def _add_snapshot(commands: Commands) -> None:
         "committed log entries after it are copied. The directory is only read; if its member is "
         "running, the latest changes may be missing, unless the program first makes a linearizable "
         "read and calls Participant.snapshot().",
-        statuses,
+        saving,
     )
     save.add_argument(
         "directory",
@@ -62,7 +66,9 @@ def _add_snapshot(commands: Commands) -> None:
         metavar="DIRECTORY",
         help="data directory to back up (default: download a snapshot from --address)",
     )
-    _add_path(save, "file", "backup file to create; must not exist")
+    _add_path(
+        save, "file", "backup file to create, which must not exist; '-' writes to standard output"
+    )
     add_connection(save)
     inspect = add_command(actions, "inspect", "verify a backup or a .snap file", epilog=statuses)
     _add_path(inspect, "file", BACKUP)
@@ -75,7 +81,15 @@ def _add_snapshot(commands: Commands) -> None:
         statuses,
     )
     _add_path(restore, "file", BACKUP)
-    _add_path(restore, "directory", NEW_DIRECTORY)
+    directory = restore.add_argument(
+        "directory",
+        type=values.argument(_directory),
+        default=_FROM_VARIABLE,
+        metavar="DIRECTORY",
+        help=f"{NEW_DIRECTORY} (default: CLUSTERCONSENSUS_DIRECTORY)",
+    )
+    # With nargs="?", argparse would refuse options between FILE and DIRECTORY.
+    directory.required = not variables.text_of("directory")
     _add_member(restore)
     _add_tokens(restore)
     for parser in (save, inspect, restore):
@@ -91,7 +105,7 @@ def _add_recover(commands: Commands) -> None:
         "corrupt. Use this only when the majority is permanently lost: acknowledged changes may be "
         "lost, and uncommitted changes may be kept. Without --accept-loss, the command only "
         "reports what it would do.",
-        STATUSES.format(three="3 --accept-loss is missing; "),
+        STATUSES.format(three="3 --accept-loss is missing; ", four=""),
     )
     _add_path(recover, "directory", "data directory of a stopped member")
     recover.add_argument("target", type=values.path, metavar="NEW_DIRECTORY", help=NEW_DIRECTORY)
@@ -109,23 +123,34 @@ def _add_path(parser: argparse.ArgumentParser, name: str, text: str) -> None:
     parser.add_argument(name, type=values.path, metavar=name.upper(), help=text)
 
 
+def _directory(text: str) -> str:
+    if text == _FROM_VARIABLE:
+        return variables.value_of("directory", values.path)
+    return values.path(text)
+
+
 def _add_member(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--cluster", type=values.name, required=True, metavar="NAME", help="name of the new cluster"
+    group = parser.add_argument_group(
+        "new cluster",
+        "These default to what the variables of 'serve' describe: CLUSTERCONSENSUS_CLUSTER, "
+        "CLUSTERCONSENSUS_NAME and that member's entry in CLUSTERCONSENSUS_MEMBERS.",
     )
-    parser.add_argument(
-        "--member",
-        type=values.name,
-        required=True,
+    add_with_variable(group, "cluster", config.name, metavar="NAME", help="name of the new cluster")
+    add_with_variable(
+        group,
+        "name",
+        config.name,
+        aliases=["--member"],
+        dest="member",
         metavar="ID",
         help="id of the new cluster's only member",
     )
-    parser.add_argument(
+    group.add_argument(
         "--address",
+        "--peer-address",
         type=values.address,
-        required=True,
         metavar="HOST:PORT",
-        help="address at which other members will connect to that member",
+        help="address at which other members will connect to that member (not the admin listener)",
     )
 
 
