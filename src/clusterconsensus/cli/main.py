@@ -17,6 +17,7 @@ from importlib import import_module
 from typing import NoReturn
 
 from clusterconsensus import __version__
+from clusterconsensus.cli.examples import help_section
 from clusterconsensus.cli.exit_status import BROKEN_PIPE, INTERRUPTED, INVALID_OPTIONS
 
 PARSERS = {
@@ -31,11 +32,13 @@ PARSERS = {
     "certs": ("certs",),
     "simulate": ("simulate",),
     "explore": ("explore",),
+    "completion": ("completion",),
 }
 """The commands that each module of ``parsers`` defines, in the order of the help text."""
 
 EXTRAS = {
     "rich": "cli",
+    "argcomplete": "cli",
     "starlette": "http",
     "uvicorn": "http",
     "httptools": "cli",
@@ -48,10 +51,13 @@ EXTRAS = {
 
 
 class OneLineParser(argparse.ArgumentParser):
-    """A parser that reports an error in one line, without the usage text."""
+    """A parser that reports an error in one line, without the usage text, and has examples."""
 
     def error(self, message: str) -> NoReturn:
         self.exit(INVALID_OPTIONS, f"{self.prog}: {message} (see --help)\n")
+
+    def format_help(self) -> str:
+        return super().format_help() + help_section(self.prog)
 
 
 def build_parser(command: str = "") -> argparse.ArgumentParser:
@@ -105,6 +111,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     arguments = sys.argv[1:] if arguments is None else list(arguments)
     with importing():
         parser = build_parser(*arguments[:1])
+    if "_ARGCOMPLETE" in os.environ:  # set by the shell code of the command "completion"
+        import_module("argcomplete").autocomplete(parser)  # prints the candidates, and exits
     options = parser.parse_args(arguments)
     if _lacks_name(options, arguments):
         parser.error(f"{options.command} needs a name before '--'")

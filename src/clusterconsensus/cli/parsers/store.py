@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+from typing import Any
 
 from clusterconsensus.cli.parsers import values
 from clusterconsensus.cli.parsers.common import Commands, add_actions, add_command, add_json
@@ -31,8 +32,10 @@ def add_to(commands: Commands) -> None:
     summary = "list locks, queues and schedules; break a lock; requeue or discard dead letters"
     actions = add_actions(add_command(commands, "store", summary, epilog=STATUSES))
 
-    def add(action: str, summary: str, description: str = "") -> argparse.ArgumentParser:
-        parser = add_command(actions, action, summary, description, STATUSES)
+    def add(
+        action: str, summary: str, description: str = "", **more: Any
+    ) -> argparse.ArgumentParser:
+        parser = add_command(actions, action, summary, description, STATUSES, **more)
         add_connection(parser)
         add_json(parser)
         return parser
@@ -60,7 +63,10 @@ def add_to(commands: Commands) -> None:
         help="remove only the holder with this fencing token; required if there are several",
     )
 
-    parser = add("requeue", "put one or all dead letters of a queue back into it")
+    parser = add(
+        "requeue", "put one or all dead letters of a queue back into it", aliases=["revive"]
+    )
+    parser.set_defaults(action="requeue")
     _add_queue(parser)
     parser.add_argument("id", nargs="?", metavar="ID", help="id of one dead letter (default: all)")
 

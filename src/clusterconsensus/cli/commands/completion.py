@@ -1,0 +1,13 @@
+"""``clusterconsensus completion``: print the code that sets up shell completion."""
+
+from __future__ import annotations
+
+import argparse
+
+from argcomplete import shellcode
+
+
+def run(options: argparse.Namespace) -> int:
+    """Run the command and return its exit status."""
+    print(shellcode(["clusterconsensus"], shell=options.shell))
+    return 0
