@@ -98,6 +98,7 @@ nav:
       - Deployment: deployment.md
       - Security: security.md
       - Operations: operations.md
+      - Runbook: runbook.md
       - Upgrading: upgrading.md
       - Monitoring: monitoring.md
       - Inspecting a store: inspecting.md
