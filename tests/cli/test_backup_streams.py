@@ -5,6 +5,8 @@ import io
 import json
 import os
 import pty
+import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -82,6 +84,21 @@ def test_closed_pipe_exits_with_141(directory):
     os.close(reading)
     with open(writing, "w") as pipe, contextlib.redirect_stdout(pipe):
         assert main(["snapshot", "save", directory, "-"]) == 141
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file", ["-", "backup"])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_signal_during_save_leaves_no_file(number, file):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        silent.settimeout(PATIENCE)
+        options = [f"--address=127.0.0.1:{silent.getsockname()[1]}", f"--timeout={PATIENCE}"]
+        save = [*PROGRAM, "snapshot", "save", file, *options]
+        with subprocess.Popen(save, stderr=subprocess.PIPE) as process, silent.accept()[0] as peer:
+            assert peer.recv(3) == b"GET"
+            assert os.listdir()
+            process.send_signal(number)
+            assert (process.communicate(timeout=PATIENCE)[1], process.wait()) == (b"", 128 + number)
 
 
 @pytest.mark.parametrize("command", [["explore", "--story"], ["simulate", "--seed=1", "--report"]])

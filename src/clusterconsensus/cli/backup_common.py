@@ -6,9 +6,11 @@ Neither command needs an optional dependency for local files, so both work in an
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import secrets
 import shlex
+import signal
 import sys
 import time
 from collections.abc import Callable
@@ -51,9 +53,16 @@ Rows = list[tuple[str, str]]
 def run_reporting_errors(
     action: Callable[[argparse.Namespace], int], options: argparse.Namespace
 ) -> int:
-    """Run an action, print any error, and return the exit status."""
+    """Run an action, print any error, and return the exit status.
+
+    SIGTERM raises ``SystemExit`` meanwhile, so that the action removes its unfinished files.
+    """
     try:
-        return action(options)
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(ValueError):  # only the main thread can handle signals
+                earlier = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+                stack.callback(signal.signal, signal.SIGTERM, earlier)
+            return action(options)
     except (NotAppliedError, DeniedError) as error:
         return explain(error)
     except ConsensusError as error:
