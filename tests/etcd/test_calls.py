@@ -5,23 +5,26 @@ import itertools
 import logging
 import random
 from collections import Counter
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from types import SimpleNamespace
 
+import aiohttp
 import pytest
 
 from clusterconsensus.etcd import budget, dispatch, grpc, leader, leases
 from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.concurrency import Locks
 from clusterconsensus.etcd.errors import LEADER_FAILED, NO_LEADER, EtcdError
+from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.http2 import PREFACE, block, frame
 from clusterconsensus.etcd.leases import Leases
 from clusterconsensus.etcd.responses import grpc_prefix
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.settings import Settings
+from clusterconsensus.store import Store
 from tests.etcd.differences import text
 from tests.etcd.helpers import caller, channel_to, ours
-from tests.participant.helpers import run
+from tests.participant.helpers import FAST, Ports, run
 from tests.patience import until
 from tests.searches import how_many
 
@@ -251,6 +254,50 @@ def test_watch_that_requires_a_leader_survives_an_election(tmp_path):
             assert (await stream.read()).events
 
     run(main())
+
+
+def test_member_that_has_long_had_no_leader_refuses_a_watch_that_requires_one(tmp_path):
+    def member(name):
+        return Store(name, members=members, directory=tmp_path / name, settings=FAST)
+
+    async def first_line(requires_leader):
+        async with (
+            aiohttp.ClientSession() as session,
+            session.post(
+                f"http://{address}/v3/watch",
+                json={"create_request": {"key": text(b"k")}},
+                headers={"Grpc-Metadata-hasleader": "true"} if requires_leader else {},
+            ) as response,
+        ):
+            return (await response.content.readline()).decode()
+
+    async def main():
+        limit = dispatch.LEADERLESS_ELECTIONS * FAST.election_timeout_seconds
+        async with member("a") as store, EtcdFront(store, address):
+            async with member("b"):
+                await store.put("k", "")
+            await until(lambda: not store.participant.has_master)
+            await until(lambda: store.participant.status().master_unchanged_seconds > limit)
+            assert NO_LEADER in await first_line(True)
+            assert '"created"' in await first_line(False)
+            async with member("b"):
+                await store.put("k", "")
+                assert '"created"' in await first_line(True)
+
+    with closing(Ports()) as ports:
+        members, address = {name: ports.take() for name in "ab"}, ports.take()
+        run(main())
+
+
+@pytest.mark.parametrize(("seconds", "is_refused"), [(3.9, False), (4.0, True)])
+def test_time_without_a_leader_counts_from_its_loss(seconds, is_refused):
+    status = SimpleNamespace(master=None, master_unchanged_seconds=seconds)
+    participant = SimpleNamespace(has_master=False, settings=Settings())
+    backend = Backend(SimpleNamespace(participant=participant))
+    backend.status = lambda: status
+    assert backend.is_leaderless_for(4.0) is is_refused
+    participant.has_master = True  # the cached status is outdated
+    assert not backend.is_leaderless_for(4.0)
 
 
 def boundary_fields(descriptor, rng, member, depth=0):

@@ -55,6 +55,14 @@ class Backend:
         """This member's copy of the store."""
         return self.store.state
 
+    def is_leaderless_for(self, seconds: float) -> bool:
+        """Return whether the member has had no leader for at least this long."""
+        with contextlib.suppress(EtcdError):  # the member has stopped, which the call reports
+            if not self.store.participant.has_master:
+                status = self.status()
+                return status.master is None and status.master_unchanged_seconds >= seconds
+        return False
+
     def status(self, *, fresh: bool = False) -> Status:
         """Return the member's status, which may be ``STATUS_SECONDS`` old unless ``fresh``."""
         now = self.store.now()

@@ -144,6 +144,9 @@ class Call(ABC):
             # Unlike etcd, accept it during an election: the clients of a failed leader reconnect
             # just then, and would give up their watches.
             seconds = LEADERLESS_ELECTIONS * self._backend.election_seconds
+            if self._backend.is_leaderless_for(seconds):
+                self._on_leaderless()
+                return
             self._backend.leader.add(self._on_leaderless, seconds)
         self._task = loop.create_task(self._run())
         dispatcher.running[self._task] = self
