@@ -152,6 +152,7 @@ def run(store, job):
 
 def query(entry):
     db.connection.cursor().execute("select 1")
+    assert len(db.connection.queries) == 1
     db.connection.connection.close()
 
 async def main():
@@ -175,7 +176,7 @@ with BlockingTemporaryStore() as store:
     from django import conf, db
     run(store, repr)  # without settings
     conf.settings.configure(
-        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}}
+        DEBUG=True, DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}}
     )
     run(store, query)
 asyncio.run(main())

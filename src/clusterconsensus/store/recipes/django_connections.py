@@ -1,4 +1,5 @@
 """Replaces Django's broken or expired database connections, as Django does around each request.
+It also clears the query log that they keep with ``DEBUG=True``.
 
 Django is never imported here: a program that has not imported its ORM has no connections.
 """
@@ -13,6 +14,7 @@ def refresh() -> None:
     if _is_in_use():
         for connection in sys.modules["django.db"].connections.all(initialized_only=True):
             if not connection.in_atomic_block:  # such as the transaction of a test
+                connection.queries_log.clear()
                 connection.close_if_unusable_or_obsolete()
 
 
