@@ -26,6 +26,7 @@ from clusterconsensus import (
     TransportError,
     UnsupportedError,
     WrongDirectoryError,
+    WrongLoopError,
     sync,
 )
 from clusterconsensus.runtime.environment import Environment
@@ -171,18 +172,16 @@ def test_new_settings_apply_once_the_old_workers_have_gone(options, directory, p
 
 
 @pytest.mark.slow
-def test_new_library_version_restarts_the_process_but_a_new_folder_does_not(
-    options, directory, tmp_path
-):
+def test_new_folder_and_new_library_version_each_restart_the_process(options, directory, tmp_path):
     copy = tmp_path / "release" / "clusterconsensus"
     shutil.copytree(Path(clusterconsensus.__file__).parent, copy)
 
     with sync.Store("a", **options) as store, worker(options, WAIT, cwd=copy.parent) as release:
         assert release.stdout.readline().startswith(str(copy))
-        first = member_pid(directory)
+        original = member_pid(directory)
         store.close()
-        with sync.Store("a", **options):
-            assert member_pid(directory) == first
+        until(lambda: member_pid(directory) not in (None, original))
+        first = member_pid(directory)
     with (copy / "errors.py").open("a") as source:
         source.write("import sys\nopen(f'{__file__}.{len(sys.argv)}', 'w').close()\n")
     with worker(options, WAIT, cwd=copy.parent) as release:
@@ -319,6 +318,28 @@ def test_process_takes_over_from_a_worker_that_ran_the_member(options, directory
         old.close()
         assert new.counter("n").add() == 2
         assert member_pid(directory) != os.getpid()
+
+
+def test_start_in_a_second_event_loop_fails_and_leaves_the_store_working(options):
+    async def main():
+        async with Store("a", **options) as store:
+            with pytest.raises(WrongLoopError, match="runs in another event loop"):
+                await asyncio.to_thread(asyncio.run, store.start())
+            assert await store.counter("n").add() == 1
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_member_that_cannot_listen_makes_way_only_for_a_worker_that_can(
+    options, directory, ports, caplog
+):
+    with socket.create_server(parse_address(options["members"]["a"])), sync.Store("a", **options):
+        until(lambda: caplog.text.count("cannot listen on") >= 4)  # longer than a check
+        assert "restarts" not in caplog.text
+        with sync.Store("a", **options, listen=ports.take()) as store:
+            assert store.counter("n").add() == 1
+    assert caplog.text.count("restarts, because it cannot listen") == 1
 
 
 def test_cancelled_start_leaves_nothing_behind_in_the_worker(options, monkeypatch):

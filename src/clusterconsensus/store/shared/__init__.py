@@ -175,6 +175,7 @@ class SharedStore(StoreClient):
             WrongDirectoryError: the directory belongs to another member or cluster.
             StorageError: this user cannot use the directory.
         """
+        self._supervision.check_loop()
         await super().start()
         try:
             self._endpoint.check_user()

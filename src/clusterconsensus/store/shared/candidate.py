@@ -6,7 +6,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable, Mapping
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from functools import partial
 
 from clusterconsensus.errors import DirectoryInUseError, SettingsError, UnsupportedError
@@ -52,6 +52,8 @@ class Candidate:
         self.supervision = Supervision(self._run, "shared store candidate")
         self.problems: dict[str, str] = {}
         """The logged errors of the member and the services that are not running, by name."""
+        self.start_error: Exception | None = None
+        """Why the store's last ``start`` failed, until the next one begins."""
 
     @property
     def store(self) -> Store | None:
@@ -82,9 +84,15 @@ class Candidate:
         store = self._make()
         while True:
             if not self._endpoint.is_directory_locked():  # a start would wait for the lock
-                with suppress(DirectoryInUseError):
+                self.start_error = None
+                try:
                     await store.start()
                     return store
+                except DirectoryInUseError:
+                    pass
+                except Exception as error:
+                    self.start_error = error
+                    raise
             attempted()
             await asyncio.sleep(POLL_SECONDS)
 

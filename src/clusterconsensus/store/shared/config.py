@@ -52,11 +52,7 @@ class MemberConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
                 raise SettingsError(
                     "listen and plain_text must not be given with transport; pass them to it"
                 )
-            own, _ = listed(self.member, self.members)
-            address, tls = self.listen or own.address, None
-            transport = TcpTransport(
-                address, tls=self.tls, settings=self.settings, plain_text=self.plain_text
-            )
+            transport, tls = self.make_transport(), None
         return Store(
             self.member,
             members=self.members,
@@ -69,6 +65,14 @@ class MemberConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
             tls=tls,
             event_handler=event_handler,
             environment=environment,
+        )
+
+    def make_transport(self) -> TcpTransport:
+        """Create the transport that the member has by default."""
+        own, _ = listed(self.member, self.members)
+        address = self.listen or own.address
+        return TcpTransport(
+            address, tls=self.tls, settings=self.settings, plain_text=self.plain_text
         )
 
     def _check_admin(self) -> None:

@@ -16,7 +16,7 @@ from clusterconsensus.errors import ConsensusError
 from clusterconsensus.printable import printable
 from clusterconsensus.store.shared.config import MemberConfig
 from clusterconsensus.store.shared.endpoint import Endpoint
-from clusterconsensus.store.shared.process import messages
+from clusterconsensus.store.shared.process import messages, placement
 from clusterconsensus.store.shared.process.messages import Generation
 from clusterconsensus.store.shared.process.spawn import find_python, spawn
 from clusterconsensus.store.shared.supervision import Backoff, Supervision
@@ -29,7 +29,7 @@ STABLE_SECONDS = 1.0
 """A process that has run this long is replaced without a backoff."""
 
 YIELD_SECONDS = 1.0
-"""How long a worker leaves the start to the generation that should have the member."""
+"""How long a worker leaves the start to the preferred generation, and to better placed workers."""
 
 OUTPUT_LINES = 20
 """How much of a failed interpreter's standard error is logged."""
@@ -47,6 +47,8 @@ class _Attachment:
     pid: int = 0
     started_at: float = math.inf
     successor: Generation | None = None
+    must_yield: bool = False
+    answer: asyncio.Task[None] | None = None
     is_stopping: bool = False
     output: list[str] = field(default_factory=list)
 
@@ -62,6 +64,7 @@ class Launcher:
     def __init__(self, config: MemberConfig, endpoint: Endpoint) -> None:
         find_python()
         self._generation = messages.generation_of(config)
+        self._config = config
         self._endpoint = endpoint
         self.supervision = Supervision(self._run, "shared store launcher")
 
@@ -83,6 +86,8 @@ class Launcher:
             if seen.is_stopping or clock() - seen.started_at > STABLE_SECONDS:
                 backoff.reset()
             if seen.successor not in (None, self._generation):
+                await asyncio.sleep(YIELD_SECONDS)
+            if seen.must_yield:
                 await asyncio.sleep(YIELD_SECONDS)
             await backoff.pause()
 
@@ -106,32 +111,44 @@ class Launcher:
             )
             try:
                 # Before the spawn, so that the child cannot wait for a worker that is suspended.
-                is_new = self.supervision.is_awaited
-                hello = messages.Hello(self._generation, os.getpid(), os.getpgrp(), is_new)
+                is_new, network = self.supervision.is_awaited, messages.network()
+                hello = messages.Hello(self._generation, os.getpid(), os.getpgrp(), is_new, network)
                 writer.write(messages.encode(hello))
                 if for_child is not None:
                     await spawn(self._endpoint.directory, for_child)
                 with contextlib.suppress(ConnectionError, ValueError):  # or a line is too long
                     async for line in reader:
-                        self._on_line(line, seen, attempted)
+                        self._on_line(line, writer, seen, attempted)
             finally:
                 writer.transport.abort()
+                if seen.answer is not None:  # the next member may need the port that it holds
+                    seen.answer.cancel()
+                    await asyncio.wait([seen.answer])
                 with contextlib.suppress(ConnectionError):
                     await writer.wait_closed()
 
-    def _on_line(self, line: bytes, seen: _Attachment, attempted: Callable[[], None]) -> None:
+    def _on_line(
+        self,
+        line: bytes,
+        writer: asyncio.StreamWriter,
+        seen: _Attachment,
+        attempted: Callable[[], None],
+    ) -> None:
         match messages.decode(line, messages.Notice):
             case messages.Log(name, level, text):
                 _log_soon(text, level, name)
-            case messages.Attached(pid, generation):
+            case messages.Attached(pid, generation, must_yield):
                 seen.pid, seen.successor, seen.output = pid, generation, []
+                seen.must_yield = must_yield
             case messages.Lost():
                 seen.output = []  # what a working interpreter prints at startup is no failure
             case messages.Started():
                 seen.started_at = asyncio.get_running_loop().time()
                 attempted()
-            case messages.Stopping(successor):
-                seen.successor, seen.is_stopping = successor, True
+            case messages.Stopping(successor, must_yield):
+                seen.successor, seen.must_yield, seen.is_stopping = successor, must_yield, True
+            case messages.Wanted(problem) if seen.answer is None or seen.answer.done():
+                seen.answer = asyncio.create_task(placement.answer(problem, self._config, writer))
             case messages.Refused(failure):
                 raise calls.error(failure)
             case _ if not line.startswith(b"{"):  # not a message of a newer version

@@ -18,12 +18,15 @@ from clusterconsensus.store.shared.candidate import Candidate
 from clusterconsensus.store.shared.endpoint import Endpoint
 from clusterconsensus.store.shared.process import bootstrap, messages
 from clusterconsensus.store.shared.process.messages import Hello
+from clusterconsensus.store.shared.process.placement import Search
 from clusterconsensus.store.shared.process.roster import Roster, tell
 
 STOP_SECONDS = 9.0
 """How long a clean shutdown may take before the process exits anyway, which loses no data."""
 
-DIRECTORY_CHECK_SECONDS = 1.0
+CHECK_SECONDS = 1.0
+"""How often the process checks its directory, its installation and its network."""
+
 MAX_RECORD_CHARACTERS = 16 * 1024
 
 _log = logging.getLogger("clusterconsensus.store")
@@ -77,6 +80,7 @@ class _MemberProcess:
         self._candidate = Candidate(
             config, config.make_store, Endpoint(config.directory), config.services()
         )
+        self._search = Search(config, self._candidate, self._roster)
         self._is_serving = False
         self._followers: set[asyncio.Task[None]] = set()
 
@@ -91,21 +95,25 @@ class _MemberProcess:
     def attach(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, hello: Hello
     ) -> None:
-        tell(writer, messages.Attached(os.getpid(), self._generation))
+        must_yield = not self._roster.is_local(hello)
+        tell(writer, messages.Attached(os.getpid(), self._generation, must_yield))
         self._roster.add(writer, hello)
         if self._is_serving and not self._roster.is_superseded:
             for problem in self._candidate.problems.values():
                 tell(writer, messages.Log(_log.name, logging.ERROR, problem))
             tell(writer, messages.Started())
-        task = asyncio.create_task(self._follow(reader, writer))
+        task = asyncio.create_task(self._follow(reader, writer, hello))
         self._followers.add(task)
         task.add_done_callback(self._followers.discard)
 
-    async def _follow(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Wait until a worker has closed its store or exited."""
-        with contextlib.suppress(ConnectionError):
-            while await reader.read(messages.MAX_LINE_BYTES):
-                pass
+    async def _follow(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, hello: Hello
+    ) -> None:
+        """Receive a worker's offers until it has closed its store or exited."""
+        with contextlib.suppress(ConnectionError, ValueError):  # or a line is too long
+            async for line in reader:
+                if messages.decode(line, messages.Offer) is not None:
+                    self._search.on_offer(hello)
         self._roster.remove(writer)
         writer.transport.abort()
 
@@ -135,7 +143,7 @@ class _MemberProcess:
                 self._directory,
             )
         await asyncio.sleep(0)  # the handler sends the last records
-        self._roster.tell_all(messages.Stopping(self._roster.successor))
+        self._roster.tell_stopping()
         await asyncio.sleep(0)  # uvloop writes at the end of an iteration
 
     async def _serve(self) -> None:
@@ -147,8 +155,9 @@ class _MemberProcess:
             return
         self._is_serving = True
         self._roster.tell_all(messages.Started())
-        while self._has_directory():  # noqa: ASYNC110 - a new directory's member needs the ports
-            await asyncio.sleep(DIRECTORY_CHECK_SECONDS)
+        while self._has_directory():  # a new directory's member needs the ports
+            await asyncio.sleep(CHECK_SECONDS)
+            self._search.check()
 
     def _has_directory(self) -> bool:
         """Return whether the path still leads to the directory that this process has claimed."""

@@ -5,6 +5,9 @@ The two sides can have different versions. Add fields and messages, but never ch
 
 from __future__ import annotations
 
+import contextlib
+import enum
+import glob
 import json
 import os
 import sys
@@ -25,7 +28,7 @@ MAX_LINE_BYTES = 1024 * 1024
 
 
 class Generation(msgspec.Struct, frozen=True):
-    """A worker's library version and member arguments. Equal ones need the same member."""
+    """A worker's installation and member arguments. Equal ones need the same member."""
 
     library: str
     config: str
@@ -46,7 +49,7 @@ class Generation(msgspec.Struct, frozen=True):
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """The only message of a worker."""
+    """The first message of a worker."""
 
     generation: Generation
     pid: int
@@ -54,6 +57,12 @@ class Hello(msgspec.Struct, frozen=True):
     """Its process group, which stands for a log: all workers of one server have the same."""
     is_new: bool
     """Whether its store is starting, rather than reconnecting."""
+    network: str = ""
+    """Its network namespace, or "" if that is unknown."""
+
+
+class Offer(msgspec.Struct, frozen=True, tag="offer"):
+    """The response to ``Wanted``: a member started by this worker would not have the problem."""
 
 
 class Attached(msgspec.Struct, frozen=True, tag="attached"):
@@ -61,6 +70,8 @@ class Attached(msgspec.Struct, frozen=True, tag="attached"):
 
     pid: int
     generation: Generation
+    must_yield: bool = False
+    """Whether other workers are better placed to start the next process, if this one dies."""
 
 
 class Lost(msgspec.Struct, frozen=True, tag="lost"):
@@ -81,6 +92,22 @@ class Stopping(msgspec.Struct, frozen=True, tag="stopping"):
     """The process exits on purpose. A worker of ``successor`` should start the next one."""
 
     successor: Generation
+    must_yield: bool = False
+    """Whether other workers are better placed to do that than the receiver."""
+
+
+class Problem(enum.Enum):
+    """Why the member cannot serve with what it has inherited."""
+
+    UNINSTALLED = "uninstalled"
+    CANNOT_LISTEN = "cannot_listen"
+    UNREACHED = "unreached"
+
+
+class Wanted(msgspec.Struct, frozen=True, tag="wanted"):
+    """The process would make way for a worker that does not have this problem."""
+
+    problem: Problem
 
 
 class Log(msgspec.Struct, frozen=True, tag="log"):
@@ -91,10 +118,10 @@ class Log(msgspec.Struct, frozen=True, tag="log"):
     text: str
 
 
-Notice = Attached | Lost | Started | Refused | Stopping | Log
+Notice = Attached | Lost | Started | Refused | Stopping | Wanted | Log
 
 
-def encode(message: Hello | Notice) -> bytes:
+def encode(message: Hello | Offer | Notice) -> bytes:
     """Return a message's line. The standard encoder accepts the surrogates of undecodable paths."""
     return json.dumps(msgspec.to_builtins(message)).encode() + b"\n"
 
@@ -125,12 +152,22 @@ def generation_of(config: MemberConfig) -> Generation:
     return generation
 
 
+def network() -> str:
+    """Identify this process's network namespace. Return "" if the system does not tell."""
+    with contextlib.suppress(OSError):
+        return os.readlink("/proc/self/ns/net")
+    return ""
+
+
 @cache
 def _library() -> str:
-    """Identify the installed code, but not its folder, which changes with each release of an
-    application. The file sizes distinguish most builds that have the same version."""
-    checksum = 0
-    for folder, folders, names in os.walk(clusterconsensus.__path__[0]):
+    """Identify the installation: its folders, the versions of the packages beside our dependencies,
+    and our file sizes, which distinguish most builds that have the same version."""
+    package = os.path.realpath(clusterconsensus.__path__[0])
+    site = os.path.realpath(os.path.dirname(msgspec.__path__[0]))
+    versions = sorted(glob.glob("*.dist-info", root_dir=site))
+    checksum = zlib.crc32(json.dumps([package, site, versions]).encode())
+    for folder, folders, names in os.walk(package):
         folders[:] = sorted(set(folders) - {"__pycache__"})
         for name in sorted(name for name in names if name.endswith(".py")):
             size = os.path.getsize(os.path.join(folder, name))

@@ -26,7 +26,7 @@ class Roster:
 
     The process is needed as long as a worker of its own generation is connected, so two
     generations cannot restart it in turns. After that, it makes way at once for a generation that
-    has arrived since it started, and otherwise after ``LINGER_SECONDS``.
+    has arrived in its network since it started, and otherwise after ``LINGER_SECONDS``.
 
     Arguments:
         generation: That of the worker that started the process.
@@ -34,57 +34,78 @@ class Roster:
 
     def __init__(self, generation: Generation) -> None:
         self._generation = generation
-        self._workers: dict[asyncio.StreamWriter, Hello] = {}
+        self._network = messages.network()
+        self.workers: dict[asyncio.StreamWriter, Hello] = {}
+        self._chosen: Hello | None = None
         self._changed = asyncio.Event()
         self._reminder: asyncio.TimerHandle | None = None
 
     def add(self, writer: asyncio.StreamWriter, hello: Hello) -> None:
         """Register a worker."""
-        self._workers[writer] = hello
+        self.workers[writer] = hello
         self._changed.set()
         if self._reminder is None and self._newcomer is not None:
             self._reminder = asyncio.get_running_loop().call_later(REMINDER_SECONDS, self._remind)
             if self._own_pids:
                 _log.info(
-                    "process %d has another library version or other settings; the shared member "
+                    "process %d has another installation or other settings; the shared member "
                     "restarts when the processes with the old ones have exited",
                     hello.pid,
                 )
 
     def remove(self, writer: asyncio.StreamWriter) -> None:
         """Forget a worker."""
-        del self._workers[writer]
+        del self.workers[writer]
         self._changed.set()
+
+    def is_local(self, hello: Hello) -> bool:
+        """Return whether a worker is in this process's network, as far as that is known."""
+        return hello.network in ("", self._network) or not self._network
+
+    def make_way(self, hello: Hello) -> bool:
+        """End the process in favour of a worker. Return False if it is ending already."""
+        if self.is_superseded:
+            return False
+        self._chosen = hello
+        self._changed.set()
+        return True
 
     @property
     def _own_pids(self) -> list[int]:
-        return [each.pid for each in self._workers.values() if each.generation == self._generation]
+        return [each.pid for each in self.workers.values() if each.generation == self._generation]
 
     @property
     def _newcomer(self) -> Hello | None:
-        """The latest worker of another generation that has started since this process did."""
-        for each in reversed(self._workers.values()):
-            if each.is_new and each.generation != self._generation:
-                return each
-        return None
+        """The latest worker of another generation that has started since this process did.
+
+        Those in this process's network come first.
+        """
+        workers = reversed(self.workers.values())
+        found = (each for each in workers if each.is_new and each.generation != self._generation)
+        return max(found, key=self.is_local, default=None)
 
     @property
     def is_superseded(self) -> bool:
-        """Whether the process is about to make way for another generation."""
-        return self._newcomer is not None and not self._own_pids
+        """Whether the process is about to make way for another one."""
+        if self._chosen is not None:
+            return True
+        return self._newcomer is not None and self.is_local(self._newcomer) and not self._own_pids
 
     @property
-    def successor(self) -> Generation:
+    def _successor(self) -> Generation:
         """The generation that should start the next process."""
-        if self._own_pids or not self._workers:
+        if self._chosen is not None:
+            return self._chosen.generation
+        if self._own_pids or not self.workers:
             return self._generation
-        return (self._newcomer or next(reversed(self._workers.values()))).generation
+        latest = max(reversed(self.workers.values()), key=self.is_local)
+        return (self._newcomer or latest).generation
 
     def _remind(self) -> None:
         self._reminder = None
         if self._newcomer is not None and self._own_pids:
             _log.warning(
-                "the shared member does not use the library version or settings of process %d, "
+                "the shared member does not use the installation or settings of process %d, "
                 "because these processes still have the old ones: %s",
                 self._newcomer.pid,
                 ", ".join(map(str, self._own_pids)),
@@ -104,23 +125,32 @@ class Roster:
 
     def tell_all(self, notice: messages.Notice) -> None:
         """Send a message to every worker."""
-        for writer in self._workers:
+        for writer in self.workers:
             tell(writer, notice)
+
+    def tell_stopping(self) -> None:
+        """Announce the end of the process, and which workers should start the next one."""
+        successor = self._successor
+        for writer, hello in self.workers.items():
+            is_preferred = self.is_local(hello) if self._chosen is None else hello is self._chosen
+            tell(writer, messages.Stopping(successor, must_yield=not is_preferred))
 
     def tell_own(self, notice: messages.Notice) -> None:
         """Send a message to the workers of this process's generation."""
-        for writer, hello in self._workers.items():
+        for writer, hello in self.workers.items():
             if hello.generation == self._generation:
                 tell(writer, notice)
 
     def log(self, record: messages.Log) -> None:
         """Send a record to the latest worker of each server, so that each log has it once."""
-        for writer in {hello.group: writer for writer, hello in self._workers.items()}.values():
+        # Two containers can use the same number for their process groups.
+        servers = {(each.network, each.group): writer for writer, each in self.workers.items()}
+        for writer in servers.values():
             if writer.transport.get_write_buffer_size() < MAX_UNSENT_BYTES:
                 tell(writer, record)
 
 
-def tell(writer: asyncio.StreamWriter, notice: messages.Notice) -> None:
-    """Send a message without waiting, because the worker may be suspended."""
+def tell(writer: asyncio.StreamWriter, notice: messages.Notice | messages.Offer) -> None:
+    """Send a message without waiting, because the other side may be suspended."""
     if not writer.is_closing():
         writer.write(messages.encode(notice))

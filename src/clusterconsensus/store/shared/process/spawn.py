@@ -10,6 +10,8 @@ import socket
 import sys
 import sysconfig
 
+import msgspec
+
 import clusterconsensus
 from clusterconsensus.errors import UnsupportedError
 from clusterconsensus.store.shared.process import bootstrap
@@ -28,26 +30,35 @@ def find_python() -> str:
     programs = [os.path.join(prefix, "bin", name) for prefix in (sys.prefix, sys.base_prefix)]
     if os.path.basename(sys.executable or "").lower().startswith(("python", "pypy")):
         programs.insert(0, sys.executable)
+    files = [bootstrap.__file__, msgspec.__file__]  # these two can be in different folders
     for program in programs:
-        if os.access(program, os.X_OK) and os.path.isfile(bootstrap.__file__):
+        if os.access(program, os.X_OK) and all(map(os.path.isfile, files)):
             return program
     raise UnsupportedError(
-        f'shared="process" needs the file {bootstrap.__file__} and one of the interpreters '
+        f'shared="process" needs the files {" and ".join(files)}, and one of the interpreters '
         f"{', '.join(programs)}; use shared=True without them"
     )
+
+
+def is_installed() -> bool:
+    """Return whether this process's interpreter and packages still exist."""
+    with contextlib.suppress(UnsupportedError):
+        return bool(find_python())
+    return False
 
 
 def _environment() -> dict[str, str]:
     """Return variables with which the child finds this process's packages.
 
     The standard library comes first, because the application's folder may shadow its modules.
+    Links are resolved, so that a deploy that redirects one does not mix two releases in the child.
     """
     home = os.path.dirname(clusterconsensus.__path__[0])
     paths = [each for each in map(str, sys.path) if os.path.isabs(each)]
     standard = sysconfig.get_path("stdlib")
     extensions = [each for each in paths if os.path.basename(each) == "lib-dynload"]
     paths = [standard, *extensions, *([] if home in paths else [home]), *paths]
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.realpath, paths))}
 
 
 async def spawn(directory: str, connection: socket.socket) -> None:

@@ -1,0 +1,114 @@
+"""Moves the member to a worker that can run it, if what it inherited has become useless.
+
+The process has the network, the mounts and the installation of the worker that started it. While it
+has a problem with them, it asks the workers (``Search``). It makes way only for a worker that has
+shown that it does not have that problem (``answer``), so an outage elsewhere never restarts it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+from collections.abc import Sequence
+
+from clusterconsensus.consensus.types import Member
+from clusterconsensus.errors import TransportError
+from clusterconsensus.store.shared.candidate import Candidate
+from clusterconsensus.store.shared.config import MemberConfig
+from clusterconsensus.store.shared.process import messages
+from clusterconsensus.store.shared.process.messages import Hello, Problem
+from clusterconsensus.store.shared.process.roster import Roster, tell
+from clusterconsensus.store.shared.process.spawn import is_installed
+
+LISTEN_SECONDS = 5.0
+"""How long a worker waits for a peer's message. Peers reconnect at least every two seconds."""
+
+_REASONS = {
+    Problem.UNINSTALLED: "its installation was deleted",
+    Problem.CANNOT_LISTEN: "it cannot listen for its peers, but a worker can",
+    Problem.UNREACHED: "its address leads to another network, such as another container's",
+}
+
+_log = logging.getLogger("clusterconsensus.store")
+
+
+class Search:
+    """The member's side: it finds its problems, and asks the workers that may not have them."""
+
+    def __init__(self, config: MemberConfig, candidate: Candidate, roster: Roster) -> None:
+        self._config = config
+        self._candidate = candidate
+        self._roster = roster
+        self._received = 0
+        self._is_installed = True
+        self._is_unreached = False
+
+    def check(self) -> None:
+        """Look for problems since the last call, and ask for help."""
+        was_installed, self._is_installed = self._is_installed, is_installed()
+        if was_installed and not self._is_installed:
+            _log.warning(
+                "the installation of the shared member in process %d was deleted; the member "
+                "restarts as soon as a worker has another",
+                os.getpid(),
+            )
+        workers = self._roster.workers
+        has_choice = not all(map(self._roster.is_local, workers.values()))
+        self._is_unreached = has_choice and self._misses_peers()
+        for writer, hello in workers.items():
+            problem = self._problem_for(hello)
+            if problem and not writer.transport.get_write_buffer_size():  # unless it is suspended
+                tell(writer, messages.Wanted(problem))
+
+    def on_offer(self, hello: Hello) -> None:
+        """Make way for a worker, unless the problem has passed."""
+        if (problem := self._problem_for(hello)) and self._roster.make_way(hello):
+            _log.warning("the shared member restarts, because %s", _REASONS[problem])
+
+    def _problem_for(self, hello: Hello) -> Problem | None:
+        if isinstance(self._candidate.start_error, TransportError):
+            return Problem.CANNOT_LISTEN  # a worker in this network may see other certificates
+        if self._roster.is_local(hello):
+            return None if self._is_installed else Problem.UNINSTALLED
+        return Problem.UNREACHED if self._is_unreached else None
+
+    def _misses_peers(self) -> bool:
+        """Return whether the running member has peers, but no message since the last call."""
+        if self._candidate.store is None:
+            return False
+        status = self._candidate.store.participant.status()
+        before, self._received = self._received, status.transport["messages_received"]
+        return self._received == before and max(len(self._config.members), len(status.members)) > 1
+
+
+class _Arrival(asyncio.Event):
+    """A transport's ``Receiver`` that is set by the first message."""
+
+    def receive(self, messages: Sequence[bytes], sender: str | None = None) -> None:
+        self.set()
+
+    def disconnected(self, member: Member) -> None:
+        pass
+
+
+async def answer(problem: Problem, config: MemberConfig, writer: asyncio.StreamWriter) -> None:
+    """A worker's side: offer to start the member, if it would not have the problem here."""
+    if is_installed() and (problem is Problem.UNINSTALLED or await _listen(problem, config)):
+        tell(writer, messages.Offer())
+
+
+async def _listen(problem: Problem, config: MemberConfig) -> bool:
+    """Listen as the member would. Return whether that works and, if required, a peer arrives."""
+    with contextlib.suppress(TransportError, TimeoutError):
+        transport, arrival = config.make_transport(), _Arrival()
+        own = Member(config.member, config.members[config.member])
+        try:
+            await transport.attach(config.cluster, own, arrival)
+            if problem is Problem.UNREACHED:
+                await asyncio.wait_for(arrival.wait(), LISTEN_SECONDS)
+        finally:
+            await transport.detach(config.cluster)
+        return True
+    return False
