@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import reprlib
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 from clusterconsensus import machine
 from clusterconsensus.codec import MAX_NESTING, MsgpackCodec, NestingError, check_nesting
 from clusterconsensus.consensus.sessions import Request
-from clusterconsensus.errors import (
-    InvalidChangeError,
-)
+from clusterconsensus.errors import ConsensusError, InvalidChangeError
+from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.state import Codec, State, hooks_of
+
+EncodedT = TypeVar("EncodedT")
 
 _repr = reprlib.Repr()
 """Produces a bounded ``repr`` of a change for error messages."""
@@ -23,8 +24,34 @@ CHANGE_OVERHEAD_BYTES = 5
 """The framing overhead that is counted for each change in a batch."""
 
 
+class LevelTooLowError(Exception):
+    """A refusal that depends on the feature level. It is not final; see ``encode_when_known``."""
+
+    def __init__(self, refusal: ConsensusError) -> None:
+        self.refusal = refusal
+
+
+async def encode_when_known(
+    serving: Callable[[], Driver], encode: Callable[[], EncodedT], timeout: float | None
+) -> tuple[EncodedT, float]:
+    """Encode again once the feature level is known. Also return the rest of the timeout.
+
+    Raises:
+        ConsensusError: the state's refusal, if the level is indeed too low.
+        NotAppliedError: timed out, or the member has stopped.
+    """
+    left = await serving().reads.confirm_level(timeout)
+    serving()
+    try:
+        return encode(), left
+    except LevelTooLowError as error:
+        raise error.refusal from None
+
+
 class ChangeEncoder:
     """An encoder that raises ``InvalidChangeError`` for changes that must not reach the log.
+
+    It raises ``LevelTooLowError`` for those that need a higher feature level than is known.
 
     Arguments:
         state: The state machine. A store or a ``Machine`` adds its own checks.
@@ -66,7 +93,10 @@ class ChangeEncoder:
                 f"{what} can be encoded but not decoded again: {error}: {_shortened(change)}"
             ) from error
         if self._admit is not None:
-            self._admit(decoded, self._feature_level())
+            try:
+                self._admit(decoded, self._feature_level())
+            except ConsensusError as refusal:
+                raise LevelTooLowError(refusal) from None
         if type(decoded) not in self._shallow_types and len(data) > self._shallow_bytes:
             try:
                 check_nesting(decoded)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 import msgspec
@@ -12,10 +13,13 @@ from clusterconsensus.consensus.sessions import MAX_NUMBER, Request
 from clusterconsensus.errors import (
     ConsensusError,
     DeniedError,
+    DivergedError,
     InvalidChangeError,
+    NotAppliedError,
     Outcome,
     SettingsError,
 )
+from clusterconsensus.participant.change_encoder import LevelTooLowError, encode_when_known
 from clusterconsensus.participant.validation import NAME
 from clusterconsensus.runtime import outcomes
 from clusterconsensus.runtime.driver import Driver
@@ -129,8 +133,13 @@ class ClientAccess:
                 acked_below=call.acked_below,
                 timeout=call.timeout_seconds,
             )
-        submits = self._serving().submits
-        outcome = await submits.submit(*self._encode_batch(call.changes), call.timeout_seconds)
+        submits, timeout = self._serving().submits, call.timeout_seconds
+        try:
+            request, size = self._encode_batch(call.changes)
+        except LevelTooLowError:
+            encode = partial(self._encode_batch, call.changes)
+            (request, size), timeout = await encode_when_known(self._serving, encode, timeout)
+        outcome = await submits.submit(request, size, timeout)
         return outcomes.unpack_batch(outcome, self._codec.decode_result)
 
     async def submit_in_session(
@@ -152,7 +161,14 @@ class ClientAccess:
                 )
         if not changes:
             raise InvalidChangeError(f"request {number} of session {session} has no change")
-        request, size = self._encode_batch(changes)
+        try:
+            request, size = self._encode_batch(changes)
+        except LevelTooLowError:
+            encode = partial(self._encode_batch, changes)
+            try:
+                (request, size), timeout = await encode_when_known(self._serving, encode, timeout)
+            except (NotAppliedError, DivergedError) as refusal:
+                raise unknown(number, refusal) from refusal
         try:
             outcome = await self._serving().client_sessions.submit(
                 session,

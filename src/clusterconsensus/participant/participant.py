@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from os import PathLike
 from types import TracebackType
 from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar
@@ -33,7 +34,11 @@ from clusterconsensus.errors import (
     SessionExpiredError,
     SettingsError,
 )
-from clusterconsensus.participant.change_encoder import ChangeEncoder
+from clusterconsensus.participant.change_encoder import (
+    ChangeEncoder,
+    LevelTooLowError,
+    encode_when_known,
+)
 from clusterconsensus.participant.client_access import ClientAccess
 from clusterconsensus.participant.client_handler import ParticipantClientHandler
 from clusterconsensus.participant.directory_wait import check_directory_timeout, start_when_free
@@ -405,7 +410,11 @@ class Participant(Generic[StateT]):
         order.
         """
         driver = self._serving()
-        data = self._encoder.encode(change, "change")
+        try:
+            data = self._encoder.encode(change, "change")
+        except LevelTooLowError:
+            encode = partial(self._encoder.encode, change, "change")
+            data, timeout = await encode_when_known(self._serving, encode, timeout)
         outcome = await driver.submits.submit(data, len(data), timeout)
         return outcomes.unpack(outcome, self._codec.decode_result)
 
@@ -431,7 +440,11 @@ class Participant(Generic[StateT]):
         driver = self._serving()
         if not changes:
             return []
-        request, size = self._encoder.encode_batch(changes)
+        try:
+            request, size = self._encoder.encode_batch(changes)
+        except LevelTooLowError:
+            encode = partial(self._encoder.encode_batch, changes)
+            (request, size), timeout = await encode_when_known(self._serving, encode, timeout)
         outcome = await driver.submits.submit(request, size, timeout)
         return outcomes.unpack_batch(outcome, self._codec.decode_result)
 
@@ -1009,7 +1022,8 @@ class Participant(Generic[StateT]):
     def feature_level(self) -> int:
         """The feature level that the cluster uses; 0 before ``start``.
 
-        It does not fall while a member is unreachable.
+        It does not fall while a member is unreachable. Until this member has reached a master, it
+        may be too low.
         """
         return 0 if self._driver is None else self._driver.membership.feature_level()
 

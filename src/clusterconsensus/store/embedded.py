@@ -16,7 +16,6 @@ from clusterconsensus.errors import (
     ApplyError,
     ConsensusError,
     DivergedError,
-    NoMasterError,
     OutcomeUnknownError,
     OverloadedError,
     ParticipantClosedError,
@@ -38,14 +37,9 @@ from clusterconsensus.store.member.staleness import BoundedStalenessWatch
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.member.watch import Watch
 from clusterconsensus.store.model.codec import StoreCodec
-from clusterconsensus.store.model.errors import (
-    BatchLimitError,
-    InvalidOperationError,
-    UnsupportedOperationError,
-    refusal,
-)
+from clusterconsensus.store.model.errors import BatchLimitError, refusal
 from clusterconsensus.store.model.keys import Text, end_of
-from clusterconsensus.store.model.limits import LIMITS_LEVEL, MAX_INTEGER
+from clusterconsensus.store.model.limits import MAX_INTEGER
 from clusterconsensus.store.model.operations import (
     Announce,
     Change,
@@ -245,16 +239,6 @@ class StoreOnParticipant(BaseStore):
         except ApplyError as error:
             if not isinstance(refused := refusal(error), BatchLimitError):
                 raise refused from None
-        except (UnsupportedOperationError, InvalidOperationError):
-            if self.participant.feature_level == LIMITS_LEVEL - 1:
-                raise
-            # A member that has just started learns the feature level by catching up.
-            try:
-                await self.participant.ping_master(timeout)
-            except ReadFailedError as error:
-                raise NoMasterError(f"the change was not sent: {error}") from None
-            if self.participant.feature_level < LIMITS_LEVEL:
-                raise
         return await self._resubmit(change, started, timeout)
 
     async def _resubmit(self, change: Change, started: float, timeout: float | None) -> Result:

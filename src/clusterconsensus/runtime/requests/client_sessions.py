@@ -102,6 +102,8 @@ class ClientSessions:
         """
         seconds = self._settings.submit_timeout_seconds if timeout is None else timeout
         deadline = self._clock() + seconds
+        if caller and self._membership.feature_level() < SECRETS_LEVEL:
+            await self._reads.confirm_level(seconds)  # the name of the owner depends on it
         secret = self._draw()
         # Opens that overlap come from different clients with the same name. They must not share a
         # session, and replacing each other's could starve both, so the loser gets a unique name.

@@ -14,7 +14,7 @@ from collections import deque
 
 from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.types import ITSELF
-from clusterconsensus.errors import ConsensusError, OverloadedError, ReadFailedError
+from clusterconsensus.errors import ConsensusError, NoMasterError, OverloadedError, ReadFailedError
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.logger import because
 from clusterconsensus.runtime.requests.busy_polling import BusyPolling
@@ -104,6 +104,24 @@ class ReadRequests(PendingRequests[SharedRead]):
         self._count += 1
         new.count += 1
         return new.future
+
+    async def confirm_level(self, timeout: float | None) -> float:
+        """Wait until this member knows the feature level, and return the rest of the timeout.
+
+        Call this before refusing or falling back because of the level. A member that has just
+        started, or has lost contact, may report a lower one than the cluster uses (R8).
+
+        Raises:
+            NotAppliedError: timed out, or this member is overloaded or has stopped.
+        """
+        seconds = self._settings.submit_timeout_seconds if timeout is None else timeout
+        deadline = self._clock() + seconds
+        if self.staleness_seconds() > self._settings.election_timeout_seconds:
+            try:
+                await self.read(seconds)
+            except ReadFailedError as error:
+                raise NoMasterError(f"the request was not sent: {error}") from None
+        return max(0.0, deadline - self._clock())
 
     def _begin_request(self, timeout: float | None, lease: bool) -> SharedRead:
         """Start a new shared request. Only reads with the same timeout and mode can share one."""

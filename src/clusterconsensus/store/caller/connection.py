@@ -130,8 +130,8 @@ class Connection(ABC):
     def now(self) -> float:
         """Return seconds by a monotonic clock that keeps running while the host is suspended."""
 
-    async def _feature_level(self, timeout: float | None = None) -> int:
-        """Return the cluster's feature level.
+    async def _feature_level(self, timeout: float | None = None, needed: int = TRY_LEVEL) -> int:
+        """Return the cluster's feature level. One below ``needed`` must not be a mere guess.
 
         An override is needed only if ``change`` can reach members that are too old to reject an
         atomic operation with ``UnsupportedOperationError``.
@@ -235,7 +235,7 @@ class Internals:
 
         result: Result | None = None
         level = TRY_LEVEL if type(change) in LATER_OPERATIONS else ATOMIC_LEVEL
-        if await store._feature_level(timeout) >= level:
+        if await store._feature_level(timeout, level) >= level:
             with contextlib.suppress(UnsupportedOperationError):
                 result = await store.change(change, timeout=remaining())
         if result is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from weakref import WeakSet
 
 import msgspec
@@ -15,9 +16,11 @@ from clusterconsensus.client.connector import Connector
 from clusterconsensus.clock import boot_seconds
 from clusterconsensus.errors import (
     DeniedError,
+    NoMasterError,
     NotAppliedError,
     OutcomeUnknownError,
     ParticipantClosedError,
+    ReadFailedError,
     WrongClusterError,
 )
 from clusterconsensus.store.caller.arguments import request_timeout
@@ -27,6 +30,7 @@ from clusterconsensus.store.caller.connection import Consistency, WatchStream
 from clusterconsensus.store.caller.remote.requests import RENEWALS, Requests, encode_ranges
 from clusterconsensus.store.caller.remote.watch_feed import WatchFeed
 from clusterconsensus.store.caller.remote.watches import RemoteWatch
+from clusterconsensus.store.model.atomic_operations import TRY_LEVEL
 from clusterconsensus.store.model.codec import follow_result
 from clusterconsensus.store.model.errors import InvalidOperationError, UnsupportedOperationError
 from clusterconsensus.store.model.keys import Text
@@ -40,7 +44,7 @@ from clusterconsensus.store.model.operations import (
     TimeLeft,
 )
 from clusterconsensus.store.model.validation import check, check_question
-from clusterconsensus.transport.http.paths import FRAMES_TYPE, JSON_TYPE
+from clusterconsensus.transport.http.paths import FRAMES_TYPE, JSON_TYPE, ClusterInfo
 from clusterconsensus.transport.tls import Tls
 
 _REVISION_ONLY = Range(b"\0", count_only=True)
@@ -93,6 +97,8 @@ class KeyClient(KeyStore):
         self._starts: dict[asyncio.Task[int], None] = {}
         """The reads that determine where new watches start."""
         self._unsent_start: asyncio.Task[int] | None = None
+        self._confirmed: ClusterInfo | None = None
+        """The latest report of a member that certainly knew the feature level."""
 
     def _on_restored(self, error: WrongClusterError) -> None:
         """Abandon the queued calls, watches and leases of the lost cluster."""
@@ -165,20 +171,30 @@ class KeyClient(KeyStore):
         seconds: float | None = msgspec.json.decode(answer.body, type=float | None)
         return seconds
 
-    async def _feature_level(self, timeout: float | None = None) -> int:
-        """Return the level in the latest response; 0 if that member is too old to report one."""
-        if (info := self._channel.failover.info) is not None:
+    async def _feature_level(self, timeout: float | None = None, needed: int = TRY_LEVEL) -> int:
+        """Return the level in the latest response; 0 if that member is too old to report one.
+
+        A member that has just started may report too low a level. So a low one counts only after a
+        request that the member cannot serve without a master.
+        """
+        failover = self._channel.failover
+        info = failover.info
+        if info is not None and (not 0 < info.feature_level < needed or info is self._confirmed):
             return info.feature_level
         deadline = self._channel.deadline(request_timeout(timeout))
-        failover = self._channel.failover
         moves = failover.moves
         with self._channel.restore_notice:
-            if failover.info is None:
-                try:
+            if info is None:
+                with suppress(DeniedError):
                     await self._channel.session.ensure_open(deadline)  # a change will need it
-                except DeniedError:
-                    await self._requests.read([_REVISION_ONLY], "linearizable", deadline)
-                failover.check_not_moved(moves)
+            if failover.info is info:
+                try:
+                    with suppress(DeniedError):  # the change itself may be permitted
+                        await self._requests.read([_REVISION_ONLY], "linearizable", deadline)
+                except ReadFailedError as error:
+                    raise NoMasterError(f"the request was not sent: {error}") from None
+            failover.check_not_moved(moves)
+        self._confirmed = failover.info
         return 0 if failover.info is None else failover.info.feature_level
 
     # -- watches
