@@ -84,6 +84,13 @@ groups:
         annotations:
           summary: "The state of member {{ $labels.member }} of cluster {{ $labels.cluster }} differed from the master's. Unless a deploy is running, the state machine is not deterministic."
           description: "Finish any deploy; otherwise check that the state machine is deterministic."
+      - alert: VersionHeldBack
+        expr: clusterconsensus_server_version_held_back > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Member {{ $labels.holder }} has held the state of cluster {{ $labels.cluster }} at version {{ $value }} for 30 minutes."
+          description: "Update that member, bring it back or remove it; or roll the others back."
       - alert: SnapshotsFail
         expr: clusterconsensus_disk_snapshot_failing == 1
         for: 5m

@@ -5,7 +5,7 @@ import contextlib
 import io
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
 from clusterconsensus import (
     ConsensusError,
@@ -225,7 +225,7 @@ def test_closing_master_repairs_its_successor(tmp_path):
 @pytest.mark.parametrize("kind", [Digested, Till])
 @pytest.mark.parametrize("changed", "ac")
 def test_copy_that_was_changed_behind_the_log_is_repaired(tmp_path, kind, changed):
-    """That includes the master, a, because its state changes although it applies nothing."""
+    """That includes the master, a, which the others outvote."""
 
     def content(state):
         return state.sales if kind is Till else state.items
@@ -307,6 +307,29 @@ def test_store_is_repaired_and_its_watches_fail(tmp_path):
             await store.put("key", "next")
             assert (await anext(watch))[1][0].kv.value == b"next"
             await watch.aclose()
+
+    run(main())
+
+
+def test_bit_flip_in_a_store_master_is_outvoted_under_steady_writes(tmp_path):
+    async def main():
+        async with cluster(tmp_path) as ports, contextlib.AsyncExitStack() as stack:
+            addresses = {name: ports.member(name).address for name in "abc"}
+            stores = [
+                Store(name, members=addresses, directory=tmp_path / name, settings=FAST)
+                for name in "abc"
+            ]
+            for store in stores:
+                await stack.enter_async_context(store)
+            await stores[0].put("order", "pay 100")
+            await until(lambda: any(each.participant.is_master for each in stores))
+            master = next(each for each in stores if each.participant.is_master)
+            assert await master.get("order") == b"pay 100"
+            force_setattr(master.state.space.keys.get(b"order"), "value", b"pay 900")
+            while not any(each.participant.status().repairs for each in stores):
+                await stores[1].put("other", "1")
+            assert [await each.get("order") for each in stores] == [b"pay 100"] * 3
+            assert "differs from a majority" in master.participant.status().divergence
 
     run(main())
 

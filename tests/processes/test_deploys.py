@@ -5,8 +5,9 @@ import random
 
 import pytest
 
+from tests.patience import eventually
 from tests.processes.children import SOURCE
-from tests.processes.releases import ask, run
+from tests.processes.releases import ask, run, unpacked
 from tests.searches import how_many
 
 RECEIPTS = (
@@ -33,6 +34,41 @@ DEPLOYS = [
     (*FIELD, *RETIRED, "cents - rebate", "cents + rebate"),
     (*FIELD, *RETIRED, *FEE),
 ]
+
+
+@pytest.mark.slow
+def test_release_that_ignores_the_version_in_force_is_kept_in_quarantine(
+    tmp_path, tmp_path_factory
+):
+    declared = (*RECEIPTS, "(Machine", "(Machine, version=2")
+
+    async def story(group):
+        async def start(name, source, edits):
+            group.sources[name], options["edits"] = source, edits
+            await group.start(name)
+
+        async def is_diverged():
+            return (await group.running["c"].ask("status"))["diverged"]
+
+        group.program, options = "tests.processes.application", {"edits": declared}
+        group.arguments = {"kind": "deployed", "members": group.addresses, "options": options}
+        await asyncio.gather(*map(group.start, "abc"))
+        await ask(group, "c", "work")
+        await group.running.pop("c").leave()
+        await start("c", group.old, RECEIPTS)
+        await eventually(is_diverged)
+        await group.running.pop(await group.master("a", "b")).leave()
+        for name in "ab":
+            if name not in group.running:
+                await start(name, SOURCE, declared)
+        await ask(group, "c", "work")
+        assert await is_diverged()
+        assert "lacks version 2" in group.logs()
+        await group.running.pop("c").leave()
+        await start("c", SOURCE, declared)
+        assert await ask(group, "c", "dump") == await ask(group, "a", "dump")
+
+    run(tmp_path, "abc", unpacked("1c0359d", tmp_path_factory), story)
 
 
 @pytest.mark.slow

@@ -152,14 +152,16 @@ class ClusterView:
 
     @property
     def summary(self) -> str:
-        """One sentence that names the master."""
+        """One sentence that names the master, and a declared version that is in force."""
         known = self.known
         if known is None:
             return "no member has reported its status"
         since = duration(known["master_unchanged_seconds"])
         if known["master"] is None:
             return f"no master for {since}"
-        return f"{known['master']['id']} has led for {since}, with ballot " + ballot(known)
+        text = f"{known['master']['id']} has led for {since}, with ballot {ballot(known)}"
+        version = known.get("state_version", 1)
+        return f"{text}; version {version} of the state is in force" if version > 1 else text
 
     def as_dict(self) -> dict[str, object]:
         """Return the fields that ``status --json`` prints."""

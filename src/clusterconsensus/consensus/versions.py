@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from clusterconsensus.consensus.messages import Accepted, Build, Condition
 from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.replica_state import ReplicaState
-from clusterconsensus.consensus.types import Incarnation
+from clusterconsensus.consensus.types import Incarnation, member_id_of
 
 
 def declares_same(one: Build, other: Build) -> bool:
@@ -34,8 +34,16 @@ def supported_versions(
         if (progress := followers.get(name)) is not None:
             is_present = not progress.probing and progress.contact_at > since
             is_confirmed = is_present and progress.condition is Condition.INTACT
-            versions[name] = progress.build.version if is_confirmed else 0
+            versions[name] = max(1, progress.build.version) if is_confirmed else 0
     return versions
+
+
+def holding_back(local: ReplicaState, followers: Mapping[Incarnation, Progress]) -> dict[str, int]:
+    """Return the supported version of each member that keeps a newer one from coming into force."""
+    in_force, supported = max(1, local.version), supported_versions(local, followers)
+    if max(supported.values()) <= in_force:
+        return {}
+    return {member_id_of(name): each for name, each in supported.items() if each <= in_force}
 
 
 def ignores_version(local: ReplicaState, message: Accepted) -> bool:

@@ -98,6 +98,7 @@ def findings(status: Status) -> list[Finding]:
     if status.role is Role.MASTER:
         found += _follower_findings(status)
         found += _size_findings(status)
+        found += _version_findings(status)
     return sorted(found, key=lambda finding: finding.rank)
 
 
@@ -193,6 +194,15 @@ def _advice_on_silence(status: Status, seat: Seat) -> str:
     transfer = status.transfers.get(seat.id)
     during = f" (snapshot transfer: {transfer})" if transfer else ""
     return f"{during}. Check its host, its free disk space and its log"
+
+
+def _version_findings(status: Status) -> Iterator[Finding]:
+    """Yield the members that keep a newer version of the state machine from coming into force."""
+    for name, version in status.version_held_back_by.items():
+        why = f"it declares version {version}. Update it, or roll the others back"
+        if not version:
+            why = "it is absent, or its copy is not confirmed. Bring it back, or remove it"
+        yield Finding("warning", f"{name} holds the state at version {status.state_version}: {why}")
 
 
 def _size_findings(status: Status) -> Iterator[Finding]:

@@ -223,6 +223,19 @@ METRICS: tuple[Metric[Status], ...] = (
         "clock",
     ),
     Metric(
+        "server_state_version",
+        "gauge",
+        "Declared version of the state machine that is in force.",
+        lambda status: status.state_version,
+    ),
+    Metric(
+        "server_version_held_back",
+        "gauge",
+        "Version in force, for each `holder` that keeps a newer one back, reported by the master.",
+        lambda status: dict.fromkeys(status.version_held_back_by, status.state_version),
+        "holder",
+    ),
+    Metric(
         "server_feature_level",
         "gauge",
         "Feature level that the cluster uses.",

@@ -185,6 +185,17 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     ``done_bytes``, ``total_bytes`` and ``seconds_left``, which is None if the transfer has stalled.
     """
 
+    state_version: int = 1
+    """The declared version of the state machine that is in force on this member."""
+
+    declared_version: int = 1
+    """The newest version that this member's state machine declares."""
+
+    version_held_back_by: dict[str, int] = {}
+    """On a master, while some member declares a version that is not in force: the members that
+    hold it back, by id. Each has the version that it declares, or 0 if it is absent or unconfirmed.
+    """
+
     def behind(self) -> dict[str, int]:
         """On a master, return the lag in entries of each follower that has responded, by id."""
         held = self.followers.items()

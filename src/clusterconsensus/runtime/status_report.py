@@ -6,6 +6,7 @@ import math
 
 from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.types import Member, member_id_of
+from clusterconsensus.consensus.versions import holding_back
 from clusterconsensus.errors import OutOfFilesError
 from clusterconsensus.printable import printable
 from clusterconsensus.runtime.driver import Driver
@@ -103,6 +104,11 @@ def report(driver: Driver, identity: Identity) -> Status:
         missing_members=_missing_members(driver) if local.leads else (),
         connection_errors=driver.quorum_monitor.connection_errors() if local.leads else {},
         transfers=driver.quorum_monitor.transfers.read(),
+        state_version=max(1, parts.applier.version),
+        declared_version=local.build.version,
+        version_held_back_by=holding_back(local, driver.replica.master.progress)
+        if local.leads
+        else {},
     )
 
 

@@ -141,7 +141,8 @@ function drawHead(all, master, changes) {
     const since = duration(known.master_unchanged_seconds);
     const who = leader ? `${leader} has been master for ${since}` : `for ${since}`;
     const voterCount = voters === 1 ? "1 voter" : `${voters} voters`;
-    setText(byId("summary"), `${who} · ${voterCount} · ${number(changes)} changes per second`);
+    const version = known.state_version > 1 ? ` · state version ${known.state_version}` : "";
+    setText(byId("summary"), `${who} · ${voterCount}${version} · ${number(changes)} changes per second`);
   }
   document.title = `${level === "good" ? "" : "⚠ "}${byId("cluster").textContent}: ${
     byId("verdict").textContent
