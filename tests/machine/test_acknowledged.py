@@ -54,6 +54,8 @@ def test_cluster_waits_for_a_master_that_stopped_without_a_successor(version):
 def test_followers_that_stop_too_remember_that_they_differ(version, order):
     async def scenario(cluster):
         await call_unnoticed(cluster, version)
+        # An entry without results, so that the final snapshots end after the record.
+        await cluster.processes["c"].run(lambda member: member.set_priority("c", 2))
         for name in order:
             await cluster.stop(name)
         for name in "ab":

@@ -1,15 +1,25 @@
 """What members compare, and which copy wins, in simulated clusters (V3, V10)."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
+from clusterconsensus.consensus.events import Outvoted
+from clusterconsensus.consensus.messages import Build
 from clusterconsensus.consensus.trust import likely
 from clusterconsensus.runtime.repair import digester
+from clusterconsensus.runtime.repair.digester import Summary
+from clusterconsensus.runtime.repair.vote import takes_part
 from clusterconsensus.simulation.world.network import kind_of
 from clusterconsensus.verification.deploys.deployment import Deployment
 from clusterconsensus.verification.deploys.scenarios import traffic
-from clusterconsensus.verification.deploys.versions import FIRST, HIDDEN_CHANGES, REWRITING
+from clusterconsensus.verification.deploys.versions import (
+    COMPATIBLE,
+    FIRST,
+    HIDDEN_CHANGES,
+    REWRITING,
+)
 from tests.machine.declared import DECLARED, corrupt, state_of, treat_as_large, wait_for
 
 pytestmark = pytest.mark.usefixtures("ranks")
@@ -217,19 +227,64 @@ def test_followers_with_other_results_do_not_outvote_the_master():
     Deployment(1).run(scenario)
 
 
-@pytest.mark.parametrize("version", [REWRITING, HIDDEN])
-def test_copies_recomputed_after_a_full_restart_do_not_outvote_the_right_one(version):
+def test_follower_with_other_results_takes_no_part_in_a_vote():
+    local = SimpleNamespace(program=7, build=Build(1, 1, 9))
+    own = Summary(1, 0, {"x": 1})
+    assert takes_part(local, own, local, Summary(1, 0, {"x": 2}))
+    assert not takes_part(local, own, local, Summary(2, 0, {"x": 2}))
+
+
+def test_master_stays_if_a_voter_has_differed_since_the_vote():
+    """Otherwise every copy would be in quarantine."""
+
+    async def scenario(cluster):
+        await settle(cluster)
+        driver = cluster.processes["a"].member._driver
+        vote = Outvoted(tuple(driver.replica.master.progress), driver.replica.local.commit, "x")
+        cluster.network.blocked_kinds = {"Quarantine"}
+        vars(state_of(cluster, "b"))["balance"] += 5
+        await cluster.book("a", is_checked=False)
+        await asyncio.sleep(0.5)
+
+        async def post(_):
+            driver.post(vote)
+
+        await cluster.processes["a"].run(post)
+        cluster.network.blocked_kinds = set()
+        await asyncio.sleep(3)
+        assert [cluster.status(name).repairs for name in "abc"] == [0, 1, 0]
+
+    Deployment(1).run(scenario)
+
+
+def test_copy_that_a_changed_program_has_replayed_is_not_certain():
+    async def scenario(cluster):
+        await settle(cluster)
+        cluster.processes["b"].crash(power_share=0)
+        await cluster.start("b", COMPATIBLE)
+        trust = cluster.processes["b"].member._driver.replica.local.trust
+        assert trust.rank == likely(trust.changed - 1)
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("version", "names"), [(REWRITING, "abc"), (HIDDEN, "abc"), (REWRITING, "abcde")]
+)
+def test_copies_recomputed_after_a_full_restart_do_not_outvote_the_right_one(version, names):
     async def scenario(cluster):
         await cluster.deploy("a", version)
         await settle(cluster)
+        cluster.network.blocked_kinds = {"CompareState"}
         await cluster.book("a", is_checked=False)
-        for name in "bca":
+        for name in reversed(names):
             await cluster.stop(name)
-        for name in "bc":
+        cluster.network.blocked_kinds = set()
+        for name in names[1:]:
             await cluster.start(name, version)
         await asyncio.sleep(10)
         await cluster.start("a", version)
         await asyncio.sleep(10)
         assert await turnovers(cluster) == {-4}
 
-    Deployment(1).run(scenario)
+    Deployment(1, names).run(scenario)

@@ -21,7 +21,13 @@ from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.tcp import TcpTransport
 from clusterconsensus.verification.deploys.deployment import UNCONFIRMED, Deployment
-from clusterconsensus.verification.deploys.versions import CHARGING, FIRST, Charging, deployed
+from clusterconsensus.verification.deploys.versions import (
+    CHARGING,
+    FIRST,
+    Charging,
+    Unloadable,
+    deployed,
+)
 from tests.machine.declared import DECLARED, OUTDATED, WithoutFirst, charges, in_force
 from tests.participant.helpers import Book, cluster, run
 from tests.patience import eventually
@@ -128,6 +134,42 @@ def test_absent_member_holds_the_version_back_until_it_is_removed():
         await cluster.book("a")
         assert charges(cluster, "a") == [1, 1, 2]
         cluster.processes.pop("c").crash()
+
+    Deployment(1).run(scenario)
+
+
+def test_member_that_has_become_silent_is_not_counted():
+    async def scenario(cluster):
+        await cluster.book("a")
+        await cluster.deploy("ac", DECLARED[2])
+        await cluster.lead("a")
+        await asyncio.sleep(1)
+        cluster.network.filter = lambda source, *_: source == "c"
+        await asyncio.sleep(2)
+        await cluster.start("b", DECLARED[2])
+        await asyncio.sleep(3)
+        assert (in_force(cluster), cluster.status("a").version_held_back_by) == (1, {"c": 0})
+        cluster.network.filter = None
+        await asyncio.sleep(3)
+        assert in_force(cluster) == 2
+
+    Deployment(1).run(scenario)
+
+
+def test_last_member_whose_start_fails_can_be_rolled_back():
+    class Broken(Unloadable, version=2):
+        pass
+
+    async def scenario(cluster):
+        await cluster.book("a")
+        await cluster.deploy("ab", DECLARED[2])
+        await cluster.stop("c")
+        cluster.network.blocked_kinds = {"StartParticipation"}  # prolongs its repair
+        start = asyncio.create_task(cluster.start_or_roll_back("c", deployed(Broken)))
+        await asyncio.sleep(2)
+        cluster.network.blocked_kinds = set()
+        assert not await start
+        assert in_force(cluster) == 1
 
     Deployment(1).run(scenario)
 
