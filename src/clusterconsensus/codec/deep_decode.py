@@ -69,12 +69,12 @@ def decode_nested(data: bytes, key_map: type[dict[Any, Any]] = dict) -> Any:
     place = 0
     held: list[_Open] = []
     while True:
-        header = _container(data, place)
+        header = parse_header(data, place)
         if header is not None:
             is_map, wanted, place = header
             held.append(_Open(is_map, wanted, bool(held) and held[-1].next_in_key()))
         else:
-            end = _end_of_leaf(data, place)
+            end = end_of_leaf(data, place)
             found, place = _decode(data[place:end]), end
             if not held:
                 return found
@@ -86,7 +86,7 @@ def decode_nested(data: bytes, key_map: type[dict[Any, Any]] = dict) -> Any:
             held[-1].items.append(found)
 
 
-def _container(data: bytes, place: int) -> tuple[bool, int, int] | None:
+def parse_header(data: bytes | memoryview, place: int) -> tuple[bool, int, int] | None:
     """Parse a container's header: whether it is a map, its item count, and the items' offset."""
     first = data[place]
     place += 1
@@ -103,7 +103,7 @@ def _container(data: bytes, place: int) -> tuple[bool, int, int] | None:
     return is_map, 2 * count if is_map else count, place
 
 
-def _end_of_leaf(data: bytes, place: int) -> int:
+def end_of_leaf(data: bytes | memoryview, place: int) -> int:
     """Return the end offset of a scalar."""
     first = data[place]
     place += 1

@@ -10,17 +10,21 @@ import dataclasses
 from collections import deque
 from collections.abc import Collection, Generator, Mapping
 from copy import copy, deepcopy
+from functools import partial
 from typing import Any, ClassVar, Final, TypeVar, get_origin
 
 import msgspec
 
 from clusterconsensus.codec.deep_decode import KeyMap, decode_nested
 from clusterconsensus.codec.models import decoder, encode
-from clusterconsensus.machine.encoder import Encoder, header
+from clusterconsensus.codec.outline import Outline, Run, header, outline
+from clusterconsensus.machine.decoder import decode_in_pieces
+from clusterconsensus.machine.encoder import Encoder
 from clusterconsensus.machine.evolution import Adapter
 from clusterconsensus.machine.fields import Fields, Records, fields_in, hints_of, records_in
 from clusterconsensus.machine.repairs import Repair, apply_repairs
 from clusterconsensus.machine.writer import Writer
+from clusterconsensus.memory import release
 
 METADATA_KEY = "(metadata)"
 
@@ -168,14 +172,14 @@ class Attributes:
             self._encoded_initial[name] = encoder
         return self._encoded_initial[name]
 
-    def decode(self, data: bytes) -> tuple[dict[str, Any], Loaded]:
+    def decode(self, data: memoryview) -> tuple[dict[str, Any], Loaded]:
         """Decode a snapshot. Attributes that it lacks get their initial value.
 
         Raises:
             TypeError: this version of the class would lose or change saved data.
         """
-        saved = _decode_map(data)
-        metadata = _decode_metadata(saved.pop(METADATA_KEY)) if METADATA_KEY in saved else {}
+        saved = _by_name(outline(data))
+        metadata = _decode_metadata(saved.pop(METADATA_KEY).data) if METADATA_KEY in saved else {}
         values: dict[str, Any] = {}
         shared: dict[int, Any] = {}
         for name in self.annotations:
@@ -192,37 +196,29 @@ class Attributes:
                 raise TypeError(f"{self.owner}.{name} cannot be loaded: {error}") from None
         removed = {}
         for name in sorted(saved.keys() - values.keys() - set(self._retired)):
-            value, about = bytes(saved[name]), metadata.get(name, Metadata())
+            value, about = bytes(saved[name].data), metadata.get(name, Metadata())
             if not (about.removed or about.is_initial) and value not in _EMPTY:
-                self._check_not_renamed(name, value, sorted(values.keys() - saved.keys()))
+                self._check_not_renamed(name, saved[name], sorted(values.keys() - saved.keys()))
             removed[name] = (value, msgspec.structs.replace(about, removed=True))
         return values, Loaded(frozenset(saved), removed)
 
-    def _decode(self, name: str, data: msgspec.Raw, about: Metadata, shared: dict[int, Any]) -> Any:
+    def _decode(self, name: str, saved: Outline, about: Metadata, shared: dict[int, Any]) -> Any:
+        annotation, decode = self.annotations[name], _decode_as
         # The order of fields matters to array_like Structs, and dicts compare without it.
         has_other_records = about.records and encode(about.records) != encode(self._records[name])
         if self.fields[name] and (about.fields != self.fields[name] or has_other_records):
-            data = self._adapt(name, data, about)
-        value = decoder(self.annotations[name]).decode(data)
-        repairs = [repair for chunk in about.repairs for repair in _decode_repairs(chunk)]
-        return apply_repairs(value, repairs, shared)
+            writer = Writer(about.fields, self.fields[name], self._retired, about.records)
+            decode = partial(_decode_adapted, Adapter(writer, annotation))
+        value = decode_in_pieces(saved, annotation, decode)
+        repairs: list[Any] = [each for chunk in about.repairs for each in _decode_repairs(chunk)]
+        value = apply_repairs(value, repairs, shared)
+        release(repairs)
+        return value
 
-    def _adapt(self, name: str, data: msgspec.Raw, about: Metadata) -> msgspec.Raw:
-        """Give the records in an attribute the fields of this version."""
-        try:
-            plain = msgspec.msgpack.decode(data)
-        except (msgspec.MsgspecError, TypeError):  # records as dict keys
-            plain = decode_nested(bytes(data), KeyMap)
-        writer = Writer(about.fields, self.fields[name], self._retired, about.records)
-        adapter = Adapter(writer, self.annotations[name])
-        adapted = adapter.adapt(plain, self.annotations[name])
-        adapter.check()
-        return data if adapted is plain else msgspec.Raw(encode(adapted))
-
-    def _check_not_renamed(self, name: str, data: bytes, added: list[str]) -> None:
+    def _check_not_renamed(self, name: str, saved: Outline, added: list[str]) -> None:
         for new in added:
             try:
-                decoder(self.annotations[new]).decode(data)
+                release([decode_in_pieces(saved, self.annotations[new], _decode_as)])
             except DECODE_ERRORS:
                 continue
             raise TypeError(
@@ -230,3 +226,31 @@ class Attributes:
                 f"without its data (to rename it, add the new attribute, move the data and remove "
                 f'the old one; to discard the data, declare the class with retired=["{name}"])'
             )
+
+
+def _by_name(snapshot: Outline) -> dict[str, Outline]:
+    """Return the encoded attributes of a snapshot."""
+    if not (snapshot.is_map and snapshot.parts):
+        return {name: Outline(memoryview(raw)) for name, raw in _decode_map(snapshot.data).items()}
+    saved: dict[str, Outline] = {}
+    for part in snapshot.parts:
+        if isinstance(part, Run):
+            saved |= _by_name(Outline(memoryview(header(part.items, is_map=True) + part.data)))
+        else:
+            saved[_decode_as(part[0].data, str)] = part[1]
+    return saved
+
+
+def _decode_as(data: bytes | memoryview, annotation: Any) -> Any:
+    return decoder(annotation).decode(data)
+
+
+def _decode_adapted(adapter: Adapter, data: bytes | memoryview, annotation: Any) -> Any:
+    """Decode data after giving its records the fields of this version."""
+    try:
+        plain = msgspec.msgpack.decode(data)
+    except (msgspec.MsgspecError, TypeError):  # records as dict keys
+        plain = decode_nested(bytes(data), KeyMap)
+    adapted = adapter.adapt(plain, annotation)
+    adapter.check()
+    return _decode_as(data if adapted is plain else encode(adapted), annotation)

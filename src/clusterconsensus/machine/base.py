@@ -19,6 +19,7 @@ from clusterconsensus.errors import InvalidChangeError, SettingsError
 from clusterconsensus.machine.attributes import Attributes, Loaded
 from clusterconsensus.machine.interception import owners, refusal, unwrapped, wrap_own_methods
 from clusterconsensus.machine.methods import Arguments, Method, decode_signature
+from clusterconsensus.memory import long_lived_allocations, release
 from clusterconsensus.printable import printable
 from clusterconsensus.state import NEWEST, Context, Readable, versions_of
 
@@ -34,6 +35,9 @@ REJECTED = "_rejected"
 MAX_REPORTS = 16
 """The number of distinct invalid calls that are reported for one class."""
 MAX_REPORT_CHARACTERS = 200
+
+READ_BYTES = 1024 * 1024
+"""A snapshot is read in steps of this size, between which other threads can run."""
 
 BIND_ERRORS = (TypeError, ValueError, InvalidChangeError, msgspec.ValidationError)
 
@@ -147,7 +151,11 @@ class Machine:
         Raises:
             TypeError: this version of the class would lose or change saved data.
         """
-        values, self._machine_loaded = attributes_of(type(self)).decode(snapshot.read())
+        data = bytearray()
+        while chunk := snapshot.read(READ_BYTES):
+            data += chunk
+        with long_lived_allocations():
+            values, self._machine_loaded = attributes_of(type(self)).decode(memoryview(data))
         if self._machine_loaded.removed:
             logger.warning(
                 "%s has no attribute %s any more; snapshots keep any data for a rollback until the "
@@ -155,8 +163,10 @@ class Machine:
                 type(self).__name__,
                 ", ".join(self._machine_loaded.removed),
             )
+        replaced = [*vars(self).values()]
         vars(self).clear()
         vars(self).update(values)
+        release(replaced)
 
 
 _RESERVED = frozenset(vars(Machine)) | frozenset(Machine.__annotations__)

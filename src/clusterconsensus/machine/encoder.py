@@ -22,6 +22,7 @@ import msgspec
 
 from clusterconsensus.codec.models import decoder, encode, encode_canonical, is_model
 from clusterconsensus.codec.nesting import EXACT, SETS, SIMPLE
+from clusterconsensus.codec.outline import header
 from clusterconsensus.machine.fields import Field, record_fields
 from clusterconsensus.machine.repairs import Path, Repair, children, find_repairs, undeclared
 
@@ -106,15 +107,6 @@ def _values_of(name: str, records: list[Any]) -> list[Any]:
         return list(map(attrgetter(name), records))
     except AttributeError:
         return [getattr(record, name, None) for record in records]
-
-
-def header(size: int, *, is_map: bool) -> bytes:
-    """Return the MessagePack header of a map or an array."""
-    if size < 16:
-        return bytes([(0x80 if is_map else 0x90) | size])
-    if size < 2**16:
-        return (b"\xde" if is_map else b"\xdc") + size.to_bytes(2, "big")
-    return (b"\xdf" if is_map else b"\xdd") + size.to_bytes(4, "big")
 
 
 class Encoder:

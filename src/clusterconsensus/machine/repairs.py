@@ -22,6 +22,7 @@ from clusterconsensus.codec.canonical import force_setattr
 from clusterconsensus.codec.models import encode_field, is_model
 from clusterconsensus.codec.nesting import SETS, SIMPLE
 from clusterconsensus.machine.fields import record_fields
+from clusterconsensus.memory import STEP_OBJECTS, release
 
 Path = tuple[Any, ...]
 """Steps into a value: a field name, a list index, or an encoded set member. The n-th key of a dict
@@ -197,12 +198,17 @@ def apply_repairs(value: Any, repairs: list[Repair], shared: dict[int, Any], dep
     elif below and isinstance(value, dict):
         parts = [repaired(*child) for child in children(value)]
         value.clear()
-        value.update(zip(parts[::2], parts[1::2], strict=True))
+        for index in range(0, len(parts), 2):  # one call of update would block other threads
+            value[parts[index]] = parts[index + 1]
     elif below and isinstance(value, list | tuple):
         value = getattr(value, "_make", type(value))(repaired(*each) for each in children(value))
     elif below:
         for name, part in children(value):
             force_setattr(value, name, repaired(name, part))
+    if len(below) > STEP_OBJECTS:
+        lists: list[object] = [*below.values()]
+        below.clear()
+        release(lists)
     for repair in repairs:
         if len(repair.path) == depth and repair.decoded_as in ("", type(value).__name__):
             value = _apply(value, repair, shared)

@@ -6,7 +6,13 @@ import gc
 from collections.abc import Callable, Generator
 from typing import Generic, TypeVar
 
+from clusterconsensus.memory import promote
+
 ResultT = TypeVar("ResultT")
+
+MANY_OBJECTS = 20_000
+"""Steps that leave more new objects behind would trigger a full collection. The first look at a
+dataclass instance does that, because it creates the instance's ``__dict__``."""
 
 
 class SlicedSteps(Generic[ResultT]):
@@ -15,6 +21,8 @@ class SlicedSteps(Generic[ResultT]):
     def __init__(self, steps: Generator[None, None, ResultT]) -> None:
         self._steps = steps
         self._result: ResultT | Exception = RuntimeError("the steps have not finished")
+        self._allocated = 0
+        self._may_promote = True
         self.finished = False
         self.seconds = 0.0
         """How long the steps have taken so far."""
@@ -27,6 +35,7 @@ class SlicedSteps(Generic[ResultT]):
         # them, and soon trigger a full collection, which takes as long as the state is large.
         collects = gc.isenabled()
         gc.disable()
+        young = gc.get_count()[0]
         try:
             while not self.finished:
                 next(self._steps)
@@ -37,8 +46,12 @@ class SlicedSteps(Generic[ResultT]):
         except Exception as error:
             self._result, self.finished = error, True
         finally:
+            self._allocated += gc.get_count()[0] - young
             if collects:
                 gc.enable()
+        if collects and self._may_promote and self._allocated > MANY_OBJECTS:
+            gc.collect(0)  # or the application's newest garbage would be promoted, too
+            self._may_promote = promote()
         self.seconds += clock() - began
         return self.finished
 

@@ -19,6 +19,7 @@ from heapq import heapify, heappop, heappush
 
 import msgspec
 
+from clusterconsensus.memory import release_soon
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.operations import CheckpointLeases, RevokeLease
 from clusterconsensus.store.model.validation import MAX_CHECKPOINTED_LEASES
@@ -187,12 +188,14 @@ class LeaseExpiry:
     def _follow_install(self) -> None:
         leases = self._state.leases
         if leases is not self._leases:
+            replaced: list[object] = [self._leases, self._timers]
             now, self._leases = self._clock(), leases
             self._timers = {
                 id: _Timer(lease, now - lease.age_ms / 1000) for id, lease in leases.undated.items()
             }
             self._origin = now - leases.clock_ms / 1000
             self._resign()
+            release_soon(replaced)
 
     # -- the master's proposals
 

@@ -19,6 +19,7 @@ from copy import copy
 from itertools import islice
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
+from clusterconsensus.memory import release_soon
 from clusterconsensus.store.closing import AsyncClosing
 from clusterconsensus.store.member.interval_tree import Interval, IntervalTree
 from clusterconsensus.store.model.errors import CompactedError
@@ -321,7 +322,9 @@ class WatchHub:
         """Switch to a replaced keyspace. Live watches have seen the old one up to its end."""
         latest = self._latest_space()
         if latest is not self._space:
+            replaced: list[object] = [self._space]
             missed, self._space = self._space.revision + 1, latest
+            release_soon(replaced)
             for watch in self._watching(self._watches):
                 watch.fall_behind(missed)
 

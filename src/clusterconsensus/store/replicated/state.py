@@ -15,6 +15,7 @@ from copy import copy
 import msgspec
 from msgspec.structs import replace
 
+from clusterconsensus.memory import long_lived_allocations, release
 from clusterconsensus.state import Context, Readable
 from clusterconsensus.store.model.errors import (
     InvalidOperationError,
@@ -284,6 +285,9 @@ class ReplicatedState(ABC):
 
     def install(self, snapshot: Readable) -> None:
         """Replace the state with that of a snapshot. May run in another thread."""
-        self.space, self.leases, self.addresses, self.quota_bytes = snapshots.read(snapshot)
+        replaced: list[object] = [self.space, self.leases]
+        with long_lived_allocations():
+            self.space, self.leases, self.addresses, self.quota_bytes = snapshots.read(snapshot)
         self._budget = SharedBudget()
+        release(replaced)
         self.on_replaced()

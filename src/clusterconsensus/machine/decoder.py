@@ -1,0 +1,121 @@
+"""Decodes a large attribute piece by piece, because each call of msgspec blocks the event loop.
+
+The value is first decoded *hollow*, with its large containers empty, and these are then filled.
+A value whose own code may look at its content, such as a model, is decoded in one piece.
+"""
+
+from __future__ import annotations
+
+from collections import abc
+from collections.abc import Callable
+from types import GenericAlias, UnionType
+from typing import Any, Generic, Union, get_args, get_origin
+
+import msgspec
+
+from clusterconsensus.codec.canonical import force_setattr
+from clusterconsensus.codec.models import is_model
+from clusterconsensus.codec.nesting import SETS
+from clusterconsensus.codec.outline import Outline, Run, header
+from clusterconsensus.machine.fields import Field, record_fields
+
+Decode = Callable[[bytes | memoryview, Any], Any]
+"""Decodes data as the given annotation."""
+
+_MAPS = (dict, abc.Mapping, abc.MutableMapping)
+_ARRAYS = (list, *SETS, abc.Collection, abc.Sequence, abc.MutableSequence, abc.Set, abc.MutableSet)
+
+
+def decode_in_pieces(value: Outline, annotation: Any, decode: Decode) -> Any:
+    """Return the same as ``decode(value.data, annotation)``, or raise the same error."""
+    try:
+        return _decode(value, annotation, decode)
+    except msgspec.ValidationError:
+        if not value.parts:
+            raise
+    return decode(value.data, annotation)  # the error of a piece lacks the path to it
+
+
+def _decode(value: Outline, annotation: Any, decode: Decode) -> Any:
+    return _filled(decode(_hollow(value, annotation), annotation), value, annotation, decode)
+
+
+def _hollow(value: Outline, annotation: Any) -> bytes | memoryview:
+    if _item_types(value, annotation):
+        return header(0, is_map=value.is_map)
+    if not (fields := _fields(value, annotation)):
+        return value.data
+    count = sum(part.items if isinstance(part, Run) else 1 for part in value.parts)
+    chunks: list[bytes | memoryview] = [header(count, is_map=True)]
+    for part in value.parts:
+        if isinstance(part, Run):
+            chunks.append(part.data)
+        else:  # an unknown field stays whole, so that the loss of its data is noticed
+            field = fields.get(bytes(part[0].data))
+            chunks += (part[0].data, _hollow(part[1], field.annotation) if field else part[1].data)
+    return b"".join(chunks)
+
+
+def _filled(hollow: Any, value: Outline, annotation: Any, decode: Decode) -> Any:
+    if types := _item_types(value, annotation):
+        return _container(type(hollow), value, annotation, types, decode)
+    fields = _fields(value, annotation)
+    for part in value.parts:
+        if not isinstance(part, Run) and (field := fields.get(bytes(part[0].data))):
+            if isinstance(hollow, dict):  # a TypedDict
+                hollow[field.name] = _filled(hollow[field.name], part[1], field.annotation, decode)
+            else:
+                content = _filled(getattr(hollow, field.name), part[1], field.annotation, decode)
+                force_setattr(hollow, field.name, content)
+    return hollow
+
+
+def _container(
+    kind: Any, value: Outline, annotation: Any, types: tuple[Any, ...], decode: Decode
+) -> Any:
+    items: Any = {} if value.is_map else set() if kind in SETS else []
+    add = items.extend if isinstance(items, list) else items.update
+    for part in value.parts:
+        if isinstance(part, Run):
+            add(decode(header(part.items, is_map=value.is_map) + part.data, annotation))
+        elif value.is_map:
+            only_key = header(1, is_map=True) + part[0].data + msgspec.msgpack.encode(None)
+            [key] = decode(only_key, GenericAlias(dict, (types[0], None)))
+            items[key] = _decode(part[1], types[1], decode)
+        elif kind in SETS:  # msgspec makes their members hashable
+            add(decode(header(1, is_map=False) + part[0].data, annotation))
+        else:
+            items.append(_decode(part[0], types[0], decode))
+    return items if type(items) is kind else kind(items)
+
+
+def _item_types(value: Outline, annotation: Any) -> tuple[Any, ...]:
+    """Return the type arguments of a large container whose items are alike; otherwise nothing."""
+    for each in _members(annotation) if value.parts else ():
+        kind, arguments = get_origin(each) or each, get_args(each) or (Any, Any)
+        is_open_tuple = kind is tuple and (each is tuple or arguments[-1] is ...)
+        if kind is Any or (kind in _MAPS if value.is_map else kind in _ARRAYS or is_open_tuple):
+            return arguments
+    return ()
+
+
+def _fields(value: Outline, annotation: Any) -> dict[bytes, Field]:
+    """Return the fields by encoded key, if a large record can be filled after it is made."""
+    kinds = list(filter(record_fields, _members(annotation))) if value.parts else []
+    if not value.is_map or len(kinds) != 1:
+        return {}
+    [kind] = kinds
+    has_hook = hasattr(kind, "__post_init__") or hasattr(kind, "__attrs_attrs__") or is_model(kind)
+    if has_hook or Generic in kind.__mro__:
+        return {}
+    return {msgspec.msgpack.encode(field.key): field for field in record_fields(kind) or ()}
+
+
+def _members(annotation: Any) -> list[Any]:
+    """Return the members of a union. A constraint stays: it applies to the whole value."""
+    if get_origin(annotation) in (Union, UnionType):
+        return [member for each in get_args(annotation) for member in _members(each)]
+    for target in ("__supertype__", "__value__"):  # NewType, and the type statement
+        if get_origin(annotation) is None and hasattr(annotation, target):
+            return _members(getattr(annotation, target))
+    return [annotation]

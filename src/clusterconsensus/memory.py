@@ -1,0 +1,84 @@
+"""Builds and frees large states without holding the interpreter lock for long.
+
+A full garbage collection and the freeing of a container are single operations that take as long as
+the state is large. In whichever thread they run, they block the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import math
+import os
+import sys
+import sysconfig
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import compress
+from operator import call
+
+STEP_OBJECTS = 200
+"""The number of objects that one step of ``release`` handles."""
+SLICE_OBJECTS = 20_000
+"""The same for one iteration of the event loop."""
+
+MAX_FROZEN_BY_INTERPRETER = 1_000
+"""Python 3.12 freezes a few hundred objects by itself, and ``gc.freeze`` many thousands."""
+
+_IS_FREEZING_QUICK = not sysconfig.get_config_var("Py_GIL_DISABLED")
+
+
+def promote() -> bool:
+    """Move all objects to the oldest generation, without counting them towards a full collection.
+
+    That takes constant time, and changes no setting of the collector. It would unfreeze what the
+    application has frozen, so then this returns False instead, which may take long to find out.
+    """
+    if not _IS_FREEZING_QUICK or gc.get_freeze_count() > MAX_FROZEN_BY_INTERPRETER:
+        return False
+    list(map(call, (gc.freeze, gc.unfreeze)))  # no other thread can run in between
+    return True
+
+
+@contextmanager
+def long_lived_allocations() -> Iterator[None]:
+    """Promote the survivors of each young collection, so that a block triggers no full one."""
+    pid, is_active = os.getpid(), True
+
+    def on_collection(phase: str, info: object) -> None:
+        nonlocal is_active
+        if is_active and phase == "stop":
+            # A forked child inherits this callback, but not the thread that removes it.
+            is_active = os.getpid() == pid and promote()
+
+    gc.callbacks.append(on_collection)
+    try:
+        yield
+    finally:
+        gc.callbacks.remove(on_collection)
+
+
+def release(objects: list[object], limit: float = math.inf) -> None:
+    """Empty a list, and free what only it refers to. No object is modified.
+
+    Other threads can run between the steps. After about ``limit`` objects, the rest stays listed.
+    """
+    while objects and limit > 0:
+        # The new object shows the reference count of one that nothing else refers to.
+        batch = [object(), *{id(each): each for each in objects[-STEP_OBJECTS:]}.values()]
+        del objects[-STEP_OBJECTS:]
+        counts = list(map(sys.getrefcount, batch))
+        parts = gc.get_referents(*compress(batch, map(counts[0].__eq__, counts)))
+        objects += parts  # so that they outlive the objects that hold them
+        limit -= len(batch) + len(parts)
+        del batch, parts
+
+
+def release_soon(objects: list[object]) -> None:
+    """Run ``release`` in slices of the running event loop, or at once if there is none."""
+    release(objects, SLICE_OBJECTS)
+    try:
+        if objects:
+            asyncio.get_running_loop().call_soon(release_soon, objects)
+    except RuntimeError:
+        release(objects)
