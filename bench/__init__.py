@@ -11,7 +11,8 @@ store of **web** workers (``web/``) with Redis. It then measures the engine:
    syncs its journal, so a power failure can lose acknowledged writes. That favours it, as the
    report notes.
 
-A final stage measures the idle cost of **many** clusters in three processes (``many.py``).
+A later stage measures the idle cost of **many** clusters in three processes (``many.py``), and
+another the pauses of a **large** ``Machine`` (``large.py``).
 
 The report has the minimum, median and maximum of each figure. Ratios are computed within a round,
 so a temporary slowdown affects both sides.

@@ -16,7 +16,7 @@ from typing import NoReturn
 
 import msgspec
 
-from bench import etcd, expiry, growth, limits, many, ours, restart, theirs
+from bench import etcd, expiry, growth, large, limits, many, ours, restart, theirs
 from bench.figures import Figures
 from bench.processes import BenchError
 from bench.report import build_report, console, print_table
@@ -43,6 +43,7 @@ STAGES = (
     "growth",
     "restart",
     "expiry",
+    "large",
 )
 
 
@@ -109,6 +110,8 @@ class Benchmark:
             self._attempt("restart", self._restart)
         if "expiry" in self._stages:
             self._attempt("expiry", self._expiry)
+        if "large" in self._stages:
+            self._attempt("large", self._large)
 
     def _store(self, path: Path) -> None:
         seconds = self._plan.load_seconds / 3
@@ -148,6 +151,9 @@ class Benchmark:
 
     def _expiry(self) -> None:
         expiry.measure(self.figures, self._directory / "expiry", quick=self._plan.rounds == 1)
+
+    def _large(self) -> None:
+        large.measure(self.figures, self._directory / "large", quick=self._plan.rounds == 1)
 
     def _with_cluster(self, path: Path, stages: tuple[str, ...]) -> None:
         """Run the selected ones of these stages in order, on one fresh cluster."""
