@@ -81,6 +81,19 @@ def test_sliced_steps_that_leave_many_objects_trigger_no_full_collection():
     """)
 
 
+def test_server_can_avoid_full_collections():
+    run_alone("""
+        import sys
+        from clusterconsensus.cli.commands import serve
+        from clusterconsensus.cli.main import main
+        from clusterconsensus.memory import promote
+
+        serve.run = lambda options: 0 if promote() else 1
+        sys.argv[1:] = "serve --name a --members a=127.0.0.1:1 --directory unused".split()
+        sys.exit(main())
+    """)
+
+
 def test_objects_frozen_during_an_install_stay_frozen():
     run_alone("""
         with long_lived_allocations():
