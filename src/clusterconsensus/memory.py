@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import compress
 from operator import call
+from typing import Any
 
 STEP_OBJECTS = 200
 """The number of objects that one step of ``release`` handles."""
@@ -25,6 +26,7 @@ SLICE_OBJECTS = 20_000
 MAX_FROZEN_BY_INTERPRETER = 1_000
 """Python 3.12 freezes a few hundred objects by itself, and ``gc.freeze`` many thousands."""
 
+_CONTAINERS = frozenset((dict, list, set))
 _IS_FREEZING_QUICK = not sysconfig.get_config_var("Py_GIL_DISABLED")
 
 
@@ -59,19 +61,36 @@ def long_lived_allocations() -> Iterator[None]:
 
 
 def release(objects: list[object], limit: float = math.inf) -> None:
-    """Empty a list, and free what only it refers to. No object is modified.
+    """Empty a list, and free what only it refers to. No other object is modified.
 
     Other threads can run between the steps. After about ``limit`` objects, the rest stays listed.
     """
     while objects and limit > 0:
-        # The new object shows the reference count of one that nothing else refers to.
-        batch = [object(), *{id(each): each for each in objects[-STEP_OBJECTS:]}.values()]
-        del objects[-STEP_OBJECTS:]
-        counts = list(map(sys.getrefcount, batch))
-        parts = gc.get_referents(*compress(batch, map(counts[0].__eq__, counts)))
-        objects += parts  # so that they outlive the objects that hold them
-        limit -= len(batch) + len(parts)
-        del batch, parts
+        parts = _take_apart(_pop_unshared(objects))
+        objects += parts
+        limit -= STEP_OBJECTS + len(parts)
+        del parts
+
+
+def _pop_unshared(objects: list[object]) -> list[object]:
+    """Remove the last objects of a list, and return those that nothing else refers to."""
+    # The new object shows the reference count of such an object.
+    batch = [object(), *{id(each): each for each in objects[-STEP_OBJECTS:]}.values()]
+    del objects[-STEP_OBJECTS:]
+    counts = list(map(sys.getrefcount, batch))
+    return list(compress(batch, map(counts[0].__eq__, counts)))
+
+
+def _take_apart(unshared: list[Any]) -> list[object]:
+    """Return the parts of objects. A large container gives up some items, and is returned too."""
+    parts: list[object] = []
+    for each in unshared:
+        if type(each) in _CONTAINERS and len(each) > STEP_OBJECTS:
+            take = each.popitem if type(each) is dict else each.pop
+            parts += (each, *[take() for _ in range(STEP_OBJECTS)])
+        else:
+            parts += gc.get_referents(each)
+    return parts
 
 
 def release_soon(objects: list[object]) -> None:
