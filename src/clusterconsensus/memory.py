@@ -29,6 +29,11 @@ MAX_FROZEN_BY_INTERPRETER = 1_000
 _CONTAINERS = frozenset((dict, list, set))
 _IS_FREEZING_QUICK = not sysconfig.get_config_var("Py_GIL_DISABLED")
 
+_active: set[object] = set()
+"""The callbacks that promote. A forked child lacks the threads that would remove them."""
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_active.clear)
+
 
 def promote() -> bool:
     """Move all objects to the oldest generation, without counting them towards a full collection.
@@ -45,18 +50,17 @@ def promote() -> bool:
 @contextmanager
 def long_lived_allocations() -> Iterator[None]:
     """Promote the survivors of each young collection, so that a block triggers no full one."""
-    pid, is_active = os.getpid(), True
 
     def on_collection(phase: str, info: object) -> None:
-        nonlocal is_active
-        if is_active and phase == "stop":
-            # A forked child inherits this callback, but not the thread that removes it.
-            is_active = os.getpid() == pid and promote()
+        if phase == "stop" and on_collection in _active and not promote():
+            _active.discard(on_collection)
 
+    _active.add(on_collection)
     gc.callbacks.append(on_collection)
     try:
         yield
     finally:
+        _active.discard(on_collection)
         gc.callbacks.remove(on_collection)
 
 
