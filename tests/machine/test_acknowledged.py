@@ -4,8 +4,10 @@ import asyncio
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 
 from clusterconsensus.simulation.world.network import kind_of
+from clusterconsensus.verification.deploys import process
 from clusterconsensus.verification.deploys.deployment import Deployment
 from clusterconsensus.verification.deploys.versions import (
     CHARGING,
@@ -96,6 +98,74 @@ def test_follower_with_the_acknowledged_results_takes_over_and_repairs_the_other
         await cluster.start("c", FIRST)
 
     Deployment(1).run(scenario)
+
+
+async def kill_after_an_unnoticed_call(cluster, version):
+    await call_unnoticed(cluster, version)
+    await asyncio.sleep(0.5)
+    cluster.processes["c"].crash(power_share=0)
+    cluster.network.blocked_kinds = set()
+
+
+def test_master_that_has_recomputed_its_results_recovers_with_its_old_packages():
+    hidden = HIDDEN_CHANGES[0]
+
+    async def scenario(cluster):
+        await call_unnoticed(cluster, hidden)
+        await cluster.stop("a")
+        await cluster.stop("b")
+        cluster.processes["c"].crash(power_share=0)
+        cluster.network.blocked_kinds = set()
+        for name in "abc":
+            await cluster.start(name, hidden)
+        await asyncio.sleep(15)
+        assert all(cluster.status(name).diverged for name in "abc")
+        await cluster.start("c", FIRST)
+        await asyncio.sleep(15)
+        assert charges(cluster, "a") == [1]
+
+    Deployment(1).run(scenario)
+
+
+def test_clean_stop_does_not_revive_the_results_of_a_master_that_crashed_earlier():
+    hidden = HIDDEN_CHANGES[0]
+
+    async def scenario(cluster):
+        await kill_after_an_unnoticed_call(cluster, hidden)
+        cluster.is_excused = True
+        await asyncio.sleep(5)
+        await cluster.deploy("ab", hidden)
+        await cluster.start("c", hidden)
+        await asyncio.sleep(10)
+        assert [cluster.status(name).divergences for name in "ab"] == [0, 0]
+
+    Deployment(1).run(scenario)
+
+
+def test_start_without_verifying_the_replay_overrules_the_acknowledged_results(monkeypatch):
+    async def scenario(cluster):
+        await kill_after_an_unnoticed_call(cluster, CHARGING)
+        cluster.is_excused = True
+        await asyncio.sleep(10)
+        monkeypatch.setattr(process, "SETTINGS", replace(process.SETTINGS, verify_replay=False))
+        assert await cluster.start("c", CHARGING) is None
+        await asyncio.sleep(15)
+        assert charges(cluster, "a") == [101]
+
+    Deployment(1).run(scenario)
+
+
+def test_only_voter_is_not_quarantined_for_results_that_it_was_allowed_to_recompute(monkeypatch):
+    async def scenario(cluster):
+        await cluster.book("a")
+        for is_verified in (False, True, True):
+            settings = replace(process.SETTINGS, verify_replay=is_verified)
+            monkeypatch.setattr(process, "SETTINGS", settings)
+            await cluster.deploy("a", CHARGING)
+        cluster.is_excused = True
+
+    monkeypatch.setattr(process, "SETTINGS", replace(process.SETTINGS, snapshot_on_close=False))
+    Deployment(1, "a").run(scenario)
 
 
 def test_operator_can_overrule_the_acknowledged_results():

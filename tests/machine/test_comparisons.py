@@ -165,6 +165,36 @@ def test_corrupt_former_master_loses_despite_its_rank(monkeypatch):
     Deployment(1).run(scenario)
 
 
+def test_corrupt_former_master_loses_without_a_majority(monkeypatch):
+    treat_as_large(monkeypatch, 12)
+
+    async def scenario(cluster):
+        await settle(cluster)
+        await cluster.lead("b")
+        await cluster.stop("c")
+        corrupt(cluster, "a")
+        await asyncio.sleep(30)
+        assert (await notes(cluster), cluster.status("b").divergences) == ({""}, 0)
+        await cluster.start("c", FIRST)
+
+    Deployment(1).run(scenario)
+
+
+def test_followers_whose_packages_were_rolled_back_do_not_outvote_the_master(monkeypatch):
+    treat_as_large(monkeypatch, 12)
+
+    async def scenario(cluster):
+        await settle(cluster)
+        await cluster.deploy("bc", HIDDEN)
+        await asyncio.sleep(0.5)
+        await cluster.book("a", is_checked=False)
+        await cluster.deploy("bc", FIRST)
+        await asyncio.sleep(30)
+        assert await turnovers(cluster) == {4}
+
+    Deployment(1).run(scenario)
+
+
 def test_follower_that_has_just_restarted_votes():
     async def scenario(cluster):
         await settle(cluster)
@@ -228,7 +258,7 @@ def test_followers_with_other_results_do_not_outvote_the_master():
 
 
 def test_follower_with_other_results_takes_no_part_in_a_vote():
-    local = SimpleNamespace(program=7, build=Build(1, 1, 9))
+    local = SimpleNamespace(program=7, build=Build(1, 1, 9), had_other_packages=False)
     own = Summary(1, 0, {"x": 1})
     assert takes_part(local, own, local, Summary(1, 0, {"x": 2}))
     assert not takes_part(local, own, local, Summary(2, 0, {"x": 2}))

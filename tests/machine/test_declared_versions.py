@@ -76,6 +76,13 @@ def test_unit_test_gets_the_newest_version_unless_it_chooses_one():
     assert Till().apply(any_call(None), Context(1, 0, 0.0, 1, version=2)) == 490
 
 
+def test_query_cannot_use_the_context_of_an_earlier_call():
+    till = Till()
+    till.apply(any_call(None), Context(1, 0, 0.0, 1))
+    with pytest.raises(AttributeError, match="only while a call is applied"):
+        till.fee()
+
+
 def test_version_stays_free_as_the_name_of_an_attribute():
     class Document(Machine, version=2):
         version: int = 7

@@ -105,5 +105,27 @@ def test_large_set_is_digested_in_many_steps(shop):
     assert sum(1 for _ in Sample(small, START).digest_steps()) >= 1000 // sample.STEP_OBJECTS
 
 
+def test_sweep_ends_although_a_container_grows_faster(shop):
+    at = START
+    for step in range(100):
+        shop.rows |= {f"new {step} {n}": Row("", []) for n in range(60)}
+        if (at := Sample(shop, at).following) == START:
+            return
+    raise AssertionError(f"the sweep has only reached {at}")
+
+
+def test_sample_depends_on_the_class_of_a_record_but_not_on_the_type_of_equal_numbers():
+    @dataclass
+    class Other(Row):
+        pass
+
+    def digest_of(row):
+        shop = Shop()
+        shop.rows = {"key": row}
+        return digest(Sample(shop, START))
+
+    assert digest_of(Row("", [1])) == digest_of(Row("", [True])) != digest_of(Other("", [1]))
+
+
 def test_path_beyond_a_shrunken_state_starts_the_next_sweep(shop):
     assert Sample(Shop(), paths(shop)[3]).following == START

@@ -26,6 +26,7 @@ from clusterconsensus.cli.main import main as command_line
 from clusterconsensus.client import Client
 from clusterconsensus.client.admin import AdminClient
 from clusterconsensus.monitoring.health import findings, why_not_alive, why_not_ready
+from clusterconsensus.runtime.repair import digester
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.inspect import WHOLE, inspect
 from clusterconsensus.storage.snapshot_format import load_file
@@ -410,6 +411,37 @@ def test_follower_returns_the_large_results_of_the_master(tmp_path, kind):
             results = await asyncio.gather(*map(follower.submit, sizes))
             assert results == [b"x" * size for size in sizes]
             assert await follower.submit_all([mib] * 9) == [b"x" * mib] * 9
+
+    run(main())
+
+
+def test_restarts_and_transfers_do_not_digest_a_large_custom_state(tmp_path, monkeypatch):
+    monkeypatch.setattr(digester, "BYTES_PER_SECOND", 1)
+    digests = []
+
+    class Counting(Book):
+        def state_digest(self):
+            digests.extend(self.items)
+            return b""
+
+    async def main():
+        async with cluster(tmp_path, settings=FAST) as members:
+            await form(members, Counting(), Counting(), Counting())
+            await members["a"].submit(["x", 1])
+            for name in "abc":
+                await members[name].read(items)
+            for name in "abc":
+                await members.stop(name)
+            digests.clear()
+            for name in "abc":
+                await members.start(name, state=Counting())
+            await members["a"].submit(["x", 1])
+            master = await members.has_master()
+            schedule = master._driver._comparison._schedule
+            followers = master._driver.replica.master.progress
+            await until(lambda: all(each.matched_seq for each in followers.values()))
+            assert not digests
+            assert schedule._periodic(is_whole=False)[0] > master._driver.clock() + 1000
 
     run(main())
 

@@ -161,7 +161,8 @@ class ClusterView:
             return f"no master for {since}"
         text = f"{known['master']['id']} has led for {since}, with ballot {ballot(known)}"
         version = known.get("state_version", 1)
-        return f"{text}; version {version} of the state is in force" if version > 1 else text
+        is_declared = any(each.get("declared_version", 1) > 1 for each in self._statuses())
+        return f"{text}; version {version} of the state is in force" if is_declared else text
 
     def as_dict(self) -> dict[str, object]:
         """Return the fields that ``status --json`` prints."""

@@ -172,6 +172,8 @@ class Diverged(msgspec.Struct, frozen=True, gc=False):
     """The local copy is quarantined: stop applying, reading and saving it (V2)."""
 
     reason: str
+    is_replayable: bool = False
+    """See ``CopyFailed``."""
 
 
 class Repaired(msgspec.Struct, frozen=True, gc=False):

@@ -89,9 +89,13 @@ class Verified(msgspec.Struct, frozen=True, gc=False):
 
 
 class CopyFailed(msgspec.Struct, frozen=True, gc=False):
-    """The runtime found that the local copy is wrong, or cannot be brought up to date (V2)."""
+    """The runtime found that the local copy is wrong, or cannot be brought up to date (V2).
+
+    ``is_replayable`` means that a restart computes the copy again, and checks it (V9).
+    """
 
     reason: str
+    is_replayable: bool = False
 
 
 class RepairDue(msgspec.Struct, frozen=True, gc=False):

@@ -100,7 +100,7 @@ class Trust:
         return self._matched_seq < record.seq and (record.program != program or has_other_packages)
 
     def overrule(self) -> None:
-        """Ignore the acknowledged results until the next match, at an operator's request (V6)."""
+        """Ignore the acknowledged results until the next match, at an operator's request."""
         self._matched_seq = sys.maxsize
 
     def clear(self) -> None:

@@ -248,6 +248,8 @@ def execute(machine: Machine, method: Method, bound: Arguments, context: Context
     try:
         result = method.typed(method.function(*bound[0], **bound[1]), context.level)
     finally:
+        if machine.__state_version__ > 1:  # or a query could branch on an outdated version
+            del machine._context
         attributes.convert_numbers(values)
         if is_checked and values.keys() != attributes.initial.keys():
             problem = _reset_undeclared(machine)

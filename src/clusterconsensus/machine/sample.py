@@ -15,7 +15,12 @@ from clusterconsensus.checksum import small_crc32 as crc32
 from clusterconsensus.codec.nesting import SETS
 from clusterconsensus.machine.base import Machine, attributes_of
 from clusterconsensus.machine.digest import BYTES_PER_COST, TEXT_SLICE, is_scalar, parts_of
-from clusterconsensus.machine.digest_encoding import encode_key, encode_scalar
+from clusterconsensus.machine.digest_encoding import (
+    encode_key,
+    encode_scalar,
+    record_layout,
+    representative,
+)
 
 SAMPLE_OBJECTS = 8_000
 """The size of a sample. It ends after the set or text that exceeds this."""
@@ -23,8 +28,9 @@ STEP_OBJECTS = 200
 MAX_DEPTH = 64
 
 Path = tuple[int, ...]
-"""The indexes that lead to an object."""
-START: Path = (0,)
+"""For each container on the way to an object: an index, and the container's size when the walk
+entered it. The walk ends there, or a container that grows could hold it up forever."""
+START: Path = (0, 2**31)
 
 _END = ()
 """Follows the parts of a container. No scalar is a tuple."""
@@ -41,17 +47,17 @@ class Sample:
         self._values: list[Any] = []
         self._left = SAMPLE_OBJECTS
         attributes = map(vars(machine).get, attributes_of(type(machine)).annotations)
-        self.following = self._collect(attributes, first, 0) or START
+        self.following = self._collect(attributes, 0, first, 0) or START
         """The path of the next sample."""
         self.is_whole = first == START and self._left > 0
         """Whether the whole state is smaller than a sample."""
 
-    def _collect(self, parts: Iterable[Any], start: Path, depth: int) -> Path:
+    def _collect(self, parts: Iterable[Any], size: int, start: Path, depth: int) -> Path:
         """Add parts from ``start`` on. Return the path of the first that does not fit, or ()."""
-        skipped, start = (start[0], start[1:]) if start else (0, ())
-        for index, value in enumerate(islice(parts, skipped, None), skipped):
+        skipped, size, start = (start[0], start[1], start[2:]) if start else (0, size, ())
+        for index, value in enumerate(islice(parts, skipped, size), skipped):
             if self._left <= 0:
-                return (index,)
+                return (index, size)
             self._left -= 1
             kind: Any = type(value)
             if issubclass(kind, (str, bytes, bytearray)):
@@ -63,9 +69,10 @@ class Sample:
                 self._values.append(list(value))
                 self._left -= len(value)
             elif depth < MAX_DEPTH:
-                inner = value.items() if isinstance(value, dict) else parts_of(value) or ()
-                if rest := self._collect(inner, start, depth + 1):
-                    return (index, *rest)
+                inner: Any = value.items() if isinstance(value, dict) else parts_of(value)
+                self._values.append(kind.__name__ if record_layout(kind) else "")
+                if rest := self._collect(inner, len(inner), start, depth + 1):
+                    return (index, size, *rest)
             start = ()
         self._values.append(_END)
         return ()
@@ -82,7 +89,8 @@ class Sample:
                     yield
                 continue
             else:
-                data = b"]" if value is _END else encode_scalar(value)
+                # A snapshot restores some values only as equal ones, such as True as 1.
+                data = b"]" if value is _END else encode_scalar(representative(value))
             digest = crc32(data, digest)
             if count % STEP_OBJECTS == 0:
                 yield

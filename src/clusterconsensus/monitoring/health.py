@@ -31,7 +31,10 @@ and this fraction of its lifetime.
 
 FRAGILE = "one more failure will block all writes"
 WAIT = "Keep the members running until it has caught up"
-CHECK_VERSIONS = "Finish any deploy; otherwise check that the state machine is deterministic"
+CHECK_VERSIONS = (
+    "During a deploy, do not kill the master, and follow the member's log; otherwise check that "
+    "the state machine is deterministic"
+)
 
 Level = Literal["error", "warning"]
 

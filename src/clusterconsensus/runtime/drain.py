@@ -42,8 +42,9 @@ class Drain:
             self.is_active = True
             self._master.holding = local.leads
             await self._wait_for(self._has_last_results)
-            trust = local.trust
-            trust.acknowledged = msgspec.structs.replace(trust.acknowledged, is_final=True)
+            record = local.trust.acknowledged  # an earlier master may have crashed
+            if local.log.ballot_at(record.seq) in (None, local.master_ballot):
+                local.trust.acknowledged = msgspec.structs.replace(record, is_final=True)
         if local.leads:
             await self._announce()
         if not check_acknowledged(host):

@@ -372,6 +372,8 @@ async def _open(
         raise
     local = replica.local
     local.trust.acknowledged = results or NOTHING_ACKNOWLEDGED
+    if not settings.verify_replay:
+        local.trust.overrule()
     if environment.watch is not None:
         environment.watch(replica)
     envelopes = EnvelopeValidator(member, identity.disk_id, identity.cluster_id)

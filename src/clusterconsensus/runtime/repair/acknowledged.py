@@ -10,13 +10,16 @@ def check_acknowledged(host: Host) -> bool:
     """Return whether this member may keep its copy. If not, have it quarantined.
 
     A copy passes if it has not reached the acknowledged results, or its checksum there is unknown.
+    So does that of the only voter, which no other member could repair.
     """
     local = host.parts.replica.local
     record = local.trust.acknowledged
     if local.quarantined or not local.trust.must_reproduce(local.program, local.build.packages):
         return True
-    if host.parts.applier.checksum_at(record.seq) in (None, record.checksum):
+    is_alone = local.log.voters == (local.name,)
+    if is_alone or host.parts.applier.checksum_at(record.seq) in (None, record.checksum):
         return True
     reason = f"its results up to sequence {record.seq} differ from those that a master acknowledged"
-    host.post(events.CopyFailed(reason))
+    is_replayable = local.snapshot is None or local.snapshot.seq < record.seq
+    host.post(events.CopyFailed(reason, is_replayable))
     return False

@@ -20,7 +20,13 @@ from clusterconsensus.consensus.handover import LEVEL_ENTRIES
 from clusterconsensus.consensus.messages import Condition
 from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.quorum import is_majority
-from clusterconsensus.consensus.trust import LIBRARY_PROGRAM, REPAIR_LEVEL, certain, likely
+from clusterconsensus.consensus.trust import (
+    LIBRARY_PROGRAM,
+    REPAIR_LEVEL,
+    certain,
+    likely,
+    uncertain,
+)
 from clusterconsensus.consensus.types import Incarnation
 from clusterconsensus.consensus.versions import declares_same
 from clusterconsensus.printable import printable
@@ -308,7 +314,7 @@ class StateComparison:
         voting = self._voting(current)
         for name in [name for name in current.pending if name in current.reports]:
             if name not in voting or not self._difference(current, name):
-                self._conclude(current, name)
+                self._conclude(current, name, current.reports[name].trust)
         self.plan()
 
     def _passes_check(self) -> bool:
@@ -338,7 +344,7 @@ class StateComparison:
             if name in followers and takes_part(self._local, own, followers[name], report)
         }
 
-    def _conclude(self, current: Round, name: Incarnation, *, is_outvoted: bool = False) -> None:
+    def _conclude(self, current: Round, name: Incarnation, rank: int) -> None:
         own, report = current.own, current.reports[name]
         assert own is not None
         parts = self._difference(current, name)
@@ -347,7 +353,6 @@ class StateComparison:
             self._schedule.needs_digests, parts = True, ""
         current.pending.remove(name)
         self._included.add(name)
-        rank = 0 if is_outvoted else report.trust
         self._host.post(
             events.Compared(
                 name, current.seq, rank, own.checksum, report.checksum, parts, is_partial
@@ -365,8 +370,8 @@ class StateComparison:
         local, voting = self._local, self._voting(current)
         remaining = [name for name in current.pending if name in current.reports]
         # Its rank has risen by changes that the voting copies computed with the same program.
-        rank = min(own.trust, self._inherited_rank)
-        copies = {**voting, local.name: msgspec.structs.replace(own, trust=rank)}
+        inherited = min(own.trust, self._inherited_rank)
+        copies = {**voting, local.name: msgspec.structs.replace(own, trust=inherited)}
         if majority := outvoters(local, copies, local.name):
             parts = self._difference(current, majority[0])
             self._host.post(events.Outvoted(tuple(majority), current.seq, parts))
@@ -376,8 +381,10 @@ class StateComparison:
             return False
         self._postponed = 0
         for name in remaining:
-            is_outvoted = name in voting and local.name in outvoters(local, copies, name)
-            self._conclude(current, name, is_outvoted=is_outvoted)
+            rank = current.reports[name].trust
+            if name in voting:  # one of the two is corrupt, whichever was certain
+                rank = 0 if local.name in outvoters(local, copies, name) else uncertain(rank)
+            self._conclude(current, name, rank)
         return False
 
     def _awaits_votes(self, current: Round, dissenters: list[Incarnation]) -> bool:

@@ -141,7 +141,10 @@ class Digester:
                     return False
                 self._finish(summary, self._steps.result())
             elif self._with_digests and self._method is not None:
-                self._consume(summary, started(self._method))
+                content = started(self._method)
+                # Recorded now, because an election that this has caused would cancel the rest.
+                self.seconds = max(self.seconds, self._clock() - self._began)
+                self._consume(summary, content)
             elif self._sample and self._machine is not None:
                 sample = Sample(self._machine, self._sample)
                 self.seq, self.next_sample = NO_STOP, sample.following

@@ -20,6 +20,7 @@ from clusterconsensus.consensus.trust import LIBRARY_PROGRAM
 from clusterconsensus.errors import DivergedError, ReplayError
 from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.runtime.host import Host
+from clusterconsensus.runtime.repair.acknowledged import check_acknowledged
 from clusterconsensus.runtime.replay import records
 from clusterconsensus.runtime.snapshots.manager import SnapshotManager
 from clusterconsensus.runtime.status import Trouble
@@ -44,10 +45,11 @@ SHOWN_SECONDS = 600.0
 """How long ``status`` reports a difference after its repair."""
 
 CAUSES = (
-    "If a deploy changes what a method does, declare a version and branch on context.version: "
-    "'class Till(Machine, version={version})', or '__state_version__ = {version}' in a custom "
-    "state. Otherwise the state machine is not deterministic, its snapshots lack something, or the "
-    "state was changed outside apply"
+    "A deploy that changes what a method does must declare 'class Till(Machine, version={new})', "
+    "or '__state_version__ = {new}' in a custom state, and keep the old behaviour while "
+    "context.version is {old}. If it does not, roll it back, and do not kill the master meanwhile. "
+    "Otherwise the state machine is not deterministic, its snapshots lack something, or the state "
+    "was changed outside apply"
 )
 OUTDATED = "It stores the log and votes, but serves no reads until it is updated"
 
@@ -102,6 +104,7 @@ class Repairer:
 
     def start(self) -> None:
         """Report what the replay at startup found, and request a repair if one is needed."""
+        check_acknowledged(self._host)
         problem = self._parts.replay.problem
         if self._local.quarantined:
             self._report(problem, "It requests a snapshot of the master")
@@ -136,11 +139,14 @@ class Repairer:
         else:
             consequence = "It requests a snapshot of the master"
             if self._local.program > LIBRARY_PROGRAM and not self._applier.failure:
-                consequence += f". {CAUSES.format(version=max(1, self._local.version) + 1)}"
+                old = max(1, self._local.version)
+                consequence += f". {CAUSES.format(old=old, new=old + 1)}"
             self._report(effect.reason, consequence)
-        if not self._applier.failure:
+        if effect.is_replayable:  # the master's program can still reproduce the results
+            self._store(records.ACKNOWLEDGED, self._local.trust.acknowledged)
+        elif not self._applier.failure:
             # After a failure the stored data is right, and a fitting version can start from it.
-            self._store(records.Quarantine(self._applier.applied, self._reason))
+            self._store(records.QUARANTINE, records.Quarantine(self._applier.applied, self._reason))
         if self._timer is not None:
             self._timer.cancel()
         if self._series:
@@ -170,7 +176,7 @@ class Repairer:
         if self._timer is not None:
             self._timer.cancel()
         self.is_failing = False
-        self._store(None)
+        self._store(records.QUARANTINE, None)
         self._parts.replay.save_program()
         self._settled.set()
         if self._is_accepted:
@@ -198,16 +204,16 @@ class Repairer:
             self._parts.logger.error("%s (divergence %d)", detail, self.divergences)
         self._host.publish(Trouble(DivergedError.code, detail))
 
-    def _store(self, quarantine: records.Quarantine | None) -> None:
-        """Write or remove the record that keeps the copy in quarantine across a restart."""
+    def _store(self, name: str, record: object | None) -> None:
+        """Write or remove a record that keeps the copy in quarantine across a restart."""
         files, directory = self._parts.environment.files, self._parts.directory
 
         def store() -> None:
-            if quarantine is not None:
-                records.write(files, directory, records.QUARANTINE, quarantine, sync=True)
+            if record is not None:
+                records.write(files, directory, name, record, sync=True)
                 return
             with contextlib.suppress(FileNotFoundError):
-                files.remove(f"{directory}/{records.QUARANTINE}")
+                files.remove(f"{directory}/{name}")
                 files.sync_directory(directory)
 
         def done(_: None, error: Exception | None) -> None:

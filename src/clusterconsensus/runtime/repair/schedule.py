@@ -151,7 +151,8 @@ class Schedule:
         if not digester.has_digests:
             return math.inf, Depth.RESULTS
         if is_whole or self.needs_digests or not digester.has_samples:
-            pause = max(PERIOD_TIMEOUTS * timeout, digester.seconds / PERIODIC_SHARE)
+            cost = digester.seconds if digester.has_samples else digester.expected_seconds
+            pause = max(PERIOD_TIMEOUTS * timeout, cost / PERIODIC_SHARE)
             return self._digested_at + pause, Depth.WHOLE
         pause = max(timeout, digester.sample_seconds / PERIODIC_SHARE)
         return self._examined_at + pause, Depth.SAMPLE

@@ -26,7 +26,7 @@ def takes_part(local: ReplicaState, own: Summary, progress: Progress, report: Su
         report.checksum == own.checksum
         and bool(report.digests and own.digests)
         and (progress.program, progress.build.packages) == (local.program, local.build.packages)
-        and not (progress.build.is_new or local.build.is_new)
+        and not (progress.build.is_new or local.build.is_new or progress.had_other_packages)
     )
 
 
