@@ -83,7 +83,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The state of member {{ $labels.member }} of cluster {{ $labels.cluster }} differed from the master's. Unless a deploy is running, the state machine is not deterministic."
-          description: "During a deploy, do not kill the master, and follow the member's log; otherwise check that the state machine is deterministic."
+          description: "Check that the state machine is deterministic; during a deploy, follow the member's log, and do not kill the master."
       - alert: VersionHeldBack
         expr: clusterconsensus_server_version_held_back > 0
         for: 30m

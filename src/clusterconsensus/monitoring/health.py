@@ -32,8 +32,8 @@ and this fraction of its lifetime.
 FRAGILE = "one more failure will block all writes"
 WAIT = "Keep the members running until it has caught up"
 CHECK_VERSIONS = (
-    "During a deploy, do not kill the master, and follow the member's log; otherwise check that "
-    "the state machine is deterministic"
+    "Check that the state machine is deterministic; during a deploy, follow the member's log, and "
+    "do not kill the master"
 )
 
 Level = Literal["error", "warning"]
