@@ -50,7 +50,8 @@ def main() -> int:
 
 def rehearse(plan: Plan, minutes: int, *, keep: bool) -> int:
     base, began = Path(tempfile.mkdtemp(prefix="rehearsal-")), time.monotonic()
-    print(f"Installing in {base}, and storing {plan.keys:,} keys ...\n", file=sys.stderr)
+    data = f"{plan.keys:,} keys and {plan.records:,} records"
+    print(f"Installing in {base}, and storing {data} ...\n", file=sys.stderr)
     violations: list[str] = []
     with ExitStack() as stack:
         try:

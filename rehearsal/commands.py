@@ -14,15 +14,24 @@ class StepError(Exception):
     """The operator cannot continue."""
 
 
-def run(*command: object, **options: Any) -> str:
-    """Run a command that must succeed, and return its output."""
+def attempt(*command: object, **options: Any) -> subprocess.CompletedProcess[str]:
+    """Run a command that may fail."""
     words = [str(word) for word in command]
-    done = subprocess.run(
+    return subprocess.run(
         words, capture_output=True, text=True, timeout=5 * PATIENCE_SECONDS, check=False, **options
     )
+
+
+def run(*command: object, **options: Any) -> str:
+    """Run a command that must succeed, and return its output."""
+    return output_of(attempt(*command, **options))
+
+
+def output_of(done: subprocess.CompletedProcess[str]) -> str:
+    """Return the output of a command, or raise ``StepError`` if it has failed."""
     if done.returncode:
         raise StepError(
-            f"{' '.join(words)} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
+            f"{' '.join(done.args)} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
         )
     return done.stdout
 

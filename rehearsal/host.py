@@ -9,7 +9,7 @@ import signal
 import subprocess
 from pathlib import Path
 
-from rehearsal.commands import StepError, run, wait_until
+from rehearsal.commands import StepError, attempt, output_of, wait_until
 from rehearsal.installation import Installation
 from rehearsal.plan import PATIENCE_SECONDS
 from tests.hosts.hosts import Hosts
@@ -44,7 +44,6 @@ class Host:
         self._namespace = os.readlink(f"/proc/{network.holder(name)}/ns/net")
         self.etc.mkdir(parents=True)
         self.environment = settings | {
-            "PATH": f"{installation.programs}:{os.environ['PATH']}",
             "HOME": str(base / name),
             "CLUSTERCONSENSUS_NAME": name,
             "CLUSTERCONSENSUS_CERTIFICATE": str(self.etc / f"member-{name}.pem"),
@@ -56,6 +55,11 @@ class Host:
             "TILL_ADMIN": f"0.0.0.0:{ADMIN_PORTS['till']}",
             "TILL_DIRECTORY": str(self.data / "till"),
         }
+        self.activate()
+
+    def activate(self) -> None:
+        """Use the installation's current virtualenv for commands and services from now on."""
+        self.environment["PATH"] = f"{self._installation.programs}:{os.environ['PATH']}"
 
     def address(self, port: int) -> str:
         """Return the address of one of this host's ports."""
@@ -83,17 +87,30 @@ class Host:
 
     def shell(self, *command: object) -> str:
         """Run a command here, and return its output."""
-        inside, folder = self.network.inside(self.name), self._installation.application.parent
-        return run(*inside, *command, env=self.environment, cwd=folder)
+        return output_of(self._attempt(*command))
 
     def operate(self, cluster: str, *arguments: object, by_socket: bool = True) -> str:
-        """Send a command to this host's member. Only the store has a Unix socket."""
+        """Send a command to this host's member, and return its output."""
+        return self.shell("clusterconsensus", *arguments, *self._options(cluster, by_socket))
+
+    def status(self, cluster: str, *, by_socket: bool = True) -> tuple[int, str]:
+        """Return the exit status and the output of ``status --json``."""
+        options = self._options(cluster, by_socket)
+        done = self._attempt("clusterconsensus", "status", "--json", *options)
+        return done.returncode, done.stdout or done.stderr
+
+    def _attempt(self, *command: object) -> subprocess.CompletedProcess[str]:
+        inside, folder = self.network.inside(self.name), self._installation.application.parent
+        return attempt(*inside, *command, env=self.environment, cwd=folder)
+
+    def _options(self, cluster: str, by_socket: bool) -> list[object]:
+        """Return the options that reach this host's member. Only the store has a Unix socket."""
         options = ["--timeout", PATIENCE_SECONDS]
         if cluster == "till" or not by_socket:
             options += ["--address", self.address(ADMIN_PORTS[cluster])]
             options += ["--certificate", self.etc / "client-ops.pem"]
             options += ["--key", self.etc / "client-ops.key"]
-        return self.shell("clusterconsensus", *arguments, *options)
+        return options
 
     # -- services
 
@@ -101,10 +118,21 @@ class Host:
         """Start the services. The first release runs its jobs in the web server."""
         module = "shop.first_release" if is_first_release else "shop.web"
         web = f"gunicorn {module}:app --workers 2 --threads 16 --bind 0.0.0.0:{WEB_PORT}"
-        self.start_service("till", "python -m shop.till")
+        self.start_till()
         self.start_service("web", web)
         if not is_first_release:
             self.start_service("jobs", "clusterconsensus worker shop.jobs --threads 2")
+
+    def start_till(self) -> None:
+        """Start the member of the ``Machine``, with the class that ``SHOP_RELEASE`` names."""
+        self.start_service("till", "python -m shop.till")
+
+    def kill_till(self) -> None:
+        """Send the member of the ``Machine`` SIGKILL, and wait for its end."""
+        self.check()
+        process = self._services.pop("till")
+        process.kill()
+        process.wait()
 
     def start_service(self, service: str, command: str) -> None:
         """Start a program, with a log of its own."""
@@ -154,6 +182,15 @@ class Host:
             return not left
 
         wait_until(f"the processes of {self.name} have ended", have_ended)
+
+    def users_of(self, folder: Path) -> list[int]:
+        """Return the ids of the processes that have loaded a library from a folder."""
+        found = []
+        for pid in self.processes():
+            with contextlib.suppress(OSError):  # it has exited
+                if f"{folder.resolve()}/" in Path(f"/proc/{pid}/maps").read_text():
+                    found.append(pid)
+        return found
 
     def processes(self) -> list[int]:
         """Return the ids of the processes in this host's network namespace."""

@@ -5,8 +5,11 @@ Each check reports a fault once. Losses are returned as the times of their ackno
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
+
+from rehearsal.shop.layout import NET_PRICE, TAX
 
 
 class Keys:
@@ -56,6 +59,31 @@ class Count:
         repeated = max(0, unexplained - self.unknown)
         self._checked, self.unknown = total, 0
         return repeated
+
+
+class Prices:
+    """The prices of the sales, which show whether the fix is in force: it adds the tax."""
+
+    def __init__(self) -> None:
+        self.sales = 0
+        self.deployed_at = math.inf
+        """When the last member was started with the fix. No earlier sale may have the tax."""
+        self.fixed_at = math.inf
+        """When a sale first had the tax. All sales that are sent later must have it."""
+        self._wrong = 0
+
+    def acknowledge(self, price: int, sent: float, time: float) -> None:
+        """Record a sale."""
+        self.sales += 1
+        if price == NET_PRICE + TAX and time > self.deployed_at:
+            self.fixed_at = min(self.fixed_at, time)
+        elif price != NET_PRICE or sent > self.fixed_at:
+            self._wrong += 1
+
+    def wrong(self) -> int:
+        """Count the sales with a wrong price."""
+        wrong, self._wrong = self._wrong, 0
+        return wrong
 
 
 class Work:

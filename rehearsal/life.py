@@ -7,7 +7,7 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from rehearsal import resources
+from rehearsal import findings, resources
 from rehearsal.balancer import Balancer
 from rehearsal.host import Host
 from rehearsal.installation import Installation
@@ -17,20 +17,23 @@ from rehearsal.results import HEADER, PLANNED, Limits
 from rehearsal.steps import Operator
 from tests.hosts.hosts import Hosts
 
-STEPS = (
-    Operator.run_on_one_host,
-    Operator.upgrade,
-    Operator.grow_to_three_hosts,
-    Operator.deploy,
-    Operator.roll_back,
-    Operator.lose_the_master,
-    Operator.run_with_a_host_down,
-    Operator.replace_the_host,
-    Operator.renew_certificates,
-    Operator.reboot_each_host,
-    Operator.back_up,
-    Operator.restore,
-)
+STEPS = {
+    Operator.run_on_one_host: findings.ONE_HOST,
+    Operator.upgrade: findings.ONE_HOST,
+    Operator.grow_to_three_hosts: findings.HEALTHY,
+    Operator.deploy_to_two_hosts: findings.HEALTHY,
+    Operator.roll_back: findings.HEALTHY,
+    Operator.deploy_a_fix_by_sigkill: findings.HEALTHY,
+    Operator.lose_the_master: findings.HOST_DOWN,
+    Operator.run_with_a_host_down: findings.HOST_DOWN,
+    Operator.replace_the_host: findings.HEALTHY,
+    Operator.renew_certificates: findings.HEALTHY,
+    Operator.reboot_each_host: findings.HEALTHY,
+    Operator.change_the_virtualenv: findings.HEALTHY,
+    Operator.back_up: findings.HEALTHY,
+    Operator.restore: findings.HEALTHY,
+}
+"""Each step, and what ``status`` must report after it."""
 SAMPLE_SECONDS = 0.5
 
 
@@ -57,19 +60,21 @@ class Life:
             network.delay(host.name, DELAY_SECONDS, DELAY_SECONDS / 5)
             stack.callback(host.kill)
         self._balancer = Balancer(network.holder("l"), plan)
-        self._operator = Operator(self._hosts, self._balancer, installation, base)
         self._load = Load(self._balancer, plan, stack.enter_context(work.open()), self._log)
+        prices = self._load.prices
+        self._operator = Operator(self._hosts, self._balancer, installation, prices, base)
 
     def run(self) -> None:
         """Run all steps."""
-        self._operator.launch(self._plan.keys)
+        self._operator.launch(self._plan.keys, self._plan.records)
         self._balancer.run(self._load.start())
         self._stack.callback(lambda: self._balancer.run(self._load.stop()))
         print(HEADER, flush=True)
-        for step in STEPS:
+        for step, report in STEPS.items():
             name = step.__name__.replace("_", " ")
             print(time.strftime("%X"), "--", name, file=self._log)
             limits = step(self._operator)
+            self._operator.check_status(report)
             time.sleep(self._plan.steady_seconds)
             self._audit(name, limits)
 
@@ -85,6 +90,7 @@ class Life:
             time.sleep(SAMPLE_SECONDS)
             for host in self._hosts:
                 samples[host.name].append(resources.sample(host.processes(), host.data))
+        self._operator.check_status(findings.HEALTHY)
         self._audit(f"run for {minutes:g} minutes", PLANNED)
         print(f"\n{resources.table(samples, minutes)}")
         for name, series in samples.items():

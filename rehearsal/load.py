@@ -9,7 +9,7 @@ from typing import TextIO
 
 from rehearsal.balancer import Balancer, NotSentError
 from rehearsal.commands import StepError
-from rehearsal.ledger import Count, Keys, Work
+from rehearsal.ledger import Count, Keys, Prices, Work
 from rehearsal.plan import PATIENCE_SECONDS, Plan
 from rehearsal.results import Result
 from rehearsal.shop.layout import PAGE_KEYS
@@ -35,6 +35,7 @@ class Load:
         self._log = log
         self._keys = Keys(plan.keys)
         self._counts = {"visit": Count(), "sale": Count()}
+        self.prices = Prices()
         self._work = Work(plan.tick_seconds)
         self._result = Result()
         self._requests: set[asyncio.Task[None]] = set()
@@ -63,7 +64,7 @@ class Load:
     async def _request(self, kind: str, serial: int, due: float, result: Result) -> None:
         key = serial * STRIDE % self._plan.keys
         path = {"session": f"/session/{key}/{serial}", "order": f"/order/{serial}"}
-        problem = ""
+        problem, sent = "", time.time()
         try:
             value = await self._balancer.request(path.get(kind, f"/{kind}"))
         except StepError as error:
@@ -78,8 +79,11 @@ class Load:
                 self._keys.acknowledged[key] = (serial, time.time())
             elif kind == "order":
                 self._work.orders[serial] = time.time()
-            elif kind in self._counts:
+            elif kind == "visit":
                 self._counts[kind].acknowledge(value, time.time())
+            elif kind == "sale":
+                self._counts[kind].acknowledge(value[0], time.time())
+                self.prices.acknowledge(value[1], sent, time.time())
         seconds = time.monotonic() - due
         result.requests += 1
         result.longest_seconds = max(result.longest_seconds, seconds)
@@ -96,6 +100,8 @@ class Load:
         lost = self._keys.lost(stored, began)
         lost += await self._finish_work(began)
         began, totals = time.time(), await ask("/totals")
+        if totals["records"] != self._plan.records:
+            raise StepError(f"the till has {totals['records']} of {self._plan.records} records")
         result, self._result = self._result, Result()
         await asyncio.gather(*self._requests)
         for kind, count in self._counts.items():
@@ -105,6 +111,7 @@ class Load:
         result.repeated_jobs = self._work.repeated()
         result.missed_ticks = self._work.missed_ticks()
         result.lock_overlaps = self._work.overlaps()
+        result.wrong_prices = self.prices.wrong()
         return result
 
     async def _finish_work(self, before: float) -> list[float]:

@@ -8,7 +8,7 @@ PLANNED_SECONDS = 1.0
 """The longest request during a planned step on three hosts."""
 
 FAILURE_SECONDS = 3.0
-"""The longest request when a host fails."""
+"""The longest request when a host fails, or a master is killed."""
 
 AFTERMATH_SECONDS = 15.0
 """How long it takes until a dead host's lock and jobs, whose TTL is 10 s, are free again."""
@@ -25,6 +25,8 @@ class Plan:
     """The defaults are those of the full form."""
 
     keys: int = 200_000
+    records: int = 50_000
+    """The products in the ``Machine``."""
     requests_per_second: int = 50
     churn_per_second: int = 500
     """Further expiring keys in the long run, so that it spans several compactions of the log."""
@@ -41,6 +43,7 @@ class Plan:
 
 SHORT = Plan(
     keys=2000,
+    records=10_000,  # too many for the members to compare at once
     requests_per_second=20,
     tick_seconds=5,
     steady_seconds=1.0,

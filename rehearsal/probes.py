@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import ssl
 from collections.abc import AsyncIterator
+from typing import Any
 
 from rehearsal.commands import StepError
 from rehearsal.host import Host
@@ -17,6 +19,17 @@ async def is_ready(host: Host, port: int) -> bool:
     async with _connection(host, port) as (reader, writer):
         writer.write(f"GET /readyz HTTP/1.1\r\nHost: {host.address(port)}\r\n\r\n".encode())
         return (await reader.readline()).startswith(b"HTTP/1.1 200")
+
+
+async def status(host: Host, port: int) -> dict[str, Any]:
+    """Return a member's own status."""
+    async with _connection(host, port) as (reader, writer):
+        writer.write(f"GET /status HTTP/1.0\r\nHost: {host.address(port)}\r\n\r\n".encode())
+        head, _, body = (await reader.read()).partition(b"\r\n\r\n")
+    if head.split()[1:2] != [b"200"]:
+        raise StepError(f"{host.address(port)}/status: {head[:12]!r} {body[:300]!r}")
+    [member] = json.loads(body)
+    return member
 
 
 async def is_renewed(host: Host, port: int) -> bool:

@@ -9,7 +9,7 @@ from rehearsal.plan import FAILURE_SECONDS, PLANNED_SECONDS
 
 HEADER = (
     "| step | requests | failed | longest | lost writes | repeated writes | repeated jobs "
-    "| missed ticks | lock overlaps |\n|---|---|---|---|---|---|---|---|---|"
+    "| missed ticks | lock overlaps | wrong prices |\n|---|---|---|---|---|---|---|---|---|---|"
 )
 
 
@@ -28,19 +28,21 @@ class Result:
     repeated_jobs: int = 0
     missed_ticks: int = 0
     lock_overlaps: int = 0
+    wrong_prices: int = 0
 
     def row(self, step: str) -> str:
         """Return a Markdown row."""
         cells = (
             *(step, self.requests, self.failed, f"{self.longest_seconds:.2f} s", len(self.lost)),
             *(self.repeated_writes, self.repeated_jobs, self.missed_ticks, self.lock_overlaps),
+            self.wrong_prices,
         )
         return f"| {' | '.join(map(str, cells))} |"
 
 
 @dataclass(frozen=True)
 class Limits:
-    """The limits of a step. None may repeat a write or let lock holders overlap."""
+    """The limits of a step. None may repeat a write, overlap locks or charge a wrong price."""
 
     seconds: float = math.inf
     may_interrupt: bool = False
@@ -53,6 +55,7 @@ class Limits:
             "lost writes": sum(time < self.keeps_writes_before for time in result.lost),
             "repeated writes": result.repeated_writes,
             "lock overlaps": result.lock_overlaps,
+            "wrong prices": result.wrong_prices,
         }
         if not self.may_interrupt:
             counts["failed requests"] = result.failed
@@ -69,4 +72,5 @@ class Limits:
 
 INTERRUPTED = Limits(may_interrupt=True)
 PLANNED = Limits(PLANNED_SECONDS)
+KILLED = Limits(FAILURE_SECONDS)
 FAILURE = Limits(FAILURE_SECONDS, may_interrupt=True)

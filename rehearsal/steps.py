@@ -3,26 +3,35 @@
 from __future__ import annotations
 
 import json
+import math
 import shutil
 import time
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-from rehearsal import probes
+from rehearsal import findings, probes
 from rehearsal.balancer import Balancer
 from rehearsal.commands import StepError, run, wait_until
 from rehearsal.host import ADMIN_PORTS, PORTS, WEB_PORT, Host
 from rehearsal.installation import Installation
+from rehearsal.ledger import Prices
 from rehearsal.plan import AFTERMATH_SECONDS
-from rehearsal.results import FAILURE, INTERRUPTED, PLANNED, Limits
+from rehearsal.results import FAILURE, INTERRUPTED, KILLED, PLANNED, Limits
+
+OBSERVED_SALES = 5
 
 
 class Operator:
     """Each step returns the limits that apply to it."""
 
     def __init__(
-        self, hosts: list[Host], balancer: Balancer, installation: Installation, base: Path
+        self,
+        hosts: list[Host],
+        balancer: Balancer,
+        installation: Installation,
+        prices: Prices,
+        base: Path,
     ) -> None:
         self._hosts = hosts
         self._a, self._b, self._c = hosts
@@ -31,9 +40,12 @@ class Operator:
         self._certificates = base / "certs"
         self._backups = {cluster: base / f"{cluster}.snap" for cluster in PORTS}
         self._backed_up_at = 0.0
+        self._prices = prices
+        self._is_upgraded = False
+        self._status_checks = 0
 
-    def launch(self, keys: int) -> None:
-        """Start the first release on one host, and fill its store (its web.md and security.md)."""
+    def launch(self, keys: int, records: int) -> None:
+        """Start the first release on one host, and store its data (its web.md and security.md)."""
         self._certs("authority")
         self._certs("member", "a")
         self._certs("client", "app", "--submit", "--read")
@@ -42,7 +54,8 @@ class Operator:
         self._a.list_members([self._a])
         self._a.start(is_first_release=True)
         self._balancer.add(self._a.address(WEB_PORT))
-        self._a.shell("python", "-m", "shop.fill", self._a.address(ADMIN_PORTS["store"]), keys)
+        store = self._a.address(ADMIN_PORTS["store"])
+        self._a.shell("python", "-m", "shop.fill", store, keys, records)
 
     def run_on_one_host(self) -> Limits:
         """Pauses of the first release are reported, but do not fail the rehearsal."""
@@ -55,6 +68,7 @@ class Operator:
         self._balancer.drain(self._a.address(WEB_PORT))
         self._a.stop()
         self._installation.upgrade()
+        self._is_upgraded = True
         self._a.start()
         self._balancer.add(self._a.address(WEB_PORT))
         version = self._installation.version().split()[-1]
@@ -71,18 +85,38 @@ class Operator:
             host.receive_certificates(self._certificates)
         for host in self._hosts:
             host.list_members(self._hosts)
-        for host in (self._b, self._c):
-            self._join(host, "add", by=self._a)
-        self._check_health()
+        self._join(self._b, "add", by=self._a)
+        self.check_status(findings.TWO_HOSTS)
+        self._join(self._c, "add", by=self._a)
+        self.check_status(findings.HEALTHY)
         self._restart(self._a)
         return PLANNED
 
-    def deploy(self) -> Limits:
-        """operations.md, "Restart and maintenance", with a changed ``Machine`` (machine.md)."""
-        return self._release("2")
+    def deploy_to_two_hosts(self) -> Limits:
+        """operations.md, "Restart and maintenance", with the fix. Host c holds it back."""
+        self._release("2")
+        self._sell_under(self._a)
+        return PLANNED
 
     def roll_back(self) -> Limits:
-        return self._release("1")
+        """machine.md, "Changing a class": this is possible until the last member is updated."""
+        self._release("1")
+        return PLANNED
+
+    def deploy_a_fix_by_sigkill(self) -> Limits:
+        """machine.md, "Changing a class". The hosts stay in the load balancer."""
+        for host in self._hosts:
+            if host is self._c:
+                self._sell_under(self._a)
+            self._check_never_repaired(host)
+            host.kill_till()
+            host.environment["SHOP_RELEASE"] = "2"
+            if host is self._c:
+                self._prices.deployed_at = time.time()
+            host.start_till()
+            self._probe(host, probes.is_ready)
+        wait_until("the fix is in force", lambda: self._prices.fixed_at < math.inf)
+        return KILLED
 
     def lose_the_master(self) -> Limits:
         """The host with the masters of both clusters falls silent, as in a power failure."""
@@ -102,7 +136,6 @@ class Operator:
         shutil.rmtree(self._a.data)
         self._a.network.heal()
         self._join(self._a, "replace", by=self._b)
-        self._check_health()
         return PLANNED
 
     def renew_certificates(self) -> Limits:
@@ -120,8 +153,22 @@ class Operator:
             self._restart(host, is_reboot=True)
         return PLANNED
 
+    def change_the_virtualenv(self) -> Limits:
+        """operations.md, "Restart and maintenance". The store's members must move by themselves."""
+        old = self._installation.switch()
+        for host in self._hosts:
+            if not host.users_of(old):
+                raise StepError(f"no process on {host.name} uses {old} before the deploy")
+            host.activate()
+            self._restart(host)
+        shutil.rmtree(old)
+        for host in self._hosts:
+            if left := host.users_of(old):
+                raise StepError(f"the processes {left} on {host.name} still use {old}")
+        return PLANNED
+
     def back_up(self) -> Limits:
-        """operations.md, "Backups"."""
+        """operations.md, "Backups". It is the first backup that these members serve."""
         self._backed_up_at = time.time()
         for cluster, backup in self._backups.items():
             self._b.operate(cluster, "snapshot", "save", backup)
@@ -142,22 +189,39 @@ class Operator:
             )
         self._a.start()
         self._balancer.add(self._a.address(WEB_PORT))
-        for host in (self._b, self._c):
-            self._join(host, "add", by=self._a)
-        self._check_health()
+        self.check_status(findings.ONE_RESTORED)
+        self._join(self._b, "add", by=self._a)
+        self.check_status(findings.TWO_RESTORED)
+        self._join(self._c, "add", by=self._a)
         return Limits(may_interrupt=True, keeps_writes_before=self._backed_up_at)
 
-    def _check_health(self) -> None:
-        """Wait until ``status`` shows three working members in each cluster."""
-        for cluster in PORTS:
-            wait_until(f"the {cluster} is healthy", lambda each=cluster: self._is_healthy(each))
+    def check_status(self, report: findings.Report) -> None:
+        """Wait until ``status`` gives a report for each cluster. The hosts take turns to run it."""
+        working = [host for host in self._hosts if host.name in report.working]
+        self._status_checks += 1
+        host = working[self._status_checks % len(working)]
 
-    def _is_healthy(self, cluster: str) -> bool:
-        status = json.loads(self._b.operate(cluster, "status", "--json"))
-        roles = sorted(each.get("role", "silent") for each in status["members"].values())
-        if roles != ["follower", "follower", "master"]:
-            raise StepError(f"the roles are {roles}")
-        return True
+        def is_reported(cluster: str) -> bool:
+            report.check(*host.status(cluster, by_socket=self._is_upgraded))
+            return True
+
+        for cluster in PORTS:
+            what = f"the {cluster} has the expected status on {host.name}"
+            wait_until(what, lambda each=cluster: is_reported(each))
+        if self._is_upgraded:  # the first release has no repairs
+            for each in working:
+                self._check_never_repaired(each)
+
+    def _check_never_repaired(self, host: Host) -> None:
+        """A restart resets the counts, so this check also precedes each restart."""
+        for port in ADMIN_PORTS.values():
+            findings.check_never_repaired(self._balancer.run(probes.status(host, port)))
+
+    def _sell_under(self, host: Host) -> None:
+        """Make a host the till's master, and wait for sales, which would show an early fix."""
+        host.operate("till", "master", "transfer", host.name)
+        enough = self._prices.sales + OBSERVED_SALES
+        wait_until(f"{host.name} has led sales", lambda: self._prices.sales >= enough)
 
     def _certs(self, action: str, *arguments: str) -> None:
         program = self._installation.programs / "clusterconsensus"
@@ -170,14 +234,14 @@ class Operator:
         self._probe(host, probes.is_ready)
         self._balancer.add(host.address(WEB_PORT))
 
-    def _release(self, number: str) -> Limits:
-        for host in self._hosts:
+    def _release(self, number: str) -> None:
+        for host in (self._a, self._b):
             host.environment["SHOP_RELEASE"] = number
             self._restart(host)
-        return PLANNED
 
     def _restart(self, host: Host, *, is_reboot: bool = False) -> None:
         self._balancer.drain(host.address(WEB_PORT))
+        self._check_never_repaired(host)
         if is_reboot:
             host.shut_down()
         else:

@@ -1,7 +1,9 @@
-"""The keys of the sessions, in pages that one request can read."""
+"""The keys of the sessions, in pages that one request can read, and the till's prices."""
 
 PAGE_KEYS = 1000
 SESSION_SECONDS = 7200
+NET_PRICE = 100
+TAX = 20
 
 
 def page_prefix(page: int) -> str:

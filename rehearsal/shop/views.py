@@ -43,7 +43,7 @@ def create_app(store, orders) -> Flask:
 
     @app.post("/sale")
     def sale():
-        return jsonify(till.submit(["sell", [1], {}]))
+        return jsonify(till.submit(["sell", [], {}]))
 
     @app.post("/stock")
     def stock():
@@ -58,7 +58,7 @@ def create_app(store, orders) -> Flask:
 
     @app.post("/totals")
     def totals():
-        return jsonify(visit=visits.value(), sale=till.submit(["sell", [0], {}]))
+        return jsonify(visit=visits.value(), **till.submit(["totals", [], {}]))
 
     @app.post("/backlog")
     def backlog():
