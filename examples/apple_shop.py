@@ -8,6 +8,8 @@ No number is sold twice. Kill any process, and the others continue. Restart it, 
 """
 
 import asyncio
+import contextlib
+import signal
 import sys
 
 from clusterconsensus import ConsensusError
@@ -18,6 +20,7 @@ MEMBERS = {"a": "127.0.0.1:7001", "b": "127.0.0.1:7002", "c": "127.0.0.1:7003"}
 
 async def main(name: str) -> None:
     """Run one member, and sell an apple every second."""
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
     async with Store(name, members=MEMBERS, directory=f"~/apple-data/{name}") as store:
         while True:
             try:
@@ -30,4 +33,5 @@ async def main(name: str) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1]))
+    with contextlib.suppress(asyncio.CancelledError):
+        asyncio.run(main(sys.argv[1]))

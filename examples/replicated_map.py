@@ -22,6 +22,7 @@ import itertools
 import json
 import logging
 import re
+import signal
 import sys
 from pathlib import Path
 
@@ -136,7 +137,8 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
 
 
 async def serve(options: argparse.Namespace) -> None:
-    """Run a member until an error or Ctrl-C stops it."""
+    """Run a member until an error, SIGTERM or Ctrl-C stops it."""
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
     member = member_at(options.listen)
     directory = options.directory or Path("var") / f"{options.cluster}-{member.id}"
     directory.parent.mkdir(parents=True, exist_ok=True)
@@ -163,7 +165,7 @@ def main() -> int:
     except ConsensusError as error:
         logging.error("ended: %s", error)
         return 1
-    except KeyboardInterrupt:
+    except (asyncio.CancelledError, KeyboardInterrupt):
         return 0
     return 0
 

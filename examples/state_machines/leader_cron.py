@@ -168,6 +168,8 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
 
 async def serve(options: argparse.Namespace) -> None:
     """Run a member, and run the jobs while it is the master."""
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, asyncio.current_task().cancel)
     options.directory.parent.mkdir(parents=True, exist_ok=True)
     leading = Leading()
     async with Participant(
@@ -178,13 +180,9 @@ async def serve(options: argparse.Namespace) -> None:
         directory=options.directory,
         event_handler=leading,
     ) as turns:
-        ended = asyncio.create_task(turns.wait_closed())
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, ended.cancel)
         jobs = [asyncio.create_task(run_periodically(job, turns, leading)) for job in options.job]
         try:
-            with contextlib.suppress(asyncio.CancelledError):
-                await ended
+            await turns.wait_closed()
         finally:
             for task in jobs:
                 task.cancel()
@@ -196,7 +194,8 @@ def main() -> int:
     logging.basicConfig(level=logging.INFO, format="%(message)s", stream=sys.stderr)
     logging.getLogger("clusterconsensus").setLevel(logging.WARNING)
     try:
-        asyncio.run(serve(parse()))
+        with contextlib.suppress(asyncio.CancelledError):
+            asyncio.run(serve(parse()))
     except ConsensusError as error:
         logging.error("error %s: %s", error.code, error)
         return 1

@@ -236,6 +236,8 @@ async def serve(options: argparse.Namespace) -> None:
     Raises:
         ConsensusError: the member failed to start, or an error stopped it.
     """
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, asyncio.current_task().cancel)
     settings = settings_of(options.set)
     Path(options.directory).parent.mkdir(parents=True, exist_ok=True)
     queue: asyncio.Queue[str | None] = asyncio.Queue(LINES)
@@ -249,9 +251,6 @@ async def serve(options: argparse.Namespace) -> None:
         settings=settings,
     )
     async with admin_of(store, options.admin), store:
-        ended = asyncio.Event()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, ended.set)
         report(f"{options.id} listens on {options.listen}")
 
         read_lines(queue)
@@ -259,7 +258,6 @@ async def serve(options: argparse.Namespace) -> None:
             asyncio.create_task(enter_cluster(store, options)),
             asyncio.create_task(execute(store, queue)),
             asyncio.create_task(store.wait_closed()),
-            asyncio.create_task(ended.wait()),
         ]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -269,7 +267,6 @@ async def serve(options: argparse.Namespace) -> None:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-    report(f"{options.id} ended")
 
 
 def main() -> int:
@@ -277,10 +274,12 @@ def main() -> int:
     options = parse()
     logging.basicConfig(level=options.log.upper(), format="%(asctime)s %(levelname)s %(message)s")
     try:
-        asyncio.run(serve(options))
+        with contextlib.suppress(asyncio.CancelledError):
+            asyncio.run(serve(options))
     except ConsensusError as error:
         sys.stderr.write(f"error {error.code}: {error}\n")
         return 2 if isinstance(error, SettingsError) else 1
+    report(f"{options.id} ended")
     return 0
 
 

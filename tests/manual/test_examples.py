@@ -7,6 +7,7 @@ import functools
 import os
 import re
 import shlex
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -252,6 +253,7 @@ async def test_custom_state_starts_submits_reads_and_closes(page, tls):
         await page.arun("submit_all")
         assert (page["left"], page["results"], await page["sell"]("apple")) == (5, [4, 2], 3)
     second = participant()
+    page.names |= {"asyncio": asyncio, "contextlib": contextlib, "signal": signal}
     closing = asyncio.create_task(page.arun("wait_closed", participant=second))
     await asyncio.to_thread(until, lambda: second.is_master)
     await page.arun("participant.read")

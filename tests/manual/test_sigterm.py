@@ -1,0 +1,138 @@
+"""The long-running programs of the manual close their member on SIGTERM, without a traceback."""
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+import sys
+
+import grpc
+import pytest
+
+from clusterconsensus.sync import Client
+from clusterconsensus.transport.grpc import clients_pb2, clients_pb2_grpc
+from tests.documents import FENCE, ROOT, TEXTS, read
+from tests.manual.pages import Page
+from tests.participant.helpers import Ports
+from tests.patience import PATIENCE
+from tests.sync.helpers import until
+
+HANDLER = re.compile(r"add_signal_handler\(\S+, asyncio\.current_task\(\)\.cancel\)")
+LONG_RUNNING = re.compile(r"while True|wait_closed\(\)|Event\(\)\.wait\(\)")
+
+
+def prints(text):
+    def wait(process, page):
+        assert any(text in line for line in process.stdout)
+
+    return wait
+
+
+def applies_an_http_change(process, page):
+    with Client([page.localize("127.0.0.1:8001")], "shop") as client:
+        assert client.submit(["apple", 5], timeout=PATIENCE) == 5
+
+
+def applies_a_grpc_change(process, page):
+    request = clients_pb2.SubmitRequest(cluster="bank", changes=['{"to": "ann", "amount": 1}'])
+    options = [("grpc.enable_http_proxy", 0)]
+
+    def is_applied():
+        with (
+            grpc.insecure_channel(page.localize("127.0.0.1:7001"), options) as channel,
+            contextlib.suppress(grpc.RpcError),  # the member is still starting
+        ):
+            return bool(clients_pb2_grpc.ClientsStub(channel).Submit(request, timeout=PATIENCE))
+
+    until(is_applied)
+
+
+PROGRAMS = {
+    "README.md": ("a", prints("sold apple")),
+    "docs/http.md": ("", applies_an_http_change),
+    "docs/grpc.md": ("", applies_a_grpc_change),
+    "examples/apple_shop.py": ("a", prints("sold apple")),
+    "examples/replicated_map.py": (
+        "-listen 127.0.0.1:7001 -initMaster -interval 0.05",
+        prints("is up"),
+    ),
+}
+"""The arguments of each program, and a function that waits until it has applied a change. The
+other examples get SIGTERM in ``tests/examples``."""
+
+
+@pytest.fixture
+def page(path):
+    with contextlib.closing(Ports()) as ports:
+        yield Page(path, ports)
+
+
+@contextlib.contextmanager
+def started(source, arguments, folder):
+    (folder / "program.py").write_text(source)
+    with subprocess.Popen(
+        [sys.executable, "program.py", *arguments.split()],
+        cwd=folder,
+        env=os.environ | {"HOME": str(folder)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    ) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def assert_stops_cleanly(process, folder):
+    assert not list(folder.rglob("*.snap"))
+    process.send_signal(signal.SIGTERM)
+    output, _ = process.communicate(timeout=PATIENCE)
+    assert process.returncode == 0, output
+    assert "Traceback" not in output
+    assert list(folder.rglob("*.snap")), "a clean stop takes a snapshot"
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        pytest.param(each, marks=[] if each == "README.md" else pytest.mark.slow)
+        for each in PROGRAMS
+    ],
+)
+def test_program_stops_cleanly_on_sigterm(path, page, tmp_path):
+    arguments, wait_for_a_change = PROGRAMS[path]
+    source = page.localize(page.text) if path.endswith(".py") else page.take("asyncio.run(")
+    with started(source, page.localize(arguments), tmp_path) as process:
+        wait_for_a_change(process, page)
+        assert_stops_cleanly(process, tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("path", ["docs/embedding.md"])
+def test_handler_for_blocking_programs_stops_cleanly(page, tmp_path):
+    [handler] = re.findall(r"`(signal\.signal\(.*?)`", page.text)
+    source = f"""
+import signal, sys, time
+from clusterconsensus.sync import Store
+
+{handler}
+with Store("a", members={{"a": "127.0.0.1:7001"}}, directory="data") as store, store.lock("till"):
+    print("locked", flush=True)
+    while True:
+        time.sleep(0.1)
+"""
+    with started(page.localize(source), "", tmp_path) as process:
+        prints("locked")(process, page)
+        assert_stops_cleanly(process, tmp_path)
+
+
+def test_every_long_running_async_program_has_the_same_handler():
+    sources = [(path, source) for path in TEXTS for _, source in FENCE.findall(read(path))]
+    sources += [(path, read(path)) for path in (ROOT / "examples").rglob("*.py")]
+    programs = [
+        each for each in sources if "asyncio.run(" in each[1] and LONG_RUNNING.search(each[1])
+    ]
+    assert {ROOT / each for each in PROGRAMS} <= {path for path, _ in programs}
+    assert [path for path, source in programs if not HANDLER.search(source)] == []
