@@ -18,16 +18,19 @@ class Report:
     """The members that report their status. One must be the master, and the others followers."""
     findings: tuple[str, ...] = ()
     """The level and the beginning of each finding, in order. No other finding is allowed."""
+    till_findings: tuple[str, ...] = ()
+    """Further findings, which only the till has."""
 
-    def check(self, exit_status: int, output: str) -> None:
+    def check(self, cluster: str, exit_status: int, output: str) -> None:
         """Raise ``StepError`` if the command's result differs."""
+        expected = [*self.findings, *(self.till_findings if cluster == "till" else ())]
         try:
             status = json.loads(output)
             found = [f"{each['level']}: {each['text']}" for each in status["findings"]]
         except (ValueError, KeyError):
             raise StepError(f"status has exited with {exit_status} and printed {output}") from None
-        if len(found) != len(self.findings) or not all(map(str.startswith, found, self.findings)):
-            raise StepError(f"the findings are {found} instead of {list(self.findings)}")
+        if len(found) != len(expected) or not all(map(str.startswith, found, expected)):
+            raise StepError(f"the findings are {found} instead of {expected}")
         if exit_status != self.exit_status:
             raise StepError(f"status has exited with {exit_status} instead of {self.exit_status}")
         roles = {name: each["role"] for name, each in status["members"].items() if "role" in each}
@@ -50,6 +53,9 @@ _NOT_ADDED = "error: {} is on the member list, but not in the cluster"
 ONE_HOST = Report(0, "a")
 TWO_HOSTS = Report(0, "ab", ("warning: the cluster has only 2 voters",))
 HEALTHY = Report(0, "abc")
+HELD_BACK = Report(
+    0, "abc", till_findings=("warning: c holds the state at version 1: it declares version 1",)
+)
 HOST_DOWN = Report(
     1, "bc", ("error: a has not answered the master", "error: 2 of 3 voters are left")
 )

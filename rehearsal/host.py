@@ -89,24 +89,23 @@ class Host:
         """Run a command here, and return its output."""
         return output_of(self._attempt(*command))
 
-    def operate(self, cluster: str, *arguments: object, by_socket: bool = True) -> str:
+    def operate(self, cluster: str, *arguments: object) -> str:
         """Send a command to this host's member, and return its output."""
-        return self.shell("clusterconsensus", *arguments, *self._options(cluster, by_socket))
+        return self.shell("clusterconsensus", *arguments, *self._options(cluster))
 
-    def status(self, cluster: str, *, by_socket: bool = True) -> tuple[int, str]:
+    def status(self, cluster: str) -> tuple[int, str]:
         """Return the exit status and the output of ``status --json``."""
-        options = self._options(cluster, by_socket)
-        done = self._attempt("clusterconsensus", "status", "--json", *options)
+        done = self._attempt("clusterconsensus", "status", "--json", *self._options(cluster))
         return done.returncode, done.stdout or done.stderr
 
     def _attempt(self, *command: object) -> subprocess.CompletedProcess[str]:
         inside, folder = self.network.inside(self.name), self._installation.application.parent
         return attempt(*inside, *command, env=self.environment, cwd=folder)
 
-    def _options(self, cluster: str, by_socket: bool) -> list[object]:
+    def _options(self, cluster: str) -> list[object]:
         """Return the options that reach this host's member. Only the store has a Unix socket."""
         options = ["--timeout", PATIENCE_SECONDS]
-        if cluster == "till" or not by_socket:
+        if cluster == "till":
             options += ["--address", self.address(ADMIN_PORTS[cluster])]
             options += ["--certificate", self.etc / "client-ops.pem"]
             options += ["--key", self.etc / "client-ops.key"]
@@ -114,14 +113,12 @@ class Host:
 
     # -- services
 
-    def start(self, *, is_first_release: bool = False) -> None:
-        """Start the services. The first release runs its jobs in the web server."""
-        module = "shop.first_release" if is_first_release else "shop.web"
-        web = f"gunicorn {module}:app --workers 2 --threads 16 --bind 0.0.0.0:{WEB_PORT}"
+    def start(self) -> None:
+        """Start the services."""
+        web = f"gunicorn shop.web:app --workers 2 --threads 16 --bind 0.0.0.0:{WEB_PORT}"
         self.start_till()
         self.start_service("web", web)
-        if not is_first_release:
-            self.start_service("jobs", "clusterconsensus worker shop.jobs --threads 2")
+        self.start_service("jobs", "clusterconsensus worker shop.jobs --threads 2")
 
     def start_till(self) -> None:
         """Start the member of the ``Machine``, with the class that ``SHOP_RELEASE`` names."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from rehearsal.commands import StepError, run
 
 ROOT = Path(__file__).parent.parent
-FIRST_RELEASE = "6d15076"
+FIRST_RELEASE = "1c0359d"  # 0.5.0
 
 
 class Installation:
@@ -29,7 +29,7 @@ class Installation:
         run("tar", "-xf", archive, "-C", source)
         first, self._current = _wheel(source, base / "first"), _wheel(ROOT, base / "current")
         with ThreadPoolExecutor() as pool:
-            libraries = (f"{first}[cli,http,certs,cron]", f"{self._current}[web]")
+            libraries = (f"{first}[web]", f"{self._current}[web]")
             list(pool.map(_create, (self.programs, self._next_programs), libraries))
 
     def upgrade(self) -> None:

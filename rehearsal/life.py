@@ -21,7 +21,7 @@ STEPS = {
     Operator.run_on_one_host: findings.ONE_HOST,
     Operator.upgrade: findings.ONE_HOST,
     Operator.grow_to_three_hosts: findings.HEALTHY,
-    Operator.deploy_to_two_hosts: findings.HEALTHY,
+    Operator.deploy_to_two_hosts: findings.HELD_BACK,
     Operator.roll_back: findings.HEALTHY,
     Operator.deploy_a_fix_by_sigkill: findings.HEALTHY,
     Operator.lose_the_master: findings.HOST_DOWN,
@@ -74,8 +74,9 @@ class Life:
             name = step.__name__.replace("_", " ")
             print(time.strftime("%X"), "--", name, file=self._log)
             limits = step(self._operator)
+            steady_until = time.monotonic() + self._plan.steady_seconds
             self._operator.check_status(report)
-            time.sleep(self._plan.steady_seconds)
+            time.sleep(max(0, steady_until - time.monotonic()))
             self._audit(name, limits)
 
     def endure(self, minutes: float) -> None:

@@ -7,6 +7,7 @@ import math
 import shutil
 import time
 from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -41,18 +42,17 @@ class Operator:
         self._backups = {cluster: base / f"{cluster}.snap" for cluster in PORTS}
         self._backed_up_at = 0.0
         self._prices = prices
-        self._is_upgraded = False
         self._status_checks = 0
 
     def launch(self, keys: int, records: int) -> None:
-        """Start the first release on one host, and store its data (its web.md and security.md)."""
+        """Start the first release on one host, and store its data (web.md and security.md)."""
         self._certs("authority")
         self._certs("member", "a")
         self._certs("client", "app", "--submit", "--read")
         self._certs("client", "ops", "--submit", "--read", "--admin")
         self._a.receive_certificates(self._certificates)
         self._a.list_members([self._a])
-        self._a.start(is_first_release=True)
+        self._a.start()
         self._balancer.add(self._a.address(WEB_PORT))
         store = self._a.address(ADMIN_PORTS["store"])
         self._a.shell("python", "-m", "shop.fill", store, keys, records)
@@ -64,11 +64,10 @@ class Operator:
     def upgrade(self) -> Limits:
         """The upgrade notes. A single host is down meanwhile."""
         for cluster, backup in self._backups.items():
-            self._a.operate(cluster, "snapshot", "save", f"{backup}.first", by_socket=False)
+            self._a.operate(cluster, "snapshot", "save", f"{backup}.first")
         self._balancer.drain(self._a.address(WEB_PORT))
         self._a.stop()
         self._installation.upgrade()
-        self._is_upgraded = True
         self._a.start()
         self._balancer.add(self._a.address(WEB_PORT))
         version = self._installation.version().split()[-1]
@@ -201,16 +200,17 @@ class Operator:
         self._status_checks += 1
         host = working[self._status_checks % len(working)]
 
-        def is_reported(cluster: str) -> bool:
-            report.check(*host.status(cluster, by_socket=self._is_upgraded))
-            return True
+        def wait_for(cluster: str) -> None:
+            def is_reported() -> bool:
+                report.check(cluster, *host.status(cluster))
+                return True
 
-        for cluster in PORTS:
-            what = f"the {cluster} has the expected status on {host.name}"
-            wait_until(what, lambda each=cluster: is_reported(each))
-        if self._is_upgraded:  # the first release has no repairs
-            for each in working:
-                self._check_never_repaired(each)
+            wait_until(f"the {cluster} has the expected status on {host.name}", is_reported)
+
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(wait_for, PORTS))
+        for each in working:
+            self._check_never_repaired(each)
 
     def _check_never_repaired(self, host: Host) -> None:
         """A restart resets the counts, so this check also precedes each restart."""

@@ -1,10 +1,13 @@
 """Each check of the rehearsal accepts a correct history, and reports a fault once."""
 
+import json
+
 import pytest
 
-from rehearsal import resources
-from rehearsal.ledger import Count, Keys, Work
-from rehearsal.results import FAILURE, PLANNED, Limits, Result
+from rehearsal import findings, resources
+from rehearsal.commands import StepError
+from rehearsal.ledger import Count, Keys, Prices, Work
+from rehearsal.results import FAILURE, KILLED, PLANNED, Limits, Result
 
 
 @pytest.mark.parametrize(
@@ -76,6 +79,7 @@ def test_the_work_file_shows_each_fault(lines, faults):
         (Result(failed=2, failed_at=[5, 8.1]), 2, 1, 0),
         (Result(failed=1, repeated_jobs=1, missed_ticks=1), 3, 0, 0),
         (Result(repeated_writes=1, lock_overlaps=1), 2, 2, 2),
+        (Result(wrong_prices=1), 1, 1, 1),
         (Result(lost=[11]), 1, 1, 0),
         (Result(lost=[9]), 1, 1, 1),
     ],
@@ -84,6 +88,85 @@ def test_limits_depend_on_the_step(result, planned, failure, restore):
     steps = (PLANNED, FAILURE, Limits(may_interrupt=True, keeps_writes_before=10))
     found = [len(limits.violations(result, has_time_limits=True)) for limits in steps]
     assert found == [planned, failure, restore]
+
+
+@pytest.mark.parametrize(
+    ("result", "count"),
+    [(Result(longest_seconds=2.9), 0), (Result(longest_seconds=3.1), 1), (Result(failed=1), 1)],
+)
+def test_a_killed_master_may_delay_requests_but_not_fail_them(result, count):
+    assert len(KILLED.violations(result, has_time_limits=True)) == count
+
+
+@pytest.mark.parametrize(
+    ("sales", "wrong", "is_fixed"),
+    [
+        ([(100, 1, 2), (100, 11, 12), (120, 13, 14), (120, 15, 16)], 0, True),
+        ([(120, 9, 11), (100, 10, 12)], 0, True),  # concurrent sales
+        ([(100, 11, 12)], 0, False),
+        ([(120, 8, 9)], 1, False),
+        ([(120, 11, 12), (100, 13, 14)], 1, True),
+        ([(140, 11, 12)], 1, False),
+    ],
+)
+def test_the_fix_comes_into_force_after_the_last_deploy_and_stays(sales, wrong, is_fixed):
+    prices = Prices()
+    prices.deployed_at = 10
+    for sale in sales:
+        prices.acknowledge(*sale)
+    assert (prices.wrong(), prices.wrong(), prices.fixed_at < 99) == (wrong, 0, is_fixed)
+
+
+SILENT = ("error", "a has not answered the master for 5 s. Check its host")
+FRAGILE = ("error", "2 of 3 voters are left: one more failure will block all writes")
+
+
+def status_output(found=(SILENT, FRAGILE), **roles):
+    members = {
+        name: {"role": role} for name, role in ({"b": "master", "c": "follower"} | roles).items()
+    }
+    listed = [{"level": level, "text": text} for level, text in found]
+    return json.dumps({"findings": listed, "members": {"a": {"silent": "no response"}} | members})
+
+
+@pytest.mark.parametrize(
+    ("exit_status", "output", "fault"),
+    [
+        (0, status_output(), "exited with 0 instead of 1"),
+        (1, status_output([SILENT]), "the findings are"),
+        (1, status_output([FRAGILE, SILENT]), "the findings are"),
+        (1, status_output([SILENT, ("warning", FRAGILE[1])]), "the findings are"),
+        (1, status_output([SILENT, FRAGILE, ("warning", "c: late")]), "the findings are"),
+        (1, status_output(b="follower"), "the roles are"),
+        (1, status_output(c="unjoined"), "the roles are"),
+        (1, status_output(a="follower"), "the roles are"),
+        (1, "ModuleNotFoundError", "printed ModuleNotFoundError"),
+    ],
+)
+def test_status_must_have_exactly_the_expected_result(exit_status, output, fault):
+    findings.HOST_DOWN.check("store", 1, status_output())
+    with pytest.raises(StepError, match=fault):
+        findings.HOST_DOWN.check("store", exit_status, output)
+
+
+def test_only_the_till_reports_a_version_that_is_held_back():
+    held_back = ("warning", "c holds the state at version 1: it declares version 1. Update it")
+    outputs = {
+        "store": status_output([], a="follower"),
+        "till": status_output([held_back], a="follower"),
+    }
+    for cluster, other in (("store", "till"), ("till", "store")):
+        findings.HELD_BACK.check(cluster, 0, outputs[cluster])
+        with pytest.raises(StepError, match="the findings are"):
+            findings.HELD_BACK.check(cluster, 0, outputs[other])
+
+
+@pytest.mark.parametrize("counter", ["divergences", "repairs"])
+def test_a_divergence_or_a_repair_is_reported(counter):
+    status = {"cluster": "till", "member": {"id": "b"}, "divergences": 0, "repairs": 0}
+    findings.check_never_repaired(status)
+    with pytest.raises(StepError, match="b of the till has diverged"):
+        findings.check_never_repaired(status | {counter: 1})
 
 
 @pytest.mark.parametrize("resource", resources.TOLERANCES)
