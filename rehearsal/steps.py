@@ -160,7 +160,7 @@ class Operator:
                 raise StepError(f"no process on {host.name} uses {old} before the deploy")
             host.activate()
             self._restart(host)
-        shutil.rmtree(old)
+        run("rm", "-r", old)  # in another process, so that it does not delay the load generator
         for host in self._hosts:
             if left := host.users_of(old):
                 raise StepError(f"the processes {left} on {host.name} still use {old}")
