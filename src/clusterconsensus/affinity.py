@@ -16,6 +16,15 @@ from weakref import WeakSet
 from clusterconsensus.errors import ParticipantClosedError, WrongLoopError
 
 
+def is_in_event_loop() -> bool:
+    """Return whether an event loop runs in this thread."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
 class LoopAffinity:
     """The binding of an object to the currently running event loop.
 

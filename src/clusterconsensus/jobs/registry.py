@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 from zoneinfo import ZoneInfo
 
+from clusterconsensus.affinity import is_in_event_loop
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.jobs import functions
 from clusterconsensus.jobs.runner import Plan, Registration, Runner
@@ -20,7 +21,6 @@ from clusterconsensus.store.recipes.job_loops import Loops
 from clusterconsensus.store.recipes.jobs import checked_time_limit
 from clusterconsensus.store.recipes.queue import Queue as AsyncQueue
 from clusterconsensus.store.recipes.schedule import loops_of
-from clusterconsensus.sync.bridge import is_in_event_loop
 from clusterconsensus.sync.call_queue import Call, NotStartedError
 from clusterconsensus.sync.job_loops import begin_loops, stop_loops
 from clusterconsensus.sync.store import BaseStore as BlockingStore

@@ -1,0 +1,23 @@
+"""Lets a blocking call start its coroutine in the calling thread, and finish it in the event loop.
+
+Outside the loop, such a coroutine may only compute and use a line. Before anything else it awaits
+``enter_loop``. That suspends it, and the calling thread passes it to the loop's thread.
+"""
+
+from __future__ import annotations
+
+import types
+from collections.abc import Generator
+
+from clusterconsensus.affinity import is_in_event_loop
+
+
+@types.coroutine
+def enter_loop() -> Generator[None, None, None]:
+    """Continue in the store's event loop. In an event loop, return without suspending.
+
+    Raises:
+        ParticipantClosedError: the store has been closed.
+    """
+    if not is_in_event_loop():
+        yield
