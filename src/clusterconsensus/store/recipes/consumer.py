@@ -26,6 +26,7 @@ from clusterconsensus.errors import ConsensusError, Outcome
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.caller.arguments import ATTEMPT_SECONDS
 from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.calling_thread import enter_loop
 from clusterconsensus.store.model.atomic_operations import (
     Enqueue,
     Position,
@@ -129,7 +130,8 @@ class Consumer:
         """Give back what this store object has claimed ahead, if a new entry must precede it."""
         if local := store.internals.singleton(_LocalQueues).get(name):
             for consumer in list(local.paused):
-                if consumer._ahead and consumer._ahead[1].name > entry:
+                if (ahead := consumer._ahead) and ahead[1].name > entry:
+                    await enter_loop()
                     await consumer.stop()
 
     async def stop(self) -> None:
