@@ -135,6 +135,32 @@ class ClientSession:
             text = f"whether it was applied is still not known: {refusal}"
             raise OutcomeUnknownError(text, number) from refusal
 
+    def take_number(self) -> tuple[int, int] | None:
+        """Return the session and a new number for a submit that the caller sends itself.
+
+        The caller, which may be any thread, must be the only one that submits. Returns None if it
+        must call ``replace`` first: its submit would acknowledge one with an unknown outcome.
+        """
+        session = self.id
+        if not session or self._unknown.get(session):
+            return None
+        self._last_number += 1
+        return session, self._last_number
+
+    def note_unknown(self, session: int, number: int, changes: list[Any]) -> OutcomeUnknownError:
+        """Keep a submit from ``take_number`` that got no result, and return it for ``retry``."""
+        self._unknown.setdefault(session, {})[number] = changes
+        return OutcomeUnknownError("the change was sent, but no result arrived", number)
+
+    async def replace(self, deadline: float) -> None:
+        """Open a new session. The current one ends, or is retired if ``retry`` may need it."""
+        if self._unknown.get(self.id):
+            self.rename()
+        else:
+            self._unknown.pop(self.id, None)
+        self.id = 0
+        await self.ensure_open(deadline)
+
     async def ensure_open(self, deadline: float) -> int:
         """Return the session's number, after opening a session if necessary."""
         now = asyncio.get_running_loop().time()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
+from contextvars import Context
 from functools import partial
 from typing import Any, Protocol
 
@@ -24,6 +26,7 @@ from clusterconsensus.participant.validation import NAME
 from clusterconsensus.runtime import outcomes
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.requests.client_sessions import unknown
+from clusterconsensus.runtime.requests.shared_future import SharedFuture
 from clusterconsensus.settings import Settings
 from clusterconsensus.state import Codec
 from clusterconsensus.transport.http.paths import ClusterInfo
@@ -106,6 +109,58 @@ class ClientAccess:
     def close_session(self, session: int, caller: str | None) -> None:
         """Request the end of a session."""
         self._serving().client_sessions.close(session, caller)
+
+    def check_cluster(self, cluster_id: str) -> Driver:
+        """Return the driver, or raise unless this member serves that cluster and has a master."""
+        driver = self._serving()
+        if cluster_id != driver.parts.envelopes.cluster_id or driver.leader is None:
+            raise NotAppliedError("this member has no master in the client's cluster")
+        return driver
+
+    def submit_first(
+        self, cluster_id: str, session: int, number: int, change: Any, timeout: float
+    ) -> asyncio.Future[bytes]:
+        """Relay the first attempt of a change, and return the future of its encoded outcome.
+
+        Raises:
+            ConsensusError: it cannot be relayed without waiting; ``submit`` may succeed.
+        """
+        driver = self.check_cluster(cluster_id)
+        try:
+            request, size = self._encode_batch([change])
+        except LevelTooLowError:
+            raise NotAppliedError("the feature level is not confirmed") from None
+        held = driver.client_sessions.admit(session, number, "", _fingerprint([change], request))
+        return driver.client_requests.submit(held.number, number, request, size, timeout, number)
+
+    def when_readable(
+        self, cluster_id: str, timeout: float | None, callback: Callable[[bool], None]
+    ) -> None:
+        """Tell a callback whether it may read the state: linearizably, or without a ``timeout``
+        locally. If it may not, ``Participant.read`` waits or gives the reason.
+
+        Raises:
+            ConsensusError: the callback will not be called.
+        """
+        driver = self.check_cluster(cluster_id)
+        local, applier = driver.replica.local, driver.parts.applier
+
+        def report(is_current: bool) -> None:
+            is_unusable = local.quarantined or applier.installing or applier.failure
+            callback(is_current and driver.serving and not is_unusable)
+
+        def on_woken(read: SharedFuture) -> None:
+            if read.done:
+                report(read.error is None)
+            else:  # another reader was cancelled
+                read.add_done_callback(on_woken, context=Context())
+
+        if driver.repairer.is_failing:
+            callback(False)
+        elif timeout is None:
+            report(bool(driver.leadership.master_contact))
+        else:
+            on_woken(driver.reads.read(timeout))
 
     def check_batch(self, call: calls.Submit) -> None:
         """Raise ``InvalidChangeError`` if a submit is malformed, whatever its changes are."""

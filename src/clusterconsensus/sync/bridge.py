@@ -6,10 +6,11 @@ import asyncio
 import contextlib
 import inspect
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
+from clusterconsensus.affinity import is_in_event_loop
 from clusterconsensus.errors import BlockingCallError, ParticipantClosedError, WrongLoopError
 from clusterconsensus.participant.participant import NOT_STARTED
 from clusterconsensus.sync import uwsgi
@@ -43,15 +44,6 @@ def described_by(original: type) -> Callable[[ClassT], ClassT]:
         return blocking
 
     return describe
-
-
-def is_in_event_loop() -> bool:
-    """Return whether an event loop runs in this thread."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 class Bridge(Generic[ServiceT]):
@@ -121,6 +113,10 @@ class Bridge(Generic[ServiceT]):
             with contextlib.suppress(NotStartedError):
                 return calls.call(lambda: self._run(function, None))
         return self._call_unopened(function)
+
+    def request(self, function: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
+        """Like ``call``, for a coroutine that may start in this thread; see ``calling_thread``."""
+        return self.call(function)
 
     def _call_unopened(self, function: Callable[[], Awaitable[ResultT]]) -> ResultT:
         # Before its start and after its close, a participant responds at once and in any loop.

@@ -55,13 +55,13 @@ class Counter(BlockingWrapper[counter.Counter]):
     """An integer that any process can increment."""
 
     def value(self, *, timeout: float | None = None) -> int:
-        return self._call(lambda: self._async.value(timeout=timeout))
+        return self._request(lambda: self._async.value(timeout=timeout))
 
     def add(self, amount: int = 1, *, timeout: float | None = None) -> int:
-        return self._call(lambda: self._async.add(amount, timeout=timeout))
+        return self._request(lambda: self._async.add(amount, timeout=timeout))
 
     def reset(self, *, timeout: float | None = None) -> None:
-        self._call(lambda: self._async.reset(timeout=timeout))
+        self._request(lambda: self._async.reset(timeout=timeout))
 
     def seconds_left(self, *, timeout: float | None = None) -> float:
         return self._call(lambda: self._async.seconds_left(timeout=timeout))
@@ -74,23 +74,23 @@ class Map(BlockingWrapper["map.Map[ValueT]"], Generic[ValueT]):
     def get(
         self, key: str, default: ValueT | None = None, *, timeout: float | None = None
     ) -> ValueT | None:
-        return self._call(lambda: self._async.get(key, default, timeout=timeout))
+        return self._request(lambda: self._async.get(key, default, timeout=timeout))
 
     def get_with_revision(
         self, key: str, *, timeout: float | None = None
     ) -> tuple[ValueT | None, int]:
-        return self._call(lambda: self._async.get_with_revision(key, timeout=timeout))
+        return self._request(lambda: self._async.get_with_revision(key, timeout=timeout))
 
     def set(self, key: str, value: ValueT, *, timeout: float | None = None) -> int:
-        return self._call(lambda: self._async.set(key, value, timeout=timeout))
+        return self._request(lambda: self._async.set(key, value, timeout=timeout))
 
     def replace(
         self, key: str, value: ValueT, revision: int, *, timeout: float | None = None
     ) -> bool:
-        return self._call(lambda: self._async.replace(key, value, revision, timeout=timeout))
+        return self._request(lambda: self._async.replace(key, value, revision, timeout=timeout))
 
     def delete(self, key: str, *, timeout: float | None = None) -> bool:
-        return self._call(lambda: self._async.delete(key, timeout=timeout))
+        return self._request(lambda: self._async.delete(key, timeout=timeout))
 
     def items(self, *, timeout: float | None = None) -> dict[str, ValueT]:
         return self._call(lambda: self._async.items(timeout=timeout))
@@ -147,7 +147,7 @@ class Queue(BlockingWrapper[queue.Queue[EntryT]]):
         delay: Duration = 0.0,
         timeout: float | None = None,
     ) -> str:
-        return self._call(
+        return self._request(
             lambda: self._async.put(value, priority=priority, delay=delay, timeout=timeout)
         )
 

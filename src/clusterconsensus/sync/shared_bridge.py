@@ -10,15 +10,18 @@ import _thread
 import logging
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Generator
 from functools import partial
-from typing import Any
+from typing import Any, Generic
 
+from clusterconsensus.affinity import is_in_event_loop
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.sync import uwsgi
-from clusterconsensus.sync.bridge import ServiceT
+from clusterconsensus.sync.bridge import ResultT, ServiceT
+from clusterconsensus.sync.call_queue import NotStartedError
 from clusterconsensus.sync.lazy_bridge import LazyBridge, OnDemandBridge
 from clusterconsensus.sync.loop_thread import LoopThread
+from clusterconsensus.sync.threads import uses_gevent
 
 FORK_DELAY_SECONDS = 0.5
 """An idle child starts after this delay, so that a child that only calls ``exec`` never does."""
@@ -32,6 +35,32 @@ class _ProcessBridge(OnDemandBridge[ServiceT]):
     def _check_server(self) -> None:
         uwsgi.check_fork()
         super()._check_server()
+
+    def request(self, function: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
+        """Run a coroutine in this thread until it ends, or until it asks for the event loop."""
+        if not self._is_started or self.is_closing or is_in_event_loop() or uses_gevent():
+            return self.call(function)
+        coroutine = function()
+        try:
+            coroutine.send(None)
+            try:
+                return self.call(partial(_Suspended, coroutine))
+            except NotStartedError as closed:
+                coroutine.throw(closed)  # it knows whether its change may have been applied
+                raise
+        except StopIteration as end:
+            result: ResultT = end.value
+            return result
+
+
+class _Suspended(Generic[ResultT]):
+    """The rest of a coroutine that has started. Python refuses to await that directly."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, ResultT]) -> None:
+        self._coroutine = coroutine
+
+    def __await__(self) -> Generator[Any, None, ResultT]:
+        return self._coroutine.__await__()
 
 
 class SharedBridge(LazyBridge[ServiceT]):

@@ -64,12 +64,14 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
     def get(
         self, key: Text, *, consistency: Consistency = "linearizable", timeout: float | None = None
     ) -> bytes | None:
-        return self._call(lambda: self._async.get(key, consistency=consistency, timeout=timeout))
+        return self._request(lambda: self._async.get(key, consistency=consistency, timeout=timeout))
 
     def entry(
         self, key: Text, *, consistency: Consistency = "linearizable", timeout: float | None = None
     ) -> KeyValue | None:
-        return self._call(lambda: self._async.entry(key, consistency=consistency, timeout=timeout))
+        return self._request(
+            lambda: self._async.entry(key, consistency=consistency, timeout=timeout)
+        )
 
     def range(
         self,
@@ -103,15 +105,15 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
         ttl: Duration | None = None,
         timeout: float | None = None,
     ) -> int:
-        return self._call(
+        return self._request(
             lambda: self._async.put(key, value, lease=lease, ttl=ttl, timeout=timeout)
         )
 
     def delete(self, key: Text, *, timeout: float | None = None) -> bool:
-        return self._call(lambda: self._async.delete(key, timeout=timeout))
+        return self._request(lambda: self._async.delete(key, timeout=timeout))
 
     def delete_range(self, prefix: Text, *, timeout: float | None = None) -> int:
-        return self._call(lambda: self._async.delete_range(prefix, timeout=timeout))
+        return self._request(lambda: self._async.delete_range(prefix, timeout=timeout))
 
     def transaction(
         self,
@@ -121,7 +123,7 @@ class BaseStore(BlockingWrapper[StoreT], Generic[StoreT]):
         *,
         timeout: float | None = None,
     ) -> TransactionResult:
-        return self._call(
+        return self._request(
             lambda: self._async.transaction(compare, success, failure, timeout=timeout)
         )
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Generic, TypeAlias, TypeVar
 
@@ -40,6 +40,10 @@ class BlockingWrapper(Generic[AsyncT]):
 
     def _call(self, function: Callable[[], Awaitable[ValueT]]) -> ValueT:
         return self._bridge.current().call(function)
+
+    def _request(self, function: Callable[[], Coroutine[Any, Any, ValueT]]) -> ValueT:
+        """Like ``_call``, for a coroutine that awaits only changes and reads."""
+        return self._bridge.current().request(function)
 
     def _begin(self, call: Call[Any]) -> None:
         self._bridge.current().begin(call)

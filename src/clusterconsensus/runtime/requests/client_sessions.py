@@ -153,10 +153,21 @@ class ClientSessions:
         """
         seconds = self._settings.submit_timeout_seconds if timeout is None else timeout
         deadline = self._clock() + seconds
-        held = self._find(session)
-        if held is None:
+        if self._find(session) is None:
             await self._reads.read(seconds)  # it may have been opened elsewhere just now
-            held = self._find(session)
+        held = self.admit(session, number, caller, fingerprint)
+        outcome = held.outcomes.get(number)
+        if outcome is not None and self._has_acknowledged_results():
+            return outcome  # it was applied here, so it is committed
+        left = max(0.0, deadline - self._clock())
+        return await self._requests.submit(held.number, number, request, size, left, acked_below)
+
+    def admit(self, session: int, number: int, caller: str | None, fingerprint: int) -> Session:
+        """Check a request against the locally applied state, and return its session.
+
+        The arguments and the errors are those of ``submit``.
+        """
+        held = self._find(session)
         if held is None:
             text = (
                 f"session {session} is not known: it has ended, or belongs to another cluster; "
@@ -165,11 +176,7 @@ class ClientSessions:
             raise SessionExpiredError(text, refusal=NotAppliedError(text))
         _demand(held, session, caller)
         self._check_repetition(held, number, fingerprint)
-        outcome = held.outcomes.get(number)
-        if outcome is not None and self._has_acknowledged_results():
-            return outcome  # it was applied here, so it is committed
-        left = max(0.0, deadline - self._clock())
-        return await self._requests.submit(held.number, number, request, size, left, acked_below)
+        return held
 
     def _has_acknowledged_results(self) -> bool:
         """Return whether the cached outcomes are those that the master computed (V1)."""

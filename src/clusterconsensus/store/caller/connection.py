@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.store.caller.arguments import request_timeout
 from clusterconsensus.store.caller.background import background_context
+from clusterconsensus.store.caller.calling_thread import enter_loop
 from clusterconsensus.store.caller.clock_waits import ClockWaits
 from clusterconsensus.store.caller.drain import Drain
 from clusterconsensus.store.caller.fallback import Fallback, Mutexes
@@ -43,6 +44,7 @@ from clusterconsensus.store.model.operations import (
     Result,
     TimeLeft,
 )
+from clusterconsensus.store.wire import Events
 
 ValueT = TypeVar("ValueT")
 ResultT = TypeVar("ResultT", bound=AtomicResult)
@@ -146,6 +148,10 @@ class Connection(ABC):
         """See ``Internals.is_first_waiter``."""
         return False
 
+    async def _next_events(self, keys: Range) -> Events | None:
+        """See ``Internals.next_events``."""
+        return None
+
     def _has_remote_watches(self) -> bool:
         """See ``Internals.has_remote_watches``."""
         return False
@@ -187,7 +193,7 @@ class Internals:
     def singleton(self, kind: type[ValueT]) -> ValueT:
         """Return this store's instance of a class, in which recipe objects share local state."""
         if kind not in self._singletons:
-            self._singletons[kind] = kind()
+            self._singletons.setdefault(kind, kind())  # a calling thread may be here too
         return cast(ValueT, self._singletons[kind])
 
     def start_task(
@@ -208,6 +214,10 @@ class Internals:
     def has_remote_watches(self) -> bool:
         """Whether starting a watch takes a request."""
         return self._store._has_remote_watches()
+
+    async def next_events(self, keys: Range) -> Events | None:
+        """Wait briefly for a revision from ``keys.revision`` on. After None, use a watch."""
+        return await self._store._next_events(keys)
 
     def is_first_waiter(self, key: bytes, token: int) -> bool:
         """Return whether a key is known, without a request, to be the first of its wait queue."""
@@ -240,6 +250,7 @@ class Internals:
                 result = await store.change(change, timeout=remaining())
         if result is None:
             check_atomic(change)
+            await enter_loop()
             result = await Fallback(
                 lambda step: store.change(step, timeout=remaining()),
                 lambda ranges: store.ask_all(ranges, timeout=remaining()),

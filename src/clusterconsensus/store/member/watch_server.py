@@ -263,14 +263,15 @@ class _Stream:
                 self._remove(id)
                 continue
             if polled is not None:
-                first = self._first_waiter(self._watches[id], polled[1][0])
+                first = first_waiter(self._hub, self._watches[id], polled[1][0])
                 self._frames = wire.encode_events(id, *polled, first)
                 self._ready[id] = None
         return chunk
 
-    def _first_waiter(self, watch: Watch, event: Event) -> tuple[bytes, int] | None:
-        """Save a waiter the read that would follow the deletion of its blocker."""
-        is_release = event.deleted and event.previous is not None and event.previous.lease
-        if is_release and watch.end == watch.first + b"\0":
-            return self._hub.space.first_waiter(watch.first)
-        return None
+
+def first_waiter(hub: WatchHub, watch: Watch, event: Event) -> tuple[bytes, int] | None:
+    """Save a waiter the read that would follow the deletion of its blocker."""
+    is_release = event.deleted and event.previous is not None and event.previous.lease
+    if is_release and watch.end == watch.first + b"\0":
+        return hub.space.first_waiter(watch.first)
+    return None

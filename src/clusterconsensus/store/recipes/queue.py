@@ -7,11 +7,12 @@ entry becomes available again if the consumer dies. ``model.layout.QueueKeys`` h
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
-from clusterconsensus.errors import ConsensusError
+from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.store.caller.acquisition import Acquisition, patience_after
 from clusterconsensus.store.caller.arguments import (
     ATTEMPT_SECONDS,
@@ -167,7 +168,8 @@ class Queue(Generic[ValueT]):
         data = self._values.encode(value) if self._values else encoded(value)
         put = Append(self._name, data, priority, time_until("delay", delay))
         name = (await self._store.internals.atomic(put, Appended, timeout)).name
-        await Consumer.make_way(self._store, self._name, name)
+        with contextlib.suppress(ParticipantClosedError):  # closing has given everything back
+            await Consumer.make_way(self._store, self._name, name)
         return entry_id(name)
 
     def take(self, *, timeout: float | None = None) -> QueueClaim[ValueT]:

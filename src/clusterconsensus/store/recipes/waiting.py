@@ -26,6 +26,9 @@ RETRY_SECONDS = 0.1
 OUTAGE_RETRY_SECONDS = 0.5
 """The pause after an error in a loop that outlasts outages."""
 
+SHORT_WAITS = 4
+"""How many revisions a wait requests one by one, before a watch is cheaper."""
+
 WATCH_AFTER_SECONDS = 0.05
 """The longest delay of a watch that is not urgent. Holding a key briefly thus costs no watch."""
 
@@ -93,6 +96,13 @@ async def next_change(
     Returns 0 if the watch was interrupted, by compaction or by an outage. The caller must then read
     the current state, because it may have missed the event.
     """
+    for _ in range(SHORT_WAITS):
+        found = await store.internals.next_events(Range(key, end, revision=after + 1))
+        if found is None:
+            break
+        if wanted(found.events):
+            return found.revision
+        after = found.revision
     watch = store.watch_range(Range(key, end, revision=after + 1))
     try:
         while True:

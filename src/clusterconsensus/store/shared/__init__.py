@@ -22,6 +22,7 @@ from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.status import EventHandler
 from clusterconsensus.settings import Settings
 from clusterconsensus.store.api import WatchStream
+from clusterconsensus.store.caller.remote.line_client import LineClient
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.embedded import Beside, Store
 from clusterconsensus.store.member.housekeeping import HistoryRetention
@@ -37,7 +38,7 @@ from clusterconsensus.transport.tls import Tls
 _log = logging.getLogger("clusterconsensus.store")
 
 
-class SharedStore(StoreClient):
+class SharedStore(LineClient, StoreClient):
     """A store whose member serves all processes that use the same directory.
 
     ``Store(..., shared=...)`` returns this class. It needs the extra ``http``.
@@ -126,6 +127,7 @@ class SharedStore(StoreClient):
             services = config.services() | ({"the service in beside": beside} if beside else {})
             self._candidate = Candidate(config, make, self._endpoint, services)
             self._supervision = self._candidate.supervision
+        self._line_path = self._endpoint.line_path
         super().__init__([self._endpoint.address], cluster, timeout=self._timeout)
 
     @property

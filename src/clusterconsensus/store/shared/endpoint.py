@@ -18,7 +18,8 @@ from clusterconsensus.store.shared.process.bootstrap import ATTACH_SOCKET, FOLDE
 class Endpoint:
     """The folder ``workers`` in a member's directory. Only its owner can enter it.
 
-    Calls go to its socket ``socket``. A member in its own process also listens at ``attach``.
+    Calls go to its sockets ``line`` and ``socket``. A member in its own process also listens at
+    ``attach``.
 
     A path that is too long for a socket address is reached through a descriptor of the folder.
 
@@ -42,6 +43,7 @@ class Endpoint:
             weakref.finalize(self, os.close, self._descriptor).atexit = False
             self._path = f"/proc/self/fd/{self._descriptor}/socket"
         self.address = f"unix:{self._path}"
+        self.line_path = os.path.join(os.path.dirname(self._path), "line")
         self.attach_path = os.path.join(os.path.dirname(self._path), ATTACH_SOCKET)
 
     def prepare(self) -> None:
@@ -94,6 +96,7 @@ class Endpoint:
             return False  # the attempt reports the cause
 
     def remove_stale_socket(self) -> None:
-        """Remove the previous member's socket. The caller must hold the directory's lock."""
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(self._path)
+        """Remove the previous member's sockets. The caller must hold the directory's lock."""
+        for path in (self._path, self.line_path):
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(path)

@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from clusterconsensus.store.embedded import Store
 from clusterconsensus.store.shared.endpoint import Endpoint
+from clusterconsensus.store.shared.line_listener import serve_lines
 from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.tls import Tls
 
@@ -33,5 +34,6 @@ async def serve_socket(
         await stack.enter_async_context(routes)
         endpoint.prepare()
         endpoint.remove_stale_socket()
+        await stack.enter_async_context(serve_lines(store, endpoint.line_path))
         await listener.start()
         yield

@@ -149,7 +149,7 @@ class Listener:
             self._config.load()
         self._lifespan = self._config.lifespan_class(self._config)
         if self._is_unix:
-            sockets, address = [_listen_unix(self._address)], self._address
+            sockets, address = [listen_unix(self._address)], self._address
         else:
             sockets = await listen(loop, self._address, BACKLOG)
             address = format_address(parse_address(self._address)[0], sockets[0].getsockname()[1])
@@ -279,7 +279,8 @@ class Listener:
         self._sweep = loop.call_later(TICK_SECONDS, self._tick)
 
 
-def _listen_unix(address: str) -> socket.socket:
+def listen_unix(address: str) -> socket.socket:
+    """Listen at a Unix socket that only this user can open; raises ``TransportError``."""
     path = address.removeprefix(UNIX_PREFIX)
     sock = socket.socket(socket.AF_UNIX)
     drop_at_fork(sock)

@@ -26,6 +26,7 @@ from clusterconsensus.errors import (
 from clusterconsensus.store.caller.arguments import request_timeout
 from clusterconsensus.store.caller.background import is_background
 from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.calling_thread import enter_loop
 from clusterconsensus.store.caller.connection import Consistency, WatchStream
 from clusterconsensus.store.caller.remote.requests import RENEWALS, Requests, encode_ranges
 from clusterconsensus.store.caller.remote.watch_feed import WatchFeed
@@ -123,11 +124,14 @@ class KeyClient(KeyStore):
         finally:
             self.internals.keeper.is_closing = True
             try:
-                await self._channel.aclose()
+                await self._close_channel()
             finally:
                 await self._feed.aclose()
         await self._requests.drain()
         await asyncio.gather(*self._starts, return_exceptions=True)
+
+    async def _close_channel(self) -> None:
+        await self._channel.aclose()
 
     def now(self) -> float:
         return boot_seconds()
@@ -181,6 +185,7 @@ class KeyClient(KeyStore):
         info = failover.info
         if info is not None and (not 0 < info.feature_level < needed or info is self._confirmed):
             return info.feature_level
+        await enter_loop()
         deadline = self._channel.deadline(request_timeout(timeout))
         moves = failover.moves
         with self._channel.restore_notice:

@@ -84,9 +84,12 @@ class _Unknown(NamedTuple):
 class _Write:
     """A change and its latest attempt, which every error about it refers to."""
 
-    __slots__ = ("batcher", "call", "change", "first_error")
+    __slots__ = ("batcher", "call", "change", "first_error", "session")
 
-    def __init__(self, change: Change, batcher: Batcher, call: BatchedCall) -> None:
+    def __init__(
+        self, change: Change, session: ClientSession, batcher: Batcher, call: BatchedCall
+    ) -> None:
+        self.session = session
         self.change = change
         self.batcher = batcher
         self.call = call
@@ -126,8 +129,17 @@ class Requests:
         """Apply a change; see ``BaseStore.change``."""
         batcher = self._batcher_for(change)
         payload = _to_json(change, _change_decoder, InvalidChangeError)
-        write = _Write(change, batcher, BatchedCall(payload, alone=batcher is self._looks))
-        return await self._finish(write, await batcher.run(write.call, deadline), deadline)
+        call = BatchedCall(payload, alone=batcher is self._looks)
+        write = _Write(change, self._session, batcher, call)
+        return await self._finish(write, await batcher.run(call, deadline), deadline)
+
+    async def resume(
+        self, change: Change, session: ClientSession, id: int, number: int, deadline: float
+    ) -> Result:
+        """Repeat a change that the caller has numbered and sent itself, without a result."""
+        call = BatchedCall(_to_json(change, _change_decoder, InvalidChangeError), alone=True)
+        call.outcome = _Unknown(session.note_unknown(id, number, [msgspec.Raw(call.payload)]), 0)
+        return await self._retry(_Write(change, session, self._writes, call), deadline)
 
     async def retry(self, error: OutcomeUnknownError, deadline: float) -> Result:
         """Find out the result of a change; see ``BaseStore.retry``."""
@@ -142,7 +154,7 @@ class Requests:
     async def _retry(self, write: _Write, deadline: float) -> Result:
         outcome = await write.batcher.run(write.call, deadline)
         if isinstance(outcome, _Unknown) and write.batcher is self._writes:
-            outcome = await self._repeat(outcome, deadline)
+            outcome = await self._repeat(write.session, outcome, deadline)
         elif isinstance(outcome, _Unknown | NotAppliedError):  # idempotent, or without effect
             outcome = _SEND_ALONE
         return await self._finish(write, outcome, deadline)
@@ -167,11 +179,11 @@ class Requests:
         write.first_error = write.first_error or error
         raise error
 
-    async def _repeat(self, unknown: _Unknown, deadline: float) -> Any:
+    async def _repeat(self, session: ClientSession, unknown: _Unknown, deadline: float) -> Any:
         """Send a batch again under its number. All its changes share the response."""
 
         async def repeat() -> list[Any]:
-            return await _outcomes(await self._session.retry(unknown.error, deadline))
+            return await _outcomes(await session.retry(unknown.error, deadline))
 
         try:
             async with asyncio.timeout_at(deadline + GRACE_SECONDS):
@@ -182,11 +194,9 @@ class Requests:
             return PENDING
 
     def _batcher_for(self, change: Change) -> Batcher:
-        if isinstance(change, RENEWALS):
-            return self._renewals
-        if isinstance(change, Transaction) and not changes_something(change):
-            return self._looks
-        return self._writes
+        if needs_session(change):
+            return self._writes
+        return self._renewals if isinstance(change, RENEWALS) else self._looks
 
     async def _submit(
         self, patience: float | None, payloads: list[bytes], deadline: float
@@ -241,6 +251,13 @@ class Requests:
         except ConsensusError as error:
             return _refused(error, len(payloads))
         return [results] if len(payloads) == 1 else [[result] for result in results]
+
+
+def needs_session(change: Change) -> bool:
+    """Return whether a second execution of a change could have another effect."""
+    if isinstance(change, Transaction):
+        return changes_something(change)
+    return not isinstance(change, RENEWALS)
 
 
 def encode_ranges(ranges: Sequence[Range]) -> bytes:

@@ -1,0 +1,110 @@
+"""The format of the *line*, a Unix socket for the first attempt of a worker's small requests.
+
+A frame has a length, an id that its response repeats, and a MessagePack body. The line reports only
+successes. After any other response the client continues over HTTP, which is the only place that
+retries and explains errors.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import Annotated
+
+import msgspec
+
+from clusterconsensus.store.model.operations import Change, Delete, Put, Range, Transaction
+from clusterconsensus.store.model.permissions import returns_entries
+from clusterconsensus.store.wire import Number
+
+HEAD = struct.Struct(">IQ")
+"""The length of the body, and the id."""
+MAX_REQUEST_BYTES = 64 * 1024
+MAX_RESPONSE_BYTES = 8 * 1024 * 1024
+"""The limit of one response, and of all that a client has not read."""
+MAX_RANGES = 4
+"""The ranges of one read. Their values fit into a response."""
+MAX_SECONDS = 10.0
+"""How long a member keeps a request at most."""
+
+REFUSED = b""
+"""The request had no effect."""
+NO_SESSION = b"\xc0"
+"""The request had no effect, because the member does not know its session."""
+UNKNOWN = b"\xc1"
+"""The request may have had an effect."""
+
+MALFORMED = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
+"""The errors of encoding and decoding."""
+
+
+class _Request(msgspec.Struct, array_like=True, tag=str.lower):
+    cluster_id: str
+    seconds: Annotated[float, msgspec.Meta(gt=0, le=MAX_SECONDS)]
+
+
+class Write(_Request):
+    """A change that also acknowledges all earlier ones of its session. Returns its outcome."""
+
+    session: Number
+    number: Annotated[int, msgspec.Meta(gt=0, lt=2**63 - 1)]
+    change: Change
+
+
+class Read(_Request):
+    """A read at one revision. Returns a list of ``RangeResult``."""
+
+    ranges: Sequence[Range]
+    is_local: bool
+
+
+class Wait(_Request):
+    """A wait for the first revision of a range from ``keys.revision`` on. Returns ``Events``."""
+
+    keys: Range
+
+
+Request = Write | Read | Wait
+
+encode = msgspec.msgpack.Encoder().encode
+decode_request = msgspec.msgpack.Decoder(Request).decode
+
+
+def has_small_result(change: Change) -> bool:
+    """Return whether the result of a change is certain to fit into a response."""
+    if isinstance(change, (Put, Delete)):
+        return not change.want_previous
+    return not (isinstance(change, Transaction) and returns_entries(change))
+
+
+def are_small(ranges: Sequence[Range]) -> bool:
+    """Return whether the result of a read is certain to fit into a response."""
+    for each in ranges:
+        if each.range_end and each.limit != 1 and not each.count_only:
+            return False
+    return len(ranges) <= MAX_RANGES
+
+
+def frame(id: int, request: Request) -> bytes:
+    """Return the frame of a request, or ``b""`` if it is too large or cannot be encoded."""
+    try:
+        body = encode(request)
+    except MALFORMED as error:
+        if error.__traceback__ and error.__traceback__.tb_next:  # from a signal handler
+            raise
+        return b""
+    return HEAD.pack(len(body), id) + body if len(body) <= MAX_REQUEST_BYTES else b""
+
+
+def take_frames(buffer: bytearray, max_bytes: int) -> list[tuple[int, bytes]] | None:
+    """Remove the complete frames, and return their ids and bodies; None if one is too long."""
+    frames = []
+    while len(buffer) >= HEAD.size:
+        size, id = HEAD.unpack_from(buffer)
+        if size > max_bytes:
+            return None
+        if len(buffer) < (end := HEAD.size + size):
+            break
+        frames.append((id, bytes(buffer[HEAD.size : end])))
+        del buffer[:end]
+    return frames
