@@ -548,6 +548,23 @@ async def responses() -> AsyncIterator[Target]:
 
 
 @asynccontextmanager
+async def line_requests() -> AsyncIterator[Target]:
+    """A worker's frames on the line of a running member."""
+    from tests.fuzz.line import member
+
+    async with member() as (feed, samples):
+        yield Target(feed, samples)
+
+
+@asynccontextmanager
+async def line_responses() -> AsyncIterator[Target]:
+    """A member's frames on the line."""
+    from tests.fuzz.line import RESPONSES, feed_response
+
+    yield Target(feed_response, RESPONSES)
+
+
+@asynccontextmanager
 async def store_frames() -> AsyncIterator[Target]:
     """A store's binary response or watch stream."""
     from tests.fuzz.store import FRAMES, feed_frames
@@ -631,6 +648,8 @@ TARGETS: dict[str, Callable[[], AbstractAsyncContextManager[Target]]] = {
         etcd_json,
         machine_signatures,
         machine_snapshot,
+        line_requests,
+        line_responses,
         option_values,
         replay_records,
         responses,

@@ -13,6 +13,8 @@ import pytest
 from clusterconsensus import sync
 from clusterconsensus.admin import Admin
 from clusterconsensus.store import Store, StoreClient
+from clusterconsensus.store.shared.endpoint import Endpoint
+from clusterconsensus.store.shared.socket_listener import serve_socket
 from tests.participant import helpers
 from tests.patience import until
 from tests.remote.rig import simulate
@@ -24,8 +26,9 @@ IMPAIRED_MEMBERS = ("degraded-embedded", "distant-embedded")
 """Three members in virtual time, for ``make search``. A degraded cluster's former master stays
 down. In a distant one, each round trip between members, or to a client, takes 50 ms."""
 IMPAIRED = (*IMPAIRED_CLIENTS, *IMPAIRED_MEMBERS)
-ASYNCHRONOUS = ("virtual", "fallback", "embedded", "remote", *IMPAIRED)
-ALL = (*ASYNCHRONOUS, "blocking")
+ASYNCHRONOUS = ("virtual", "fallback", "embedded", "remote", "shared", *IMPAIRED)
+BLOCKING = ("blocking", "blocking-shared")
+ALL = (*ASYNCHRONOUS, *BLOCKING)
 
 _FACTORIES = {"lock", "semaphore", "read_lock", "write_lock", "election", "lead", "queue", "take"}
 _FACTORIES |= {"counter", "map", "group", "join", "barrier", "double_barrier", "lease"}
@@ -86,7 +89,7 @@ class Setup:
             "leases": list(self.state.leases),
             "watches": len(self.state.watches),
             "tasks": [task for task, file in files.items() if any(each in file for each in ours)],
-            "renewals": self.kind != "blocking" and list(self.store.internals.keeper.registered),
+            "renewals": self.kind not in BLOCKING and list(self.store.internals.keeper.registered),
         }
         return {what: left for what, left in found.items() if left}
 
@@ -108,10 +111,22 @@ def run(kind, directory, test):
     async def real():
         async with contextlib.AsyncExitStack() as stack:
             ports = stack.enter_context(contextlib.closing(helpers.Ports()))
-            store = member = Store("a", members={"a": ports.take()}, directory=directory / "a")
+            members = {"a": ports.take()}
+            store = member = Store("a", members=members, directory=directory / "a")
             await stack.enter_async_context(member)
             await member.get("ready")
-            if kind != "embedded":
+            if kind.endswith("shared"):
+                endpoint = Endpoint(str(directory / "a"))
+                await stack.enter_async_context(serve_socket(member, endpoint, None, None, None))
+                options = {"members": members, "directory": directory / "a", "shared": True}
+                if kind == "shared":
+                    store = Store("a", **options)
+                else:
+                    store = Threaded(sync.Store("a", **options), stack)
+                await stack.enter_async_context(store)
+                await store.get("ready")  # the first call uses HTTP
+                await store.delete("ready")
+            elif kind != "embedded":
                 address = ports.take()
                 await stack.enter_async_context(Admin(member, address=address))
                 if kind == "remote":

@@ -97,7 +97,7 @@ async def test_holder_is_notified_of_a_forced_release(setup):
             try:
                 other = setup.other
                 await (other.change(RevokeLease(kv.lease)) if revokes else other.delete(kv.key))
-                await until(lambda: setup.kind == "blocking" and not held.held)
+                await until(lambda: setup.kind in contract.BLOCKING and not held.held)
             finally:
                 assert not held.held
 
@@ -193,7 +193,7 @@ async def test_counter_returns_each_sum_once(setup):
     await setup.store.delete("counter/x")
 
 
-@on("embedded", "remote", "blocking", *contract.IMPAIRED)
+@on("embedded", "remote", "shared", *contract.BLOCKING, *contract.IMPAIRED)
 async def test_counter_reports_its_time_left_and_is_reset(setup):
     limit, total = setup.store.counter("x", ttl=600), setup.store.counter("y")
     assert await limit.seconds_left() == await total.seconds_left() == 0
@@ -238,7 +238,7 @@ async def test_blocks_can_be_entered_again(setup):
         await asyncio.gather(*(hold(party, 0) for party in parties))
 
 
-@on("blocking")
+@on(*contract.BLOCKING)
 async def test_closing_waits_for_a_thread_to_leave_its_block(setup):
     lock = setup.store.lock("x", ttl=TTL)
     held = await lock.__aenter__()
@@ -276,7 +276,7 @@ async def test_closing_ends_holders_before_their_locks_are_released(setup):
 
 
 # An embedded store is also the other one.
-@on("virtual", "fallback", "remote", "blocking", *contract.IMPAIRED_CLIENTS)
+@on("virtual", "fallback", "remote", "shared", *contract.BLOCKING, *contract.IMPAIRED_CLIENTS)
 async def test_closing_ends_every_wait(setup):
     store = setup.store
     async with contextlib.AsyncExitStack() as held:
@@ -290,7 +290,7 @@ async def test_closing_ends_every_wait(setup):
         assert list(map(type, errors)) == 5 * [ParticipantClosedError]
 
 
-@on("embedded", "remote", *contract.IMPAIRED)
+@on("embedded", "remote", "shared", *contract.IMPAIRED)
 async def test_loops_that_retry_at_once_neither_block_closing_nor_acquire(setup):
     store, entered, attempts = setup.store, [], itertools.count()
 

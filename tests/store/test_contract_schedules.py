@@ -42,7 +42,7 @@ async def test_claim_times_out_and_reports_a_loss(setup):
     async def lose():
         async with schedule(setup.store).claim() as tick:
             await setup.other.delete_range("schedule/")
-            await until(lambda: setup.kind == "blocking" and not tick.held)
+            await until(lambda: setup.kind in contract.BLOCKING and not tick.held)
 
     for timeout in (0, 0.02):
         with pytest.raises(WaitTimeoutError, match="no tick"):

@@ -1,8 +1,6 @@
 """An exception from a signal handler, at any point, leaves no holder, claim, task or watch."""
 
 import contextlib
-import gc
-import itertools
 import sys
 import threading
 
@@ -12,6 +10,7 @@ from clusterconsensus import sync
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.patience import PATIENCE
 from tests.sync.helpers import served, until
+from tests.sync.interruptions import TimeLimitError, interrupt_everywhere
 
 
 @pytest.fixture(autouse=True)
@@ -21,39 +20,6 @@ def _ignore_interrupted_finalizers(monkeypatch):
     monkeypatch.setattr(
         sys, "unraisablehook", lambda raised: raised.exc_type is TimeLimitError or report(raised)
     )
-
-
-class TimeLimitError(Exception):
-    """An ordinary exception, like Celery's soft time limit."""
-
-
-def interrupt_everywhere(action):
-    """Run an action once for each point at which Python runs signal handlers, and raise there.
-
-    These are the start of a function and the return from a built-in. The exception stays alive
-    while the caller checks the outcome, so its traceback must not keep anything held.
-    """
-    for point in itertools.count():
-        passed = itertools.count()
-
-        def profile(frame, event, argument, point=point, passed=passed):
-            if event in ("call", "c_return") and next(passed) == point:
-                raise TimeLimitError
-
-        caught = None
-        gc.disable()
-        try:
-            sys.setprofile(profile)
-            action()
-        except TimeLimitError as error:
-            caught = error
-        finally:
-            sys.setprofile(None)
-            gc.enable()
-        yield caught
-        if next(passed) <= point:
-            assert point > 10
-            return
 
 
 def wait_until_idle(store):
