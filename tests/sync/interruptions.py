@@ -9,7 +9,7 @@ class TimeLimitError(Exception):
     """An ordinary exception, like Celery's soft time limit."""
 
 
-def interrupt_everywhere(action):
+def interrupt_everywhere(action, kind=TimeLimitError):
     """Run an action once for each point at which Python runs signal handlers, and raise there.
 
     These are the start of a function and the return from a built-in. The exception stays alive
@@ -20,14 +20,14 @@ def interrupt_everywhere(action):
 
         def profile(frame, event, argument, point=point, passed=passed):
             if event in ("call", "c_return") and next(passed) == point:
-                raise TimeLimitError
+                raise kind
 
         caught = None
         gc.disable()
         try:
             sys.setprofile(profile)
             action()
-        except TimeLimitError as error:
+        except kind as error:
             caught = error
         finally:
             sys.setprofile(None)

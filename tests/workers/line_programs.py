@@ -21,6 +21,10 @@ store = sync.Store("a", **json.loads(sys.argv[2]), settings=Settings(submit_time
 counter = store.counter("n")
 
 
+class TimeLimitError(Exception):
+    pass
+
+
 def report(sums, interrupted=0):
     os.write(1, json.dumps([sums, interrupted]).encode() + b"\n")
 
@@ -62,14 +66,14 @@ def greenlets():
 
 
 def signals():
-    """A handler that uses the store, or raises the ``OSError`` that time limits often use."""
+    """A handler that uses the store, or raises."""
     sums, raised, caught = add(5), [], []
 
     def on_alarm(*_):
         if len(sums) % 5 == 0:
             sums.extend(add(1))
         else:
-            raised.append(TimeoutError())
+            raised.append(TimeLimitError())
             raise raised[-1]
 
     signal.signal(signal.SIGALRM, on_alarm)
@@ -80,7 +84,7 @@ def signals():
                 sums.append(counter.add())
             finally:
                 signal.setitimer(signal.ITIMER_REAL, 0)
-        except TimeoutError as error:
+        except TimeLimitError as error:
             caught.append(error)
     assert caught
     assert len(caught) >= len(raised) - len(ignored)

@@ -259,16 +259,17 @@ def test_close_wakes_a_waiting_thread_with_an_unknown_outcome(store, host, monke
         store.get("k")
 
 
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_interrupted_addition_counts_at_most_once_and_frees_its_lane(store, http):
-    counter, total = store.counter("n"), 0
-    for error in interrupt_everywhere(counter.add):
+@pytest.mark.parametrize("kind", [TimeoutError, OverflowError])  # like errors of sockets and codecs
+def test_interrupted_addition_counts_at_most_once_and_frees_its_lane(store, http, kind):
+    counter, total, completed = store.counter("n"), 0, 0
+    for error in interrupt_everywhere(counter.add, kind):
+        completed += error is None
         assert not store._async._lane_users
         store.put("k", str(total))  # it must not get the response of the interrupted call
         assert store.get("k") == str(total).encode()
         assert counter.value() - total in ((0, 1) if error else (1,))
         total = counter.value()
-    assert http == []
+    assert (completed, http) == (1, [])
 
 
 def test_put_takes_back_what_a_local_consumer_claimed_ahead(store):
