@@ -14,6 +14,8 @@ from clusterconsensus.simulation.recipes.workload import RECIPES
 from clusterconsensus.simulation.runner.options import Options
 from clusterconsensus.simulation.runner.runner import run_seeds
 from clusterconsensus.simulation.runner.subprocesses import answer
+from clusterconsensus.store.caller.remote.line_client import LineClient
+from clusterconsensus.store.member.line_server import LineServer
 from tests.patience import BUSY, PATIENCE
 from tests.searches import combined, how_many
 
@@ -36,6 +38,21 @@ def test_recipe_makes_progress_on_members_and_clients_under_faults(workload):
     assert result.violation is None
     for kind in ("embedded", "remote"):
         assert result.sometimes[f"{PROGRESS.get(workload, 'lock acquired')} ({kind})"]
+
+
+@pytest.mark.slow
+def test_addition_whose_line_breaks_counts_twice_only_if_it_is_sent_as_new(monkeypatch):
+    async def send_as_new(*_):
+        return None
+
+    def find_violation():
+        options = {"members": 3, "seconds": 2.0, "faults": FAULTS, "workload": "store-counter"}
+        return next(filter(None, (run(draw(seed, **options)).violation for seed in (1, 3))), None)
+
+    monkeypatch.setattr(LineServer, "_on_outcome", lambda self, *_: self._transport.abort())
+    assert find_violation() is None
+    monkeypatch.setattr(LineClient, "_repeat", send_as_new)
+    assert "T3" in str(find_violation())
 
 
 @pytest.mark.slow
