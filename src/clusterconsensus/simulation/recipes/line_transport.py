@@ -70,5 +70,9 @@ def connect(link: Line, address: str, client: asyncio.Protocol) -> None:
         far.attach(LineServer(participant, state, lost.set))
         await lost.wait()
 
+    def on_ended(served: asyncio.Future[None]) -> None:
+        if served.exception() is not None:  # the process has gone
+            far.write(b"")
+
     near.attach(client)
-    machine.ask(serve).add_done_callback(lambda served: served.exception() and far.write(b""))
+    machine.ask(serve).add_done_callback(on_ended)
