@@ -1,0 +1,59 @@
+"""A variable that is not set stops a step of runbook.md. No real program is on the PATH."""
+
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from tests.documents import DOCS, read
+from tests.manual.test_runbook import INCIDENTS, NAMES
+from tests.patience import PATIENCE
+
+BASH = shutil.which("bash")
+PROGRAMS = ("clusterconsensus", "df", "du", "find", "flock", "mkdir", "mv", "scp", "sleep", "sudo")
+STEPS = dict.fromkeys(NAMES.sub("", block) for blocks in INCIDENTS.values() for block in blocks)
+
+
+def variables_of(script):
+    return sorted(set(re.findall(r"\$\{?([A-Z][A-Z_]+)", script)))
+
+
+def paste(script, variables, home):
+    """Feed an interactive shell, which goes on after an error. Return its calls and errors."""
+    stubs = "".join(f'{name}() {{ echo {name} "$@"; }}\n' for name in PROGRAMS)
+    done = subprocess.run(
+        [BASH, "--norc", "--noediting", "-i"],
+        input=stubs + script,
+        cwd=home,
+        env={"PATH": str(home), "HOME": str(home)} | {name: name.lower() for name in variables},
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+        start_new_session=True,
+    )
+    return done.stdout.splitlines(), done.stderr
+
+
+@pytest.mark.skipif(BASH is None, reason="needs bash")
+@pytest.mark.parametrize(
+    "step", [pytest.param(step, id=str(n)) for n, step in enumerate(STEPS) if variables_of(step)]
+)
+def test_unset_variable_stops_the_step(step, tmp_path):
+    names = variables_of(step)
+    complete, errors = paste(step, names, tmp_path)
+    assert "not found" not in errors
+    for name in names:
+        calls, errors = paste(step, set(names) - {name}, tmp_path)
+        assert f"{name}: parameter null or not set" in errors
+        assert set(calls) < set(complete)
+        assert not any(call.startswith("find") for call in calls)
+
+
+@pytest.mark.parametrize("page", ["deployment.md", "three-hosts.md"])
+def test_documented_environment_file_has_the_variables_of_the_runbook(page):
+    files = re.findall(r"^```(?:ini)?\n(CLUSTERCONSENSUS_.*?)^```", read(DOCS / page), re.M | re.S)
+    file = next(each for each in files if "CLUSTERCONSENSUS_KEY=" in each)
+    needed = [name for name in variables_of("".join(STEPS)) if name.startswith("CLUSTERC")]
+    assert needed
+    assert [name for name in needed if f"{name}=" not in file] == []
