@@ -6,11 +6,13 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import time
 import venv
 from pathlib import Path
 
 import pytest
 
+from clusterconsensus.store.shared.process.roster import LINGER_SECONDS, OFFER_SECONDS
 from tests.patience import PATIENCE
 from tests.processes.releases import unpacked
 from tests.sync.helpers import until
@@ -116,6 +118,25 @@ def test_member_stays_while_no_worker_can_start_another(host):
     assert (add(older), add(old), member_pid(host.directory)) == (1, 2, first)
     host.start("new")
     host.restarted(first)
+    assert add(old) == 3
+
+
+def test_member_of_short_command_stays_for_worker_that_cannot_start_another(host):
+    for name in ("old", "new"):
+        host.install(name)
+    old = host.start("old")
+    first = member_pid(host.directory)
+    shutil.rmtree(host.home / "old")
+    command = host.start("new")
+    second = host.restarted(first)
+    assert add(command) == 1
+    stop(command)
+    end = time.monotonic() + LINGER_SECONDS + OFFER_SECONDS + 2
+    until(lambda: member_pid(host.directory) != second or time.monotonic() > end)
+    assert member_pid(host.directory) == second
+    assert add(old) == 2
+    host.install("old")
+    host.restarted(second)
     assert add(old) == 3
 
 

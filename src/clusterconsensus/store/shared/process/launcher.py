@@ -18,7 +18,8 @@ from clusterconsensus.store.shared.config import MemberConfig
 from clusterconsensus.store.shared.endpoint import Endpoint
 from clusterconsensus.store.shared.process import messages, placement
 from clusterconsensus.store.shared.process.messages import Generation
-from clusterconsensus.store.shared.process.spawn import find_python, spawn
+from clusterconsensus.store.shared.process.roster import tell
+from clusterconsensus.store.shared.process.spawn import find_python, is_installed, spawn
 from clusterconsensus.store.shared.supervision import Backoff, Supervision
 from clusterconsensus.transport.forking import drop_at_fork
 
@@ -112,7 +113,8 @@ class Launcher:
             try:
                 # Before the spawn, so that the child cannot wait for a worker that is suspended.
                 is_new, network = self.supervision.is_awaited, messages.network()
-                hello = messages.Hello(self._generation, os.getpid(), os.getpgrp(), is_new, network)
+                pid, group = os.getpid(), os.getpgrp()
+                hello = messages.Hello(self._generation, pid, group, is_new, network, True)
                 writer.write(messages.encode(hello))
                 if for_child is not None:
                     await spawn(self._endpoint.directory, for_child)
@@ -147,6 +149,9 @@ class Launcher:
                 attempted()
             case messages.Stopping(successor, must_yield):
                 seen.successor, seen.must_yield, seen.is_stopping = successor, must_yield, True
+            case messages.Wanted(messages.Problem.UNINSTALLED):  # even while another answer is due
+                if is_installed():
+                    tell(writer, messages.Offer())
             case messages.Wanted(problem) if seen.answer is None or seen.answer.done():
                 seen.answer = asyncio.create_task(placement.answer(problem, self._config, writer))
             case messages.Refused(failure):

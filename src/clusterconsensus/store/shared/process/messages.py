@@ -59,6 +59,8 @@ class Hello(msgspec.Struct, frozen=True):
     """Whether its store is starting, rather than reconnecting."""
     network: str = ""
     """Its network namespace, or "" if that is unknown."""
+    can_offer: bool = False
+    """Whether its version responds to ``Wanted``."""
 
 
 class Offer(msgspec.Struct, frozen=True, tag="offer"):

@@ -64,6 +64,7 @@ class Search:
 
     def on_offer(self, hello: Hello) -> None:
         """Make way for a worker, unless the problem has passed."""
+        self._roster.offered.set()
         if (problem := self._problem_for(hello)) and self._roster.make_way(hello):
             _log.warning("the shared member restarts, because %s", _REASONS[problem])
 
@@ -95,7 +96,7 @@ class _Arrival(asyncio.Event):
 
 async def answer(problem: Problem, config: MemberConfig, writer: asyncio.StreamWriter) -> None:
     """A worker's side: offer to start the member, if it would not have the problem here."""
-    if is_installed() and (problem is Problem.UNINSTALLED or await _listen(problem, config)):
+    if is_installed() and await _listen(problem, config):
         tell(writer, messages.Offer())
 
 

@@ -12,6 +12,9 @@ from clusterconsensus.store.shared.process.messages import Generation, Hello
 LINGER_SECONDS = 8.0
 """How long the process outlives its last worker, so that it survives a reload."""
 
+OFFER_SECONDS = 2.0
+"""How long the remaining workers have to confirm that they can start a successor."""
+
 REMINDER_SECONDS = 120.0
 """After this time, old workers that delay a restart are named in a warning."""
 
@@ -26,7 +29,8 @@ class Roster:
 
     The process is needed as long as a worker of its own generation is connected, so two
     generations cannot restart it in turns. After that, it makes way at once for a generation that
-    has arrived in its network since it started, and otherwise after ``LINGER_SECONDS``.
+    has arrived in its network since it started, and otherwise after ``LINGER_SECONDS``. If
+    workers remain then, it stays until one of them can start a successor.
 
     Arguments:
         generation: That of the worker that started the process.
@@ -38,12 +42,16 @@ class Roster:
         self.workers: dict[asyncio.StreamWriter, Hello] = {}
         self._chosen: Hello | None = None
         self._changed = asyncio.Event()
+        self.offered = asyncio.Event()
+        """Set when a worker shows that it can start a successor, as with an ``Offer``."""
         self._reminder: asyncio.TimerHandle | None = None
 
     def add(self, writer: asyncio.StreamWriter, hello: Hello) -> None:
         """Register a worker."""
         self.workers[writer] = hello
         self._changed.set()
+        if self.is_superseded:
+            self.offered.set()
         if self._reminder is None and self._newcomer is not None:
             self._reminder = asyncio.get_running_loop().call_later(REMINDER_SECONDS, self._remind)
             if self._own_pids:
@@ -113,6 +121,25 @@ class Roster:
 
     async def wait_until_unused(self) -> None:
         """Return when the process should exit."""
+        await self._linger()
+        while not (self.is_superseded or await self._can_leave()):
+            await self._linger()
+
+    async def _can_leave(self) -> bool:
+        """Return whether no worker remains, or one of the best placed can start a successor."""
+        local = {writer: each for writer, each in self.workers.items() if self.is_local(each)}
+        asked = local or self.workers
+        if not asked or not all(each.can_offer for each in asked.values()):
+            return True
+        self.offered.clear()
+        for writer in asked:
+            tell(writer, messages.Wanted(messages.Problem.UNINSTALLED))
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self.offered.wait(), OFFER_SECONDS)
+        return self.offered.is_set() and not self._own_pids
+
+    async def _linger(self) -> None:
+        """Return when the process is superseded, or has long had no worker of its generation."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(None) as linger:
                 while not self.is_superseded:
