@@ -165,6 +165,17 @@ def test_findings_and_metric_agree_on_missing_voters(master, standings, missing,
     assert missing_voters(status) == lacking
 
 
+@pytest.mark.parametrize(
+    ("standings", "priorities", "is_warned"),
+    [("vvv", "100", True), ("vvvl", "1001", True), ("vvv", "120", False), ("vl", "10", False)],
+)
+def test_single_voter_that_can_lead_is_reported(master, standings, priorities, is_warned):
+    pairs = zip(seats(standings), priorities, strict=True)
+    members = tuple(replace(seat, priority=int(priority)) for seat, priority in pairs)
+    warning = ("warning", "only a has a priority above 0: its failure will block all writes")
+    assert told(master, members=members) == [warning] * is_warned
+
+
 def test_unreachable_learner_costs_no_fault_tolerance(master):
     found = told(master, members=seats("vl"), followers_seconds={"b": 12.0})
     assert found == [("error", "b has not answered the master for 12 s")]
@@ -185,7 +196,7 @@ def test_transfer_to_silent_member_is_not_reported_as_progress(master):
 
 
 STEP = re.compile(
-    r".*[.:] (Add|Bring|Check|Delete|Finish|Fix|Free|If|Keep|Start|Stop|raise|replace) [^.]*"
+    r".*[.:] (Add|Bring|Check|Delete|During|Finish|Fix|Free|If|Keep|Start|Stop|raise|replace) [^.]*"
 )
 
 

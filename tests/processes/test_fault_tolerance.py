@@ -114,6 +114,42 @@ def test_removal_is_reported_only_if_it_costs_fault_tolerance(tmp_path):
 
 
 @pytest.mark.slow
+def test_learner_does_not_hide_a_removal_that_leaves_two_voters(tmp_path):
+    with Started(tmp_path, "abcd") as served:
+        served.start(*"abcd")
+        served.must("member", "demote", "d")
+        served.must("member", "remove", "c")
+        served.kill("c")
+        served.until_texts(lambda texts: "c is on the member list" in str(texts))
+        assert served.verdict()[::2] == (1, ["TooFewVoters"])
+
+
+@pytest.mark.slow
+def test_member_that_a_restore_retired_is_missing_until_it_is_added(tmp_path):
+    with Started(tmp_path, "abcd") as served:
+        served.start(*"abcd")
+        served.until_well()
+        served.must("snapshot", "save", str(tmp_path / "backup"))
+        for name in "abcd":
+            served.kill(name)
+            shutil.rmtree(served.directories[name])
+        names = ("--cluster", "store", "--member", "a", "--address", served.addresses["a"])
+        directory = str(served.directories["a"])
+        served.must("snapshot", "restore", str(tmp_path / "backup"), directory, *names)
+        served.start(*"abc")
+        assert [served.add(name).returncode for name in "bc"] == [0, 0]
+        for master in "ab":
+            served.must("master", "transfer", master)
+            served.until_texts(lambda texts: "d is on the member list" in str(texts))
+            assert served.verdict()[::2] == (0, ["TooFewVoters"])
+        served.start("d")
+        assert served.add("d").returncode == 0
+        served.must("member", "remove", "d")
+        served.kill("d")
+        served.until_well()
+
+
+@pytest.mark.slow
 def test_snapshot_transfer_shows_progress_and_outlasts_the_default_timeout(tmp_path, capfd):
     settings = "catch_up_bytes_per_second=32KiB,chunk_bytes=16KiB,keep_log_entries=1"
     with Started(tmp_path, "ab", settings) as served:
@@ -177,6 +213,9 @@ def test_page_lists_the_same_problems_as_status(tmp_path):
             await until_shown(page, "header", "Needs attention", "c did not answer (")
             [text] = await page.evaluate(items)
             assert text in await asyncio.to_thread(served.must, "status")
+            await asyncio.to_thread(served.must, "member", "demote", "c")
+            await until_shown(page, "header", "only 2 voters", "c did not answer (")
+            assert await page.evaluate(items) == (await asyncio.to_thread(served.verdict))[1]
 
     with Started(tmp_path, "abc") as served:
         served.start_alone()

@@ -12,6 +12,7 @@ import pytest
 
 from clusterconsensus.cli import main
 from clusterconsensus.consensus.effects import Persist
+from clusterconsensus.consensus.lineage import restore_mark
 from clusterconsensus.consensus.types import (
     MAX_REMOVED,
     NOWHERE,
@@ -306,7 +307,7 @@ def check_new(files: Disk, last: int, snapshot_seq: int, directory: str = NEW) -
     assert decoded.voters == decoded.everyone == (Incarnation("n@d2"),)
     assert decoded.seats[0].address == MEMBER.address
     assert decoded.previous_seq == 1
-    assert decoded.removed[-3:] == tuple(Incarnation(f"{name}@{DISK}") for name in "abc")
+    assert decoded.removed[-4:] == (*(f"{name}@{DISK}" for name in "abc"), restore_mark("c2"))
     if not snapshot_seq:
         assert decoded.removed[0] == "old@d0"
     return journal
@@ -366,7 +367,7 @@ def test_recovery_keeps_removed_member_list_within_limit() -> None:
     entry = list(log_entries(NEW, files))[-1]
     decoded = msgspec.msgpack.decode(entry.payload, type=Configuration)
     assert len(decoded.removed) == MAX_REMOVED
-    assert decoded.removed[-2:] == (removed[-1], f"a@{DISK}")
+    assert decoded.removed[-3:] == (removed[-1], f"a@{DISK}", restore_mark("c2"))
 
 
 def test_restore_rejects_invalid_source_or_unusable_target() -> None:

@@ -226,3 +226,7 @@ def _size_findings(status: Status) -> Iterator[Finding]:
             step = "Stop no voter until the new members have caught up"
         count = "only 1 voter" if voters == 1 else f"only {voters} voters"
         yield Finding(level, f"the cluster has {count}: {FRAGILE}. {step}", Rank.CONSEQUENCE)
+    eligible = [seat.id for seat in status.members if seat.is_voter and seat.priority]
+    if voters > 1 and len(eligible) == 1:
+        text = f"only {eligible[0]} has a priority above 0: its failure will block all writes"
+        yield Finding("warning", f"{text}. Give another voter one with `member priority`")

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from itertools import takewhile
 
+from clusterconsensus.consensus.lineage import restore_mark
 from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.types import Member, member_id_of
 from clusterconsensus.consensus.versions import holding_back
@@ -101,7 +103,7 @@ def report(driver: Driver, identity: Identity) -> Status:
         rival=driver.quorum_monitor.rivals.trouble,
         obstacle="" if driver.error is not None else driver.quorum_monitor.obstacle(),
         directory=printable(parts.directory),
-        missing_members=_missing_members(driver) if local.leads else (),
+        missing_members=_missing_members(driver, identity) if local.leads else (),
         connection_errors=driver.quorum_monitor.connection_errors() if local.leads else {},
         transfers=driver.quorum_monitor.transfers.read(),
         state_version=max(1, parts.applier.version),
@@ -112,15 +114,18 @@ def report(driver: Driver, identity: Identity) -> Status:
     )
 
 
-def _missing_members(driver: Driver) -> tuple[Member, ...]:
+def _missing_members(driver: Driver, identity: Identity) -> tuple[Member, ...]:
     """Return the listed members that are not in the cluster and are still needed.
 
-    Member lists change only at a restart, so they name a removed member for some time.
+    Member lists change only at a restart, so they name a removed member for some time. A member
+    that a restore has retired was not removed on purpose, and is still needed.
     """
     configuration = driver.replica.local.log.configuration
     missing = [each for each in driver.parts.expected if not configuration.seat_of_id(each.id)]
-    if missing and len(configuration.seats) >= TOLERANT_VOTERS:
-        removed = set(map(member_id_of, configuration.removed))
+    if missing and len(configuration.voters) >= TOLERANT_VOTERS:
+        mark = restore_mark(identity.cluster_id)
+        since_restore = takewhile(lambda name: name != mark, reversed(configuration.removed))
+        removed = set(map(member_id_of, since_restore))
         return tuple(each for each in missing if each.id not in removed)
     return tuple(missing)
 

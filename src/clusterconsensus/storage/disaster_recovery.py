@@ -25,7 +25,7 @@ from collections.abc import Iterator
 import msgspec
 
 from clusterconsensus.consensus.effects import Persist
-from clusterconsensus.consensus.lineage import descendant_id
+from clusterconsensus.consensus.lineage import descendant_id, restore_mark
 from clusterconsensus.consensus.log import encode_configuration
 from clusterconsensus.consensus.tokens import encode_floor
 from clusterconsensus.consensus.types import (
@@ -447,7 +447,7 @@ def _new_entries(history: ClusterHistory, new: NewCluster, floor: int) -> tuple[
     before = history.configuration
     name = incarnation(new.member.id, new.disk_id)
     seat = Seat(new.member.id, new.disk_id, new.member.address, Standing.VOTER)
-    removed = (*before.removed, *before.everyone)
+    removed = (*before.removed, *before.everyone, restore_mark(new.cluster_id))
     if name in removed:
         raise BrokenInvariantError(f"{history.source}: {name} has been a member before (I0)")
     after = Configuration((seat,), history.configuration_seq, None, removed[-MAX_REMOVED:])
