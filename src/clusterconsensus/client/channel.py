@@ -97,8 +97,9 @@ class Channel:
     def open(self) -> None:
         """Bind the channel to the running event loop. Connections are made on first use."""
         self.check_process()
-        if self._affinity is not None and not self.failover.is_open:
-            # It is reopened, perhaps in another loop.
+        if self.failover.is_open:
+            self.check()  # its connections and tasks belong to the loop that opened it
+        elif self._affinity is not None:  # it is reopened, perhaps in another loop
             self._reset(self.failover.cluster_id, self.failover.era)
             self._on_replaced()
         self._affinity = LoopAffinity("this client", "one client for each event loop")
