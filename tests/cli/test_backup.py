@@ -171,6 +171,10 @@ def test_new_cluster_defaults_to_the_variables_of_serve(
     ("variables", "options", "message"),
     [
         (f"{LISTED} NAME=z", "", "member 'z' is not among CLUSTERCONSENSUS_MEMBERS: a, b, host"),
+        ("MEMBERS=a=h:1,b=h:2", "--address h:1", "member 'host' is not among"),
+        (f"{LISTED} NAME=z", "--address h:1", "member 'z' is not among"),
+        ("DIRECTORY=/data CERTIFICATE=/a.pem MEMBER=a=h:1", "", "mean CLUSTERCONSENSUS_MEMBERS?"),
+        (f"{LISTED} CLUSTR=shop", "", "mean CLUSTERCONSENSUS_CLUSTER?"),
         ("MEMBERS=a", "", "CLUSTERCONSENSUS_MEMBERS: invalid member"),
         ("DIRECTORY=/data NAME=a", "", "give --address,"),
         ("DIRECTORY=/data", "--address h:1", "give --member,"),
@@ -184,6 +188,15 @@ def test_incomplete_variables_are_refused(
     with pytest.raises(SystemExit, match="2"):
         main([*rebuild, str(tmp_path / "made"), *options.split()])
     assert message in capsys.readouterr().err
+    assert not (tmp_path / "made").exists()
+
+
+def test_certificate_without_member_list_does_not_select_a_cluster_of_one(
+    rebuild, tmp_path, monkeypatch, capsys
+):
+    set_variables(monkeypatch, "DIRECTORY=/data CERTIFICATE=/a.pem")
+    assert main([*rebuild, str(tmp_path / "made")]) == 2
+    assert "CERTIFICATE must not be set without CLUSTERCONSENSUS_MEMBERS" in capsys.readouterr().err
     assert not (tmp_path / "made").exists()
 
 

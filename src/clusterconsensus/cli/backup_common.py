@@ -37,8 +37,8 @@ from clusterconsensus.storage import disaster_recovery
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.token_floor import TokenJump
 from clusterconsensus.store.config import values
-from clusterconsensus.store.config.from_env import ALONE
-from clusterconsensus.store.config.options import default_name
+from clusterconsensus.store.config.from_env import ALONE, check_alone, read_variables
+from clusterconsensus.store.config.options import default_name, unknown_variables
 
 DONE = 0
 DAMAGED = 1
@@ -78,23 +78,30 @@ def new_member(options: argparse.Namespace) -> tuple[str, Member]:
 
     Raises:
         SystemExit: a value is missing, or a variable is invalid.
+        SettingsError: the variables do not fit a cluster of one.
     """
     cluster, name, address = options.cluster, options.member, options.address
     listed: dict[str, str] = {}
+    mistyped = [each for each in unknown_variables() if each.similar]
+    if mistyped and not (cluster and name and address):
+        options.refuse(str(mistyped[0]))
     if variables.text_of("members"):
+        is_chosen = address and name and name != variables.text_of("name")
         cluster, name = cluster or "store", name or default_name()
         try:
-            listed = {} if address else variables.value_of("members", values.members)
+            listed = {} if is_chosen else variables.value_of("members", values.members)
         except ValueError as error:
             options.refuse(str(error))
         if listed and name not in listed:
             options.refuse(
                 f"member {name!r} is not among CLUSTERCONSENSUS_MEMBERS: {', '.join(listed)}; "
-                "select one of them with --member, or give --address"
+                "select one of them with --member, or give another with --member and --address"
             )
     elif variables.text_of("directory"):  # the only member, as in Store.from_env()
         cluster, listed = cluster or "store", cast("dict[str, str]", ALONE["members"])
         name = name or (None if address else ALONE["name"])
+        if name in listed and not address:
+            check_alone(read_variables())
     address = address or listed.get(name, "")
     given = {"--cluster": cluster, "--member": name, "--address": address}
     if missing := [flag for flag, value in given.items() if not value]:

@@ -47,7 +47,7 @@ def create(
     Raises:
         SettingsError: a variable is invalid, mistyped, missing or cannot apply.
     """
-    given = _read()
+    given = read_variables()
     options = MemberOptions(given, variable_of)
     try:
         if "directory" in given:
@@ -57,7 +57,7 @@ def create(
         raise SettingsError(options.reworded(error)) from None
 
 
-def _read() -> dict[str, Any]:
+def read_variables() -> dict[str, Any]:
     """Return the parsed value of each variable that is set. A flag that is off counts as unset."""
     for unknown in unknown_variables():
         if unknown.similar:
@@ -76,17 +76,22 @@ def _refuse(given: dict[str, Any], options: Iterable[str], reason: str) -> None:
         raise SettingsError(f"{', '.join(map(variable_of, found))} must not be set {reason}")
 
 
+def check_alone(given: dict[str, Any]) -> None:
+    """Raise ``SettingsError`` if a variable does not fit a member without a member list."""
+    _refuse(
+        given,
+        OF_SEVERAL_HOSTS,
+        f"without {variable_of('members')}, because this host would form a cluster of its own; "
+        f"set the member list, or unset {variable_of('directory')} for a client",
+    )
+
+
 def _member_arguments(given: dict[str, Any], shared: bool | Literal["process"]) -> dict[str, Any]:
     etcd = (option for option in PARSERS if option.startswith("etcd"))
     _refuse(given, etcd, "for Store.from_env(); only 'clusterconsensus serve' has an etcd port")
     _refuse(given, ["loop"], "for Store.from_env(); it applies only to 'clusterconsensus serve'")
     if "members" not in given:
-        _refuse(
-            given,
-            OF_SEVERAL_HOSTS,
-            f"without {variable_of('members')}, because this host would form a cluster of its own; "
-            f"set the member list, or unset {variable_of('directory')} for a client",
-        )
+        check_alone(given)
         given = given | ALONE
     given = {"name": default_name()} | given
     options = MemberOptions(given, variable_of)
