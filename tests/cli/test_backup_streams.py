@@ -79,6 +79,61 @@ def test_full_standard_output_exits_with_4(directory, capsys):
     assert "No space left on device" in capsys.readouterr().err
 
 
+def redirected(redirection, *arguments):
+    command = ["sh", "-c", f'"$@" {redirection}', "sh", *PROGRAM, *map(str, arguments)]
+    return subprocess.run(command, capture_output=True, timeout=PATIENCE)
+
+
+@pytest.mark.slow
+def test_standard_error_may_not_share_the_file_or_pipe_of_the_backup(directory, tmp_path):
+    save = ("snapshot", "save", directory, "-")
+    assert redirected(f">{tmp_path}/file 2>&1", *save).returncode == 2
+    piped = redirected("2>&1", *save)
+    assert (piped.returncode, b"would corrupt the backup" in piped.stdout) == (2, True)
+    assert redirected(">/dev/null 2>&1", *save).returncode == 0
+    assert redirected(">&-", *save).returncode == 2
+
+
+@pytest.mark.slow
+def test_backup_is_saved_with_standard_error_closed(directory, tmp_path):
+    assert redirected("2>&-", "snapshot", "save", directory, tmp_path / "1").returncode == 0
+    assert redirected(f"2>&- >{tmp_path}/2", "snapshot", "save", directory, "-").returncode == 0
+    assert [main(["snapshot", "inspect", str(tmp_path / name)]) for name in "12"] == [0, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
+def test_report_that_cannot_be_printed_exits_with_4(tmp_path):
+    with Served(tmp_path, "a") as served:
+        at = ("--address", served.clients["a"])
+        for redirection, *words in (
+            (">/dev/full", "snapshot", "save", tmp_path / "file"),
+            (">/dev/full", "status"),
+            (">/dev/full", "status", "--json"),
+            (">&-", "status"),
+        ):
+            done = redirected(redirection, *words, *at)
+            assert (done.returncode, done.stderr.count(b"\n")) == (4, 1), done
+            assert b"failed to write the output" in done.stderr
+        assert redirected(">/dev/full 2>&1", "status", *at).returncode == 4
+        assert redirected("2>/dev/full", "snapshot", "save", "-", *at).returncode == 4
+    assert main(["snapshot", "inspect", str(tmp_path / "file")]) == 0
+
+
+def test_truncated_input_is_named_as_standard_input(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"short")))
+    assert main(["snapshot", "restore", "-", str(tmp_path / "made"), *MEMBER]) == 1
+    errors = capsys.readouterr().err
+    assert "standard input" in errors
+    assert "scratch" not in errors
+
+
+def test_help_sets_pipefail_before_its_pipe(capsys):
+    with pytest.raises(SystemExit):
+        main(["snapshot", "save", "--help"])
+    assert " | gzip" in capsys.readouterr().out.partition("set -o pipefail\n")[2]
+
+
 def test_closed_pipe_exits_with_141(directory):
     reading, writing = os.pipe()
     os.close(reading)

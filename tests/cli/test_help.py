@@ -30,7 +30,7 @@ def test_help_of_every_command_ends_with_examples_that_parse():
     root, shown = build_parser(), set()
     for prog, parser in parsers(root).items():
         section = parser.format_help().partition("\nexamples:\n")[2]
-        lines = section.replace("\\\n", "").splitlines()
+        lines = section.replace("\\\n", "").replace("  set -o pipefail\n", "").splitlines()
         assert lines, f"{prog} has no example"
         for line in lines:
             assert f"{line} ".startswith(f"  {prog} ")

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from clusterconsensus.cli.progress import Progress, progress
-from clusterconsensus.errors import SettingsError, SnapshotError
+from clusterconsensus.errors import ConsensusError, SettingsError, SnapshotError
 from clusterconsensus.printable import printable
 from clusterconsensus.storage.files import RealFiles, shortage
 
@@ -59,15 +59,18 @@ def output_file(name: str) -> Iterator[str]:
     if name != STREAM:
         yield name
         return
-    if sys.stdout is None or sys.stdout.isatty():
+    if sys.stdout.isatty():
         raise SettingsError("'-' needs a file or a pipe as standard output: redirect it")
+    output = os.fstat(sys.stdout.fileno())
+    if os.path.samestat(output, os.fstat(2)) and not stat.S_ISCHR(output.st_mode):  # /dev/null
+        raise SettingsError("messages would corrupt the backup: redirect standard error elsewhere")
     with _temporary("standard output") as path:
         yield path
         # A buffer of its own: after a failure, Python would flush that of sys.stdout again.
         with open(path, "rb") as source, open(sys.stdout.fileno(), "wb", closefd=False) as target:
             shutil.copyfileobj(source, target, MIB)
             target.flush()
-            if stat.S_ISREG(os.fstat(target.fileno()).st_mode):
+            if stat.S_ISREG(output.st_mode):
                 os.fsync(target.fileno())
 
 
@@ -90,7 +93,10 @@ def _temporary(stream: str) -> Iterator[str]:
     """Provide a path in a private directory, which is removed afterwards."""
     try:
         with tempfile.TemporaryDirectory(prefix="clusterconsensus-") as directory:
-            yield os.path.join(directory, "backup")
+            yield (path := os.path.join(directory, "backup"))
+    except ConsensusError as error:
+        error.args = (str(error).replace(path, stream),)
+        raise
     except BrokenPipeError:
         raise
     except OSError as error:

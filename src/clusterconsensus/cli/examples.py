@@ -64,4 +64,6 @@ def help_section(prog: str) -> str:
     program, *words = prog.split()
     found = [each for each in EXAMPLES if each.split()[: len(words)] == words]
     lines = [f"  {program} {each}\n" for each in (found if words else found[:INTRODUCTORY])]
+    if any(" | " in line for line in lines):  # or the pipe would hide a failure
+        lines.insert(0, "  set -o pipefail\n")
     return "".join(["\nexamples:\n", *lines])

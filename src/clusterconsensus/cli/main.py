@@ -7,6 +7,7 @@ its own optional dependencies.
 from __future__ import annotations
 
 import argparse
+import errno
 import gc
 import os
 import shutil
@@ -14,11 +15,14 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from importlib import import_module
-from typing import NoReturn
+from typing import NoReturn, TextIO
 
 from clusterconsensus import __version__
 from clusterconsensus.cli.examples import help_section
 from clusterconsensus.cli.exit_status import BROKEN_PIPE, INTERRUPTED, INVALID_OPTIONS
+
+OUTPUT_FAILED = 4
+WRITE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EBADF)
 
 PARSERS = {
     "demo": ("demo",),
@@ -107,6 +111,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     Raises:
         SystemExit: after ``--help`` and ``--version``, and with status 2 for invalid options.
     """
+    # Python has None for a closed stream. Messages are then dropped, but writing output fails.
+    sys.stdout = sys.stdout or os.fdopen(os.open(os.devnull, os.O_RDONLY), "w")
+    sys.stderr = sys.stderr or os.fdopen(os.open(os.devnull, os.O_WRONLY), "w")
     importing = _without_collection if arguments is None else nullcontext
     arguments = sys.argv[1:] if arguments is None else list(arguments)
     with importing():
@@ -136,8 +143,21 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return INVALID_OPTIONS
     except KeyboardInterrupt:
         return INTERRUPTED
-    except BrokenPipeError:
-        # The reader closed the pipe. Without this, Python would report the error again when it
-        # flushes standard output at exit.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    except BrokenPipeError:  # the reader closed the pipe
+        _finish(sys.stdout)
         return BROKEN_PIPE
+    except OSError as error:
+        if error.errno not in WRITE_ERRORS or error.filename:
+            raise
+        _finish(sys.stdout)
+        text = f"failed to write the output: {error.strerror}; completed changes remain"
+        _finish(sys.stderr, f"clusterconsensus: {text}\n")
+        return OUTPUT_FAILED
+
+
+def _finish(stream: TextIO, text: str = "") -> None:
+    """Write a stream's last text. If that fails, keep Python from reporting it again at exit."""
+    try:
+        print(text, end="", file=stream, flush=True)
+    except OSError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())

@@ -19,7 +19,7 @@ from clusterconsensus.store.config import values as config
 STATUSES = (
     "Exit status: 0 success; 1 the input is corrupt; 2 invalid options, missing or unrecognized "
     "input, or the output exists; {three}4 the disk is full or failed{four}; 130 Ctrl-C. After a "
-    "failure, nothing was written."
+    "failure, nothing was written, unless only printing the report failed."
 )
 BACKUP = "backup file, or a .snap file from a data directory; '-' reads standard input"
 NEW_DIRECTORY = "new data directory; must not exist, or be empty except for lost+found"
