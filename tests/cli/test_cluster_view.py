@@ -144,3 +144,19 @@ def test_silent_listener_is_reported_with_reason_and_next_step():
     view = view_with(a=[], b=[])
     view.take("silent", {"cluster": "shop", "member": "b", "reason": "b:2: refused"})
     assert "b did not answer (b:2: refused). Check that it runs" in headline(view).plain
+
+
+@pytest.mark.parametrize(
+    ("other", "is_shown"),
+    [
+        ("the cluster has only 2 voters", True),
+        ("c has not answered the master for 9 s", True),
+        ("b has not answered the master for 9 s", False),
+    ],
+)
+def test_silent_listener_is_in_text_and_json_unless_the_master_reports_it(other, is_shown):
+    view = view_with(a=[{"level": "warning", "text": other}], b=[])
+    view.take("silent", {"cluster": "shop", "member": "b", "reason": "refused"})
+    texts = [each["text"] for each in view.as_dict()["findings"]]
+    assert [text.partition(" (")[0] for text in texts] == [other] + ["b did not answer"] * is_shown
+    assert all(text in headline(view).plain for text in texts)

@@ -142,13 +142,15 @@ class ClusterView:
 
     @property
     def problems(self) -> list[dict[str, Any]]:
-        """The findings or, if there are none, a warning for each member that has not reported."""
+        """The findings, and a warning for each member whose silence they do not explain."""
         step = "Check that it runs, and that its admin address is right (--others)"
-        return self.findings or [
-            {"level": "warning", "text": f"{each.id} did not answer ({each.silent}). {step}"}
-            for each in self.members.values()
-            if each.silent
-        ]
+        found = self.findings
+        lost = {each["text"].partition(" has not answered the master")[0] for each in found}
+        for each in self.members.values():
+            if each.silent and not each.findings and each.id not in lost:
+                text = f"{each.id} did not answer ({each.silent}). {step}"
+                found.append({"level": "warning", "text": text, "rank": Rank.OTHER})
+        return found
 
     @property
     def summary(self) -> str:
@@ -170,7 +172,7 @@ class ClusterView:
             each.id: each.status if each.status is not None else {"silent": each.silent}
             for each in self.members.values()
         }
-        return {"cluster": self.cluster, "findings": self.findings, "members": members}
+        return {"cluster": self.cluster, "findings": self.problems, "members": members}
 
     def cells(self, member: MemberView) -> dict[str, tuple[str, bool]]:
         """Return each column's text for a member, and whether to highlight it as a problem."""

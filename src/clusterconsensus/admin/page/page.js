@@ -121,11 +121,12 @@ function problemsOf(all) {
   const reported = all.flatMap(({ findings }) => findings);
   const problems = [...new Map(reported.map((finding) => [finding.text, finding])).values()];
   const rankOf = ({ rank, level }) => rank ?? (level === "error" ? 1 : 3); // earlier versions
-  if (problems.length) return problems.sort((a, b) => rankOf(a) - rankOf(b));
+  const lost = problems.map(({ text }) => text.split(" has not answered the master")[0]);
   const step = "Check that it runs, and that its admin address is right (--others)";
-  return all
-    .filter(({ silent }) => silent)
+  const unexplained = all
+    .filter(({ id, silent, findings }) => silent && !findings.length && !lost.includes(id))
     .map(({ id, silent }) => ({ level: "warning", text: `${id} did not answer (${silent}). ${step}` }));
+  return [...problems, ...unexplained].sort((a, b) => rankOf(a) - rankOf(b));
 }
 
 function drawHead(all, master, changes) {
