@@ -305,3 +305,22 @@ def test_top_json_prints_updates_until_its_reader_closes_the_pipe(tmp_path, monk
 
     monkeypatch.setattr(top, "print_json", read_until_master)
     run(run_all())
+
+
+@pytest.mark.parametrize("asked", "ab")
+def test_membership_command_says_when_nothing_changed(tmp_path, monkeypatch, command, asked):
+    async def run_all():
+        async with administered(tmp_path, "abc", monkeypatch) as (held, addresses):
+            at, address = ("--address", addresses[asked]), held.member("c").address
+            for action in ("replace", "add", "move"):
+                status, out, _ = await command("member", action, "c", address, *at)
+                assert (status, out.startswith("nothing changed: c ")) == (0, True), out
+            for action, said in (
+                ("promote", "nothing changed: c is already in the requested state"),
+                ("demote", "demoted c"),
+                ("demote", "nothing changed: c is already in the requested state"),
+                ("promote", "promoted c"),
+            ):
+                assert await command("member", action, "c", *at) == (0, f"{said}\n", "")
+
+    run(run_all())

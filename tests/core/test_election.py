@@ -295,7 +295,8 @@ def test_requested_election_fails_when_majority_refuses() -> None:
     one.turn(events.StartElection())
     one.receive(B, ProbeReply(OWN, Refusal.STICKY, FIRST, START))
     found = one.receive(C, ProbeReply(OWN, Refusal.STICKY, FIRST, START))
-    assert "b: STICKY, c: STICKY" in of_kind(found, effects.ElectionEnded)[0].refusal
+    [ended] = of_kind(found, effects.ElectionEnded)
+    assert "b: a master is active, c: a master is active" in ended.refusal
 
 
 def test_requested_election_times_out_without_responses() -> None:

@@ -174,7 +174,7 @@ def test_an_election_against_a_healthy_master_is_refused(tmp_path: Path) -> None
         async with cluster(tmp_path, "abc") as held:
             error = await error_of(held["b"].start_election())
             assert isinstance(error, ElectionError)
-            assert "STICKY" in str(error) or "master a is active" in str(error)
+            assert "a master is active" in str(error) or "master a is active" in str(error)
             await held["a"].start_election()
             assert held["a"].is_master
             fresh = await held.start("d")

@@ -31,8 +31,7 @@ class Sender:
 
 def test_time_left_follows_the_measured_rate_after_the_first_burst():
     sender = Sender()
-    assert sender.left(0, 0) == 2, "from the rate limit"
-    sender.left(1, 20)
+    assert sender.left(1, 20) == 1.6, "from the rate limit"
     assert sender.left(3, 24) == 38
 
 
@@ -65,5 +64,10 @@ def test_progress_is_logged_every_ten_seconds_unless_stalled():
 
 def test_transfer_to_a_replaced_incarnation_is_not_reported():
     sender = Sender()
+    sender.left(0, 1)
     sender.replica.local.log.seats = {"b@2"}
     assert sender.monitor.read() == {}
+
+
+def test_member_that_has_acknowledged_nothing_is_not_reported_as_receiving():
+    assert Sender().monitor.read() == {}

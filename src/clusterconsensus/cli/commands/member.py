@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 from typing import Any
 
 from clusterconsensus import calls
@@ -15,8 +16,9 @@ from clusterconsensus.cli.tables import (
     plain_text,
     table_console,
 )
+from clusterconsensus.client import Client
 from clusterconsensus.client.admin import AdminClient
-from clusterconsensus.errors import NotAppliedError
+from clusterconsensus.errors import ConsensusError, NotAppliedError
 
 CONFIRMATIONS = {
     "add": "added {id}",
@@ -27,6 +29,8 @@ CONFIRMATIONS = {
     "demote": "demoted {id}",
     "priority": "set the priority of {id} to {priority}",
 }
+STATUS_SECONDS = 2.0
+"""The timeout of the calls that only select the confirmation."""
 
 
 def run(options: argparse.Namespace) -> int:
@@ -41,15 +45,27 @@ async def _perform(admin: AdminClient, options: argparse.Namespace, is_patient: 
         return await members(admin, as_json=options.json)
     call = call_of(options)
     async with await admin.client() as client:
+        before = None if options.json else await _configuration(client)
         if isinstance(call, calls.Add | calls.Replace | calls.Promote):
             await call_with_progress(admin, client, call, is_patient=is_patient, quiet=options.json)
         else:
             await client.call(call)
+        is_unchanged = before is not None and before == await _configuration(client)
     if options.json:
         print_json(action=options.action, member=options.id)
+    elif is_unchanged:
+        print(f"nothing changed: {options.id} is already in the requested state")
     else:
         print(CONFIRMATIONS[options.action].format_map(vars(options)))
     return 0
+
+
+async def _configuration(client: Client) -> int | None:
+    """Return the sequence of the configuration, or None if it is not known in time."""
+    with contextlib.suppress(ConsensusError):
+        await client.ping_master(timeout=STATUS_SECONDS)  # a read, so the member is then up to date
+        return int((await client.status(timeout=STATUS_SECONDS))["configuration_sequence"])
+    return None
 
 
 async def members(admin: AdminClient, *, as_json: bool) -> int:

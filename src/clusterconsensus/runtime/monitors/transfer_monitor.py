@@ -49,7 +49,7 @@ class TransferMonitor:
         offsets = {
             member_id_of(name): (sending.snapshot, sending.acked)
             for name, sending in replica.master.catch_up.sending.items()
-            if name in replica.local.log.seats
+            if name in replica.local.log.seats and sending.acked  # the member may have exited
         }
         if (receiving := replica.receiver.snapshot) and not replica.local.leads:
             offsets[self._parts.member.id] = (receiving, replica.receiver.received_bytes)
