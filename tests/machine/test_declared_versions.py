@@ -402,3 +402,27 @@ def test_restored_backup_keeps_the_version(tmp_path):
     with pytest.raises(ReplayError, match=f"{OUTDATED} 2"):
         run(start(tmp_path / "new", Book()))
     assert run(start(tmp_path / "new", Doubling())) == 4
+
+
+class Untouched(Machine):
+    def fee(self) -> int:
+        return 0
+
+
+@pytest.mark.parametrize(("state", "version"), [(Till, 3), (Untouched, 1)])
+def test_inspection_prints_the_version_of_a_snapshot_above_1(state, version, tmp_path, capsys):
+    async def main():
+        async with cluster(tmp_path, "a", state=state()) as held:
+            await held["a"].submit(any_call(None))
+            await held["a"].snapshot()
+
+    run(main())
+    directory, file = str(tmp_path / "a"), str(tmp_path / "backup")
+    assert command_line(["snapshot", "save", directory, file]) == 0
+    for words in (["inspect", directory], ["snapshot", "inspect", file]):
+        capsys.readouterr()
+        assert command_line(words) == 0
+        shown = " ".join(capsys.readouterr().out.split())
+        assert (f"state version {version}" in shown) == (version > 1)
+        assert command_line([*words, "--json"]) == 0
+        assert f'"state_version":{version}' in capsys.readouterr().out

@@ -53,6 +53,8 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     time: float
     configuration_seq: int
     members: list[str]
+    state_version: int = 1
+    """The declared version of the state in the snapshot."""
 
 
 # -- creating and inspecting backups
@@ -170,4 +172,5 @@ def inspect_backup(files: Files, path: str) -> BackupReport:
         time=history.time,
         configuration_seq=history.configuration_seq,
         members=seats(history.configuration),
+        state_version=max(1, head.version),
     )

@@ -61,6 +61,7 @@ class SnapshotReport(msgspec.Struct, frozen=True):
     owner: str
     size_bytes: int
     damage: str = ""
+    state_version: int = 1
 
 
 class BallotReport(msgspec.Struct, frozen=True):
@@ -208,9 +209,16 @@ def _snapshots(report: DirectoryReport, held: MemberDirectory) -> None:
             ballot = found.head.position.ballot if found.head is not None else ZERO
             damage = str(found.error or "")
             name = found.path.rpartition("/")[2]
+            version = max(1, found.head.version) if found.head is not None else 1
             report.snapshots.append(
                 SnapshotReport(
-                    name, found.seq, ballot.instance, ballot.owner, found.size_bytes, damage
+                    name,
+                    found.seq,
+                    ballot.instance,
+                    ballot.owner,
+                    found.size_bytes,
+                    damage,
+                    version,
                 )
             )
             if damage:

@@ -94,6 +94,8 @@ def _print(console: Console, report: DirectoryReport) -> None:
         facts.add_row("corrupt files set aside", escape(", ".join(report.set_aside)))
     for snapshot in report.snapshots:
         state = "[red]damaged[/]" if snapshot.damage else "whole"
+        if snapshot.state_version > 1:
+            state += f", state version {snapshot.state_version}"
         ballot = _ballot(snapshot.instance, snapshot.owner)
         facts.add_row(
             "snapshot",

@@ -91,6 +91,8 @@ def _backup_rows(report: backup.BackupReport) -> Rows:
             f"up to {report.snapshot_seq} ({ballot}), {report.state_bytes:,} bytes of state, "
             f"{report.sessions:,} sessions"
         )
+    if report.state_version > 1:
+        snapshot += f", state version {report.state_version}"
     log = "none"
     if report.entries:
         log = f"{report.first_seq} to {report.last_seq}, {report.entry_bytes:,} bytes of payload"
