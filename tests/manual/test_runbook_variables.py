@@ -7,12 +7,12 @@ import subprocess
 import pytest
 
 from tests.documents import DOCS, read
-from tests.manual.test_runbook import INCIDENTS, NAMES
 from tests.patience import PATIENCE
 
 BASH = shutil.which("bash")
 PROGRAMS = ("clusterconsensus", "df", "du", "find", "flock", "mkdir", "mv", "scp", "sleep", "sudo")
-STEPS = dict.fromkeys(NAMES.sub("", block) for blocks in INCIDENTS.values() for block in blocks)
+BLOCKS = re.findall(r"^```sh\n(.*?)^```$", read(DOCS / "runbook.md"), re.M | re.S)
+STEPS = dict.fromkeys(re.sub(r"(?m)^[A-Z_]+=.*\n", "", block) for block in BLOCKS)
 
 
 def variables_of(script):
