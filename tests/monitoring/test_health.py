@@ -196,7 +196,7 @@ def test_transfer_to_silent_member_is_not_reported_as_progress(master):
 
 
 STEP = re.compile(
-    r".*[.:] (Add|Bring|Check|Delete|During|Finish|Fix|Free|If|Keep|Start|Stop|raise|replace) [^.]*"
+    r".*[.:] (Add|Bring|Check|Delete|Fix|Free|If|Keep|Start|Stop|raise|replace) [^.]*"
 )
 
 
