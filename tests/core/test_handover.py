@@ -252,7 +252,7 @@ def test_submits_are_not_held_for_target_that_lags_far_behind() -> None:
     match = one.local.log.last_seq
     for attempt in range(LEVEL_ENTRIES + 2):
         submit(one, attempt + 1)
-    one.hear(C)
+        one.hear(C)
     one.hear(B, match=match)
     found = one.ask("b")
     assert not one.replica.master.holding

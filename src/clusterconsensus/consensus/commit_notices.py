@@ -52,13 +52,13 @@ class CommitNotices:
 
         Arguments:
             requests: The number of requests in the batch.
-            session: The session of its last request.
+            session: The session of its only group, or 0 if it has several.
             overlaps: Whether an earlier batch is still uncommitted.
         """
         self.due_at = math.inf
         self._weight = min(1 + requests // REQUESTS_PER_WEIGHT, MAX_WEIGHT)
         previous, self._session = self._session, session
-        if session != previous and self._weight == 1 and not overlaps:
+        if session and session != previous and self._weight == 1 and not overlaps:
             self._batches = 0
         elif overlaps or now < self._burst_ends:
             self._batches = min(self._batches + self._weight, 2 * BURST_BATCHES)

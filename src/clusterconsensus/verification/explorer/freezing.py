@@ -24,6 +24,7 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.consensus.acceptor import Acceptor
+from clusterconsensus.consensus.batching import Batching
 from clusterconsensus.consensus.catchup import SnapshotReceiver, SnapshotSender, SnapshotTransfer
 from clusterconsensus.consensus.commit_notices import CommitNotices
 from clusterconsensus.consensus.divergence import DivergenceDetector
@@ -63,6 +64,7 @@ PLACES = (
     "master.catch_up",
     "master.repairs",
     "master.notices",
+    "master.batching",
     "membership",
     "membership.promotion",
     "membership.handover",
@@ -87,6 +89,7 @@ _PERMANENT = frozenset(
         DivergenceDetector,
         SnapshotSender,
         CommitNotices,
+        Batching,
         Membership,
         Promotion,
         Handover,

@@ -397,6 +397,7 @@ def normalise(replica: Replica) -> None:
         master._heartbeat_at = LIMITS.heartbeat_seconds if master.started else 0.0
     master._round_sent_at.clear()  # forgotten rounds count as sent long ago
     master.notices.reset()  # no bursts: a deferred notice acts like a delayed or lost one
+    master.batching.reset()  # no waits: a deferred batch acts like delayed submits
     local.recent_syncs.clear()
     # Tickets: keep only which batches are unsynced, and whether the NOOP is among them (D6).
     base = local.tickets[0].number - 1 if local.tickets else local._next_ticket - 1
@@ -442,6 +443,6 @@ def normalise(replica: Replica) -> None:
     master._answers = 0
     for progress in master.progress.values():
         progress.round = progress.answer = 0
-        progress.contact_at = 0.0
+        progress.contact_at, progress.near_at = 0.0, -math.inf
         progress._inflight.clear()
         progress._inflight_bytes = 0
