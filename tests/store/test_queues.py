@@ -69,6 +69,38 @@ async def test_dead_idle_consumers_do_not_block_the_queue(cluster):
     await stop(*tasks)
 
 
+@pytest.mark.parametrize("quiet_seconds", [1.5, 4.3, 12.7, 61.0, 200.2])
+@pytest.mark.parametrize("cause", ["put", "delay", "return", "second put"])
+@at_levels(3, 4, 5)
+async def test_dead_consumer_is_replaced_in_time_after_a_quiet_period(
+    cluster, cause, quiet_seconds
+):
+    producer, dead, live = (cluster.process() for _ in range(3))
+    queue, tasks = producer.queue("x", ttl=6000), []
+    if cause == "return":
+        await queue.put("entry")
+        tasks.append(await started(hold(queue.take())))
+    if cause == "second put":
+        tasks.append(await started(hold(queue.take())))
+    for store in (dead, live):
+        tasks.append(await started(hold(store.queue("x", ttl=6000).take(), 0)))
+    dead.is_partitioned = True
+    if cause == "delay":
+        quiet_seconds = round(quiet_seconds)  # level 3 rounds delays up
+        await queue.put("entry", delay=quiet_seconds)
+    await asyncio.sleep(quiet_seconds)
+    if cause == "return":
+        await stop(tasks[0])
+    elif cause != "delay":
+        await queue.put("entry")
+    if cause == "second put":  # the first one has ended the watch
+        await asyncio.sleep(2)
+        await queue.put("entry")
+    await asyncio.wait_for(tasks[-1], 1.35)
+    dead.is_partitioned = False
+    await stop(*tasks)
+
+
 @at_levels(3, 4)
 async def test_former_consumer_cannot_acknowledge_the_claim_of_another(cluster):
     store = cluster.process()

@@ -1,9 +1,12 @@
 """The cost of a recipe does not depend on how many tasks or processes compete."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
+from clusterconsensus.store.model.layout import QueueKeys
+from clusterconsensus.store.model.operations import Put
 from tests.store.virtual import at_levels, hold, started, stop
 
 competitors = pytest.mark.parametrize("kind", ["tasks", "processes"])
@@ -73,6 +76,33 @@ async def test_entry_costs_four_changes_with_many_idle_consumers(cluster, kind):
     assert len(delays) == 20
     assert max(delays) < 0.01
     assert len(cluster.changes) <= 4 * 20
+    await stop(*tasks)
+
+
+@at_levels(4, 5)
+async def test_idle_consumers_of_a_quiet_queue_do_not_poll(cluster):
+    tasks = [await started(hold(cluster.process().queue("x").take())) for _ in range(12)]
+    await asyncio.sleep(2)
+    cluster.reset_counts()
+    await asyncio.sleep(50)
+    assert (cluster.reads, cluster.watches) == (0, 0)
+    await stop(*tasks)
+
+
+@at_levels(4, 5)
+async def test_consumer_that_waits_behind_others_rarely_watches_a_busy_queue(cluster):
+    waiter = await started(hold(cluster.process().queue("x", ttl=600).take()))
+    behind = cluster.process()
+    behind.watch_range = watch_range = Mock(wraps=behind.watch_range)
+    tasks = [waiter, await started(hold(behind.queue("x", ttl=600).take()))]
+    keys = QueueKeys(b"x")
+    for number in range(100):  # entries that are claimed before the first consumer sees them
+        await asyncio.sleep(0.29)
+        name = b"%020d" % number
+        await cluster.apply(Put(keys.claims + name, b""))
+        await cluster.apply(Put(keys.entries + name, b""))
+    assert not any(task.done() for task in tasks)
+    assert watch_range.call_count == 1 + 3  # its blocker, and the queue every ten seconds
     await stop(*tasks)
 
 

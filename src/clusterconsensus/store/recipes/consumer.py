@@ -1,9 +1,10 @@
 """How a consumer obtains a queue entry without competing with all the others.
 
-A consumer that finds no entry joins a wait queue. Only the first in that queue watches the entries,
-so a new entry causes one claim. The order is advisory: any consumer may claim at any time. The
+A consumer that finds no entry joins a wait queue. Only the first in that queue claims a new entry,
+so that entry causes one claim. The order is advisory: any consumer may claim at any time. The
 others check once a second whether entries are left unclaimed, so that a dead consumer at the front
-does not block the queue until its lease expires.
+does not block the queue until its lease expires. While no entry arrives, a watch suspends these
+checks.
 
 The idle consumers of one store object wait locally, and only the first of them joins.
 
@@ -53,11 +54,14 @@ CHECK_SECONDS = 1.0
 GRACE_SECONDS = 0.25
 """How long it then leaves them to the consumers ahead."""
 
+SUSPEND_SECONDS = 10.0
+"""It suspends its checks at most this often. In a busy queue, a watch costs more than it saves."""
+
 RECLAIM_SECONDS = 60.0
 """The first consumer claims at least this often, in case keys were edited or a clock was set."""
 
 LEAST_SECONDS = 0.02
-"""The shortest wait for a delayed entry, in case the replicated clock stands still."""
+"""The shortest wait for a check, or for a delayed entry if the replicated clock stands still."""
 
 
 PAUSE_SECONDS = 0.025
@@ -324,14 +328,21 @@ class Consumer:
 
     async def _until_neglected(self) -> bool:
         """Return True when the consumers ahead leave entries unclaimed."""
+        clock = asyncio.get_running_loop().time
+        began = suspend_at = clock()
         while True:
-            await asyncio.sleep(CHECK_SECONDS)
+            # Each consumer keeps its own phase, so that a new entry does not make all read at once.
+            pause = CHECK_SECONDS - (clock() - began) % CHECK_SECONDS
+            await asyncio.sleep(max(LEAST_SECONDS, pause))
             before = await self._view()
             if before.unclaimed:
                 await asyncio.sleep(GRACE_SECONDS)
                 after = await self._view()
                 if after.unclaimed > 1 or (after.unclaimed and after.first == before.first):
                     return True
+            elif clock() >= suspend_at:
+                suspend_at = clock() + SUSPEND_SECONDS
+                await self._until_available(before)
 
     async def _until_available(self, view: _View) -> None:
         """Watch the queue until an entry is added, returned or due."""
