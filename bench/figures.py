@@ -6,7 +6,7 @@ import ctypes
 import os
 import statistics
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -87,6 +87,25 @@ def readable(value: float) -> str:
     if abs(value) >= 1000:
         return f"{value:,.0f}"
     return f"{value:.3g}" if abs(value) < 100 else f"{value:.0f}"
+
+
+def comparison_cell(summaries: Mapping[str, Summary], name: str, baseline: str) -> str:
+    """Format a figure and its ratio to ``baseline``, each with its range over the rounds.
+
+    The ratio is the quotient of the medians, so it agrees with the values that the table shows.
+    """
+
+    def spread(summary: Summary) -> str:
+        return f" ({readable(summary.min)}-{readable(summary.max)})" if summary.runs[1:] else ""
+
+    if (figure := summaries.get(name)) is None:
+        return ""
+    unit = "/s" if figure.unit == "1/s" else f" {figure.unit}"
+    value, ratio = readable(figure.median) + unit + spread(figure), summaries.get(f"ratio.{name}")
+    if ratio is None or not summaries[baseline].median:
+        return value
+    quotient = readable(figure.median / summaries[baseline].median)
+    return f"[bold]{quotient}[/bold]{spread(ratio)}\n{value}"
 
 
 def cpu_seconds(pid: int) -> float:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import platform
 import subprocess
+import sys
 import time
 from importlib import metadata
 from pathlib import Path
@@ -101,6 +102,7 @@ class Machine(msgspec.Struct):
     processor: str
     kernel: str
     python: str
+    python_build: str
     file_system: str
     device: str
     load_average: list[float]
@@ -130,6 +132,12 @@ def processor() -> str:
         if line.startswith("model name"):
             return line.partition(":")[2].strip()
     return platform.machine()
+
+
+def python_build() -> str:
+    """Return the interpreter's path, build and compiler. Builds of one version differ in speed."""
+    build = ", ".join(platform.python_build())
+    return f"{Path(sys.executable).resolve()} ({build}; {platform.python_compiler()})"
 
 
 def mount_of(directory: Path) -> tuple[str, str]:
@@ -199,6 +207,7 @@ def build_report(figures: Figures, directory: Path, *, quick: bool, seconds: flo
             processor=processor(),
             kernel=platform.release(),
             python=f"{platform.python_implementation()} {platform.python_version()}",
+            python_build=python_build(),
             file_system=file_system,
             device=device,
             load_average=list(os.getloadavg()),
@@ -229,7 +238,7 @@ def print_table(report: Report) -> None:
     store, workers = {}, {}
     for summary in (*report.figures, *report.ratios):
         if summary.name.startswith(("store.", "ratio.store.")):
-            store[summary.name] = summary.median
+            store[summary.name] = summary
             continue
         if summary.name.startswith(("web.", "ratio.web.")):
             workers[summary.name] = summary
@@ -242,6 +251,7 @@ def print_table(report: Report) -> None:
         table.add_row(summary.name, *values, summary.unit)
     if table.rows:
         console.print(table)
+    console.print(f"{machine.python}: {machine.python_build}", highlight=False, markup=False)
     for note in report.notes[1:]:
         console.print(f"[dim]* {note}[/dim]", highlight=False)
     if store:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from rich.table import Table
 
-from bench.figures import Figures, readable
+from bench.figures import Figures, Summary, comparison_cell
 from bench.store.deployments import VARIANTS
 
 TIMES = {
@@ -27,10 +27,14 @@ QUEUES = {
 }
 QUEUE_BASELINES = {"take": "put_follower", "delivery_100": "delivery_1"}
 SECTIONS = (
-    ("time: lower is better", " ms", TIMES),
-    ("rate: higher is better", "/s", RATES),
-    ("queues: ratios within each column", " ms", QUEUES),
+    ("time: lower is better", TIMES),
+    ("rate: higher is better", RATES),
+    ("queues: ratios within each column", QUEUES),
 )
+
+
+def _baseline(row: str, variant: str) -> str:
+    return f"store.{QUEUE_BASELINES[row]}.{variant}" if row in QUEUES else f"store.{row}.etcd"
 
 
 def add_ratios(figures: Figures) -> None:
@@ -39,31 +43,25 @@ def add_ratios(figures: Figures) -> None:
         for variant in VARIANTS:
             if variant != "etcd":
                 name = f"store.{row}.{variant}"
-                baseline = f"{QUEUE_BASELINES[row]}.{variant}" if row in QUEUES else f"{row}.etcd"
-                figures.ratio(f"ratio.{name}", [name], [f"store.{baseline}"])
+                figures.ratio(f"ratio.{name}", [name], [_baseline(row, variant)])
 
 
-def comparison_table(medians: Mapping[str, float]) -> Table:
-    """Return the table for the medians of all figures, given by name."""
+def comparison_table(summaries: Mapping[str, Summary]) -> Table:
+    """Return the table for the figures that were measured, given by name."""
 
-    def cell(name: str, unit: str) -> str:
-        if name not in medians:
-            return ""
-        value, ratio = readable(medians[name]) + unit, medians.get(f"ratio.{name}")
-        return value if ratio is None else f"[bold]{ratio:.2f}[/bold] ({value})"
+    def cell(row: str, variant: str) -> str:
+        return comparison_cell(summaries, f"store.{row}.{variant}", _baseline(row, variant))
 
     table = Table(
         "",
-        title="The store beside etcd: ratio (value), medians of the rounds",
+        title="The store beside etcd: ratio and median (range of the rounds)",
         caption="etcd and the etcd port have the same client; an embedded store needs no client",
     )
     for heading in VARIANTS.values():
         table.add_column(heading, justify="right")
-    for title, unit, rows in SECTIONS:
+    for title, rows in SECTIONS:
         table.add_row(title, style="italic")
         for row, text in rows.items():
-            table.add_row(
-                f"{row}: {text}", *(cell(f"store.{row}.{each}", unit) for each in VARIANTS)
-            )
+            table.add_row(f"{row}: {text}", *(cell(row, each) for each in VARIANTS))
         table.add_section()
     return table

@@ -27,6 +27,9 @@ class StoreBackend:
     def get(self) -> bytes | None:
         return self.store.get("greeting")
 
+    def get_local(self) -> bytes | None:
+        return self.store.get("greeting", consistency="local")
+
     def increment(self, user: str) -> int:
         return self.store.counter(f"rate/{user}", ttl=WINDOW_SECONDS).add()
 
@@ -79,6 +82,8 @@ class RedisBackend:
 
     def get(self) -> bytes | None:
         return self.client.get("greeting")
+
+    get_local = get  # Redis confirms no read with its replicas
 
     def increment(self, user: str) -> int:
         return self.write("EVAL", self.INCREMENT, 1, f"rate/{user}")

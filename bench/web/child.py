@@ -35,8 +35,7 @@ class Worker:
         self._backend.prepare()
 
     def get(self, command: Command | None = None) -> None:
-        if self._backend.get() != VALUE:
-            raise BenchError("a read returned the wrong value")
+        _check_value(self._backend.get())
 
     def _increment(self) -> None:
         self._backend.increment(str(random.randrange(USERS)))
@@ -45,6 +44,7 @@ class Worker:
         """Repeat the operation ``path`` for ``seconds``, and return the time of each."""
         operation = {
             "get": self.get,
+            "get_local": lambda: _check_value(self._backend.get_local()),
             "increment": self._increment,
             "lock": self._backend.lock,
             "enqueue": self._backend.enqueue,
@@ -109,6 +109,11 @@ class Worker:
 
     def start_consumer(self, command: Command) -> None:
         self._backend.start_consumer()
+
+
+def _check_value(value: bytes | None) -> None:
+    if value != VALUE:
+        raise BenchError("a read returned the wrong value")
 
 
 def _connect(arguments: list[str]) -> StoreBackend | RedisBackend:

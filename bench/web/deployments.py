@@ -10,12 +10,12 @@ import socket
 import struct
 import subprocess
 import sys
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from time import monotonic, sleep
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from bench.network import free_ports
 from bench.processes import BenchError, Child, Command, environment
@@ -67,6 +67,7 @@ class Deployment:
         """The processes that hold the data, by host."""
         self._directory = directory
         self._stack = stack
+        self._started: dict[int, subprocess.Popen[bytes]] = {}
         free = [f"127.0.0.1:{port}" for port in free_ports(6)]
         peers, self._addresses = free[:3], free[3:]
         if variant == "shared":
@@ -128,6 +129,25 @@ class Deployment:
         with redis.Redis.from_url(f"redis://{self._addresses[0]}") as server:
             return server.info("persistence")["rdb_changes_since_last_save"]
 
+    @contextmanager
+    def failed_master(self, failure: signal.Signals) -> Iterator[None]:
+        """Kill or stop the store's ``master`` for the block. Then wait until all hosts serve."""
+        index = HOSTS.index(self.master)
+        os.kill(pid := self.servers[index], failure)
+        try:
+            yield
+        finally:
+            if failure == signal.SIGSTOP:
+                os.kill(pid, signal.SIGCONT)
+        if failure == signal.SIGKILL and self.variant == "client":  # workers restart a shared one
+            process = self._started.pop(pid)
+            process.wait()
+            self.servers[index] = self._start_server(cast("list[str]", process.args))
+            _await_port(int(self._addresses[index].partition(":")[2]))
+        ask_all(self.workers, Command("get"), object)
+        if self.variant == "shared":
+            self.servers = [*map(_listener_pid, self._addresses)]
+
     def _start_workers(self, host: str) -> list[Child]:
         workers = []
         for _ in range(WORKERS_PER_HOST):
@@ -148,7 +168,8 @@ class Deployment:
                 "others": by_name(self._addresses),
             }
             flags = [f"--{flag}={value}" for flag, value in options.items()]
-            self._start_server([sys.executable, "-m", "clusterconsensus", "serve", *flags])
+            command = [sys.executable, "-m", "clusterconsensus", "serve", *flags]
+            self.servers.append(self._start_server(command))
 
     def _start_redis(self) -> None:
         is_durable = self.variant == "durable"
@@ -161,15 +182,16 @@ class Deployment:
                 flags += ["--repl-diskless-sync-delay", "0"]
             if port != ports[0]:
                 flags += ["--replicaof", "127.0.0.1", ports[0]]
-            self._start_server([str(redis_server()), *flags])
+            self.servers.append(self._start_server([str(redis_server()), *flags]))
         _await_port(int(ports[0]))
 
-    def _start_server(self, command: list[str]) -> None:
+    def _start_server(self, command: list[str]) -> int:
         with (self._directory / "servers.log").open("ab") as log:
             process = subprocess.Popen(command, stdout=log, stderr=log, env=environment())
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)
-        self.servers.append(process.pid)
+        self._started[process.pid] = process
+        return process.pid
 
     def _kill_shared_members(self) -> None:
         """End the members at once. They are not children, and would outlive their directories."""
@@ -192,4 +214,4 @@ def _await_port(port: int) -> None:
         with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
             return
         sleep(0.01)
-    raise BenchError(f"Redis did not start within {PATIENCE_SECONDS:g} s")
+    raise BenchError(f"a server did not start within {PATIENCE_SECONDS:g} s")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+import signal
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
@@ -20,6 +22,9 @@ from bench.web.deployments import HOSTS, OURS, VARIANTS, Deployment, ask_all, re
 TURNS = 5
 """How often each variant is measured for one figure."""
 CONSUMERS = 4
+FAILURES = {"failover_killed": signal.SIGKILL, "failover_frozen": signal.SIGSTOP}
+FAILOVERS = 3
+"""How often each failure is measured for one figure."""
 IDLE_SECONDS = 7.5
 """Three renewals of a consumer's lease, at the default TTL."""
 MIB = 1024 * 1024
@@ -48,20 +53,40 @@ def _shared_counter(system: Deployment, seconds: float) -> Turn:
 
 
 class _JobRate:
-    """Measures jobs per second. The rate of each turn determines the size of the next."""
+    """Measures jobs per second. The rate of each turn determines the size of the next.
 
-    def __init__(self, ours: str, theirs: str) -> None:
+    With ``is_backlog``, all jobs are put before the consumers and the clock start.
+    """
+
+    def __init__(
+        self, ours: str, theirs: str, producers: int = 1, *, is_backlog: bool = False
+    ) -> None:
         self._kinds = ours, theirs
+        self._producers = producers
+        self._is_backlog = is_backlog
         self._rates: dict[str, float] = {}
 
     def __call__(self, system: Deployment, seconds: float) -> Turn:
         kind = self._kinds[system.variant not in OURS]
-        producer, *consumers = everyone = system.workers[: 1 + CONSUMERS]
+        everyone = system.workers[: CONSUMERS + self._producers]
+        consumers = everyone[1 : 1 + CONSUMERS]
+        producers = [worker for worker in everyone if worker not in consumers]
         ask_all(everyone, Command("open_queue", path=f"{kind}-{monotonic()}"), object)
-        count, began = max(20, int(2 * seconds * self._rates.get(system.variant, 0))), monotonic()
-        producer.send(Command("produce", count=count, outstanding=CONSUMERS))
-        times = list(chain(*ask_all(consumers, Command("consume"), list[float])))
-        producer.receive(object)
+        share = max(40, int(2 * seconds * self._rates.get(system.variant, 0))) // len(producers)
+        count = share * len(producers)
+
+        def produce() -> None:
+            ask_all(producers, Command("produce", count=share, outstanding=0), object)
+            producers[0].do(Command("produce", outstanding=CONSUMERS))
+
+        if self._is_backlog:
+            produce()
+        began = monotonic()
+        for consumer in consumers:
+            consumer.send(Command("consume"))
+        if not self._is_backlog:
+            produce()
+        times = list(chain(*(consumer.receive(list[float]) for consumer in consumers)))
         if len(times) != count:
             raise BenchError(f"{count} jobs were put, but {len(times)} were run")
         rate = self._rates[system.variant] = count / (max(times) - began)
@@ -105,13 +130,16 @@ class Row(NamedTuple):
 
 TIMED = {
     "get": Row(partial(_single_calls, "get")),
+    "get_local": Row(partial(_single_calls, "get_local")),
     "increment": Row(partial(_single_calls, "increment")),
     "lock": Row(partial(_single_calls, "lock")),
     "enqueue": Row(partial(_single_calls, "enqueue")),
     "increment_8": Row(_shared_counter, "1/s"),
     "jobs": Row(_JobRate("run", "list"), "1/s"),
     "jobs_take": Row(_JobRate("take", "list"), "1/s"),
-    "jobs_rq": Row(_JobRate("", "rq"), "1/s", ["redis"]),
+    "jobs_rq": Row(_JobRate("take", "rq"), "1/s", [*OURS, "redis"]),
+    "jobs_rq_4": Row(_JobRate("take", "rq", 4), "1/s", [*OURS, "redis"]),
+    "jobs_rq_backlog": Row(_JobRate("take", "rq", 4, is_backlog=True), "1/s", [*OURS, "redis"]),
     "jobs_huey": Row(_JobRate("", "huey"), "1/s", ["redis"]),
     "busy_none": Row(partial(_beside_computation, 0, 0), has_percentile=True),
     "busy_30": Row(partial(_beside_computation, 3, 30), has_percentile=True),
@@ -119,7 +147,7 @@ TIMED = {
     "busy_thread": Row(_beside_thread),
     "start": Row(_new_worker),
 }
-ROWS = (*TIMED, "memory", "idle")
+ROWS = (*TIMED, "memory", "idle", "failover")
 """The names by which rows can be selected."""
 
 
@@ -145,6 +173,10 @@ def measure(figures: Figures, directory: Path, rows: Collection[str], seconds: f
         if "idle" in rows:
             _add_idle(figures, "idle", systems, "start_mirror_and_schedule")
             _add_idle(figures, "idle_consumer", systems, "start_consumer")
+        if "failover" in rows:
+            for system in systems:
+                if system.variant in OURS:
+                    _add_failovers(figures, system)
 
 
 def _take_turns(figures: Figures, name: str, systems: list[Deployment], seconds: float) -> None:
@@ -167,6 +199,23 @@ def _take_turns(figures: Figures, name: str, systems: list[Deployment], seconds:
             figures.add(f"web.{name}_p99.{variant}", percentile, row.unit)
     for variant, values in costs.items():
         figures.add(f"web.{name}_cpu.{variant}", median(values), "ms")
+
+
+def _add_failovers(figures: Figures, system: Deployment) -> None:
+    """Time an increment at a follower's host that begins when the master fails."""
+    increment = Command("repeat", path="increment")
+    for name, failure in FAILURES.items():
+        times = []
+        for _ in range(FAILOVERS):
+            system.find_master()
+            worker = system.workers[0]
+            worker.do(increment)  # it now has a session and a connection
+            time.sleep(random.uniform(0.5, 1))  # any phase of the heartbeats
+            began = monotonic()
+            with system.failed_master(failure):
+                worker.do(increment)
+                times.append((monotonic() - began) * 1e3)
+        figures.add(f"web.{name}.{system.variant}", median(times), "ms")
 
 
 def _cpu_seconds(system: Deployment) -> float:

@@ -6,12 +6,13 @@ from collections.abc import Mapping
 
 from rich.table import Table
 
-from bench.figures import Figures, Summary, readable
-from bench.web.deployments import NO_REDIS, OURS, VARIANTS, redis_server
+from bench.figures import Figures, Summary, comparison_cell
+from bench.web.deployments import NO_REDIS, VARIANTS, redis_server
 
 SECTIONS = {
     "time: lower is better": {
         "get": "one key",
+        "get_local": 'consistency="local"',
         "increment": "a rate limit",
         "lock": "acquire and release",
         "enqueue": "one job",
@@ -21,8 +22,16 @@ SECTIONS = {
         "increment_8": "8 processes, one counter",
         "jobs": "4 consumers with run",
         "jobs_take": "the same with take",
-        "jobs_rq": "the same with RQ",
         "jobs_huey": "the same with huey",
+    },
+    "jobs with 4 consumers: ratio of take to RQ on default Redis": {
+        "jobs_rq": "one producer",
+        "jobs_rq_4": "four producers",
+        "jobs_rq_backlog": "a backlog",
+    },
+    "time of an increment at a follower when the master fails": {
+        "failover_killed": "",
+        "failover_frozen": "",
     },
     "time of an increment, at 120 a second": {
         "busy_none": "no worker computes",
@@ -56,35 +65,35 @@ SECTIONS = {
 }
 
 
+def _baseline(row: str) -> str:
+    return f"web.{row}.{'redis' if row.startswith('jobs_rq') else 'durable'}"
+
+
 def add_ratios(figures: Figures) -> None:
-    """Record the ratios to durable Redis."""
+    """Record the ratios to durable Redis, or to RQ."""
     for rows in SECTIONS.values():
         for row in rows:
-            for variant in (*OURS, "redis"):
-                name = f"web.{row}.{variant}"
-                figures.ratio(f"ratio.{name}", [name], [f"web.{row}.durable"])
+            for variant in VARIANTS:
+                if (name := f"web.{row}.{variant}") != _baseline(row):
+                    figures.ratio(f"ratio.{name}", [name], [_baseline(row)])
 
 
 def comparison_table(summaries: Mapping[str, Summary]) -> Table:
     """Return the table for the figures that were measured, given by name."""
 
-    def cell(name: str) -> str:
-        if (figure := summaries.get(name)) is None:
-            return ""
-        unit = "/s" if figure.unit == "1/s" else f" {figure.unit}"
-        value, ratio = readable(figure.median) + unit, summaries.get(f"ratio.{name}")
-        return value if ratio is None else f"[bold]{ratio.median:.2f}[/bold] ({value})"
+    def cell(row: str, variant: str) -> str:
+        return comparison_cell(summaries, f"web.{row}.{variant}", _baseline(row))
 
     caption = "durable Redis syncs each write on a primary and on one of two replicas"
     table = Table(
         "",
-        title="Web workers beside Redis: ratio (value), medians of the rounds",
+        title="Web workers beside Redis: ratio and median (range of the rounds)",
         caption=caption if redis_server() else NO_REDIS,
     )
     for heading in VARIANTS.values():
         table.add_column(heading, justify="right", no_wrap=True)
     for title, rows in SECTIONS.items():
-        cells = {row: [cell(f"web.{row}.{variant}") for variant in VARIANTS] for row in rows}
+        cells = {row: [cell(row, variant) for variant in VARIANTS] for row in rows}
         if measured := [row for row in rows if any(cells[row])]:
             table.add_row(title, style="italic")
             for row in measured:
