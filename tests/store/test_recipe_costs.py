@@ -1,10 +1,13 @@
 """The cost of a recipe does not depend on how many tasks or processes compete."""
 
 import asyncio
+from collections import defaultdict
+from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
 
+from clusterconsensus.store.model.atomic_operations import RenewLeases
 from clusterconsensus.store.model.layout import QueueKeys
 from clusterconsensus.store.model.operations import Put
 from tests.store.virtual import at_levels, hold, started, stop
@@ -114,6 +117,31 @@ async def test_thousand_leases_are_renewed_in_one_change(cluster):
     await asyncio.sleep(5.5)
     assert all(lease.alive for lease in leases)
     assert len(cluster.changes) == 5
+
+
+@pytest.mark.parametrize("ttl", [2, 7, 30])
+@at_levels(5)
+async def test_processes_of_a_host_renew_together_and_never_later(cluster, ttl):
+    leases, interval, renewals = [], ttl / 4, defaultdict(list)
+    apply, clock = cluster.apply, asyncio.get_running_loop().time
+
+    async def record(change):
+        if isinstance(change, RenewLeases):
+            renewals[change.ids].append(clock())
+        return await apply(change)
+
+    cluster.apply = record
+    for _ in range(12):
+        leases.append(await cluster.process().lease(ttl).start())
+        await asyncio.sleep(interval / 12)
+    await asyncio.sleep(20 * interval)
+    assert len(renewals) == 12
+    for times in renewals.values():
+        assert len(times) <= 22
+        assert max(later - earlier for earlier, later in pairwise(times)) < interval + 0.005
+    last = [times[-1] for times in renewals.values()]
+    assert max(last) - min(last) < 0.005
+    assert all(lease.alive for lease in leases)
 
 
 @at_levels(4)

@@ -24,7 +24,10 @@ from clusterconsensus.store.model.errors import LeaseLostError
 logger = logging.getLogger("clusterconsensus.store")
 
 RENEW_AFTER = 0.25
-"""A lease is renewed after this fraction of its TTL."""
+"""A lease is renewed after this fraction of its TTL, at the latest."""
+
+MAX_EARLY = 0.99
+"""A renewal moves by less than this part of its interval. More may be a rounding error."""
 
 RETRY_AFTER = 0.05
 """Until a renewal succeeds, another one is sent after this fraction of the TTL."""
@@ -52,6 +55,7 @@ class LeaseState:
         """The process that requested the lease; 0 before the request."""
         self.renewed_at = -math.inf
         """When the grant or the latest successful renewal was sent."""
+        self.was_renewed = False
         self.loss = ""
         """Why the lease was lost, if it was."""
         self.is_stopped = False
@@ -228,7 +232,7 @@ class LeaseKeeper:
         if not cohort.leases:
             return
         oldest = min(cohort.leases.values(), key=lambda lease: lease.renewed_at)
-        due = max(oldest.renewed_at + cohort.ttl * self._renew_after, cohort.retry_at)
+        due = max(self._renewal_time(oldest), cohort.retry_at)
         if due <= now:
             # Earlier attempts stay in flight: on a slow cluster they are the first to succeed.
             due = cohort.retry_at = now + cohort.ttl * RETRY_AFTER
@@ -239,6 +243,17 @@ class LeaseKeeper:
                 cohort.renewals[task] = None
                 task.add_done_callback(cohort.renewals.pop)
         self._check_by(cohort, min(due, oldest.deadline))
+
+    def _renewal_time(self, lease: LeaseState) -> float:
+        """Return when a lease is to be renewed next.
+
+        From the second renewal on, that time is rounded down to a multiple of the interval. The
+        processes of a host share its clock, so their renewals share log entries and wake-ups.
+        """
+        interval = lease.ttl * self._renew_after
+        due = lease.renewed_at + interval
+        early = due % interval
+        return due - early if lease.was_renewed and early < MAX_EARLY * interval else due
 
     async def _renew_batch(self, leases: list[LeaseState]) -> None:
         sent = self.now()
@@ -254,3 +269,4 @@ class LeaseKeeper:
                 lease.lose(REVOKED)
             elif lease.alive:  # once a holder may have seen it expire, a lease stays lost
                 lease.renewed_at = max(lease.renewed_at, sent)
+                lease.was_renewed = True
