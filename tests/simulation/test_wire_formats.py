@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from clusterconsensus.consensus.messages import Accept
 from clusterconsensus.simulation import draw, run
@@ -39,7 +40,7 @@ def test_wire_format_that_drops_a_field_is_detected(monkeypatch: pytest.MonkeyPa
     def forget(content: bytes) -> bytes:
         header, message = opened(content)
         if isinstance(message, Accept) and message.level > 1:
-            message = Accept(*[getattr(message, name) for name in Accept.__struct_fields__[:-1]])
+            message = replace(message, level=1)  # the default
         return sealed(header, message)
 
     monkeypatch.setattr(seeds, "check_of", lambda seed: checked("a form", forget))

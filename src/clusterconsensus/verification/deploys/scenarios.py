@@ -112,7 +112,10 @@ async def crash_the_only_old_member(cluster: Deployment) -> None:
     for _ in range(2):
         await asyncio.sleep(15)
         expect(cluster.status("a").master is None, "V2", "a diverged member has taken over")
+        quarantined = [name for name in "ab" if cluster.status(name).diverged]
         await cluster.deploy("ab", CHARGING)
+        for name in quarantined:
+            expect(cluster.status(name).diverged, "V2", f"a restart ended {name}'s quarantine")
 
 
 async def lost_master(cluster: Deployment) -> None:

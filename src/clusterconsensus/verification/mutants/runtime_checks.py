@@ -130,9 +130,8 @@ def _installs(applier: Applier) -> None:
     other = Applier(Counter(), MsgpackCodec(), NullListener(), lambda: 0.0, 1.0)
     other.begin_install()
     sessions, state = encode_saved(taken.sessions), BytesIO(whole(taken.state))
-    other.end_install(
-        other.install(taken.seq, taken.checksum, taken.time, sessions, state, taken.level)
-    )
+    rest = taken.level, taken.tokens, taken.version
+    other.end_install(other.install(taken.seq, taken.checksum, taken.time, sessions, state, *rest))
     again = other.capture()
     expect(again == taken, "I-14", f"the snapshot {taken} was installed as {again}")
 
