@@ -145,13 +145,14 @@ def test_callers_that_wait_for_each_other_are_rarely_delayed():
     assert 10 <= delayed <= 16
 
 
-def test_shared_batches_of_changing_sessions_form_a_burst():
+@pytest.mark.parametrize(("callers", "is_burst"), [(2, False), (3, True)])
+def test_changing_sessions_form_a_burst_unless_they_may_take_turns(callers, is_burst):
     one = master()
     for number in range(2 * BURST_BATCHES):
-        sessions = [1 + number % 2, 2 - number % 2]
+        sessions = range(1 + number, 1 + number + callers)
         one.turn(*[events.SubmitLocal(1, replace(group(), session=each)) for each in sessions])
         notices = sent(ack(one, one.local.log.last_seq), Accept)
-    assert not notices
+    assert bool(notices) is not is_burst
 
 
 def test_waiting_batch_is_refused_when_the_master_steps_down():

@@ -23,6 +23,9 @@ REQUESTS_PER_WEIGHT = 8
 MAX_WEIGHT = 4
 """A large batch counts as several small ones, because its callers take longer to come back."""
 
+TURN_GROUPS = 2
+"""The most groups in a batch of sessions that take turns: one releases a lock, and one queues."""
+
 BURST_BATCHES = 16
 """How many batches in quick succession begin a burst. Writers of one session that wait for each
 other's commits look like a burst too; they lose ``HOLD_SECONDS`` once per this many batches."""
@@ -52,7 +55,7 @@ class CommitNotices:
 
         Arguments:
             requests: The number of requests in the batch.
-            session: The session of its only group, or 0 if it has several.
+            session: The session of its last group, or 0 if it has more than ``TURN_GROUPS``.
             overlaps: Whether an earlier batch is still uncommitted.
         """
         self.due_at = math.inf
