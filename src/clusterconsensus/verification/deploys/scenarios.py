@@ -94,6 +94,8 @@ async def changed_method(cluster: Deployment) -> None:
     await asyncio.sleep(1)
     await cluster.book("c", is_checked=False)  # no follower knows yet that it differs
     await cluster.stop("c")
+    if successor := cluster.status("c").master:
+        expect(not cluster.status(successor.id).diverged, "V4", "the successor has another state")
     await cluster.book("a")
     await cluster.start("c", FIRST)
 
