@@ -196,7 +196,7 @@ def test_worker_process_exit_is_reported_as_crash_of_its_seed(
     states: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nothing_found = Findings((), (), ())
-    monkeypatch.setattr(kit, "check_state", lambda state, workload: nothing_found)
+    monkeypatch.setattr(kit, "check_state", lambda *_, **__: nothing_found)
     own = ["--state", f"{states}:Killed", "--workload", f"{states}:add"]
     assert main(["simulate", "--jobs", "2", "--first-seed", "6", *QUICK, *own]) == 4
     text = capsys.readouterr().out

@@ -107,7 +107,8 @@ async def kill_after_an_unnoticed_call(cluster, version):
     cluster.network.blocked_kinds = set()
 
 
-def test_master_that_has_recomputed_its_results_recovers_with_its_old_packages():
+@pytest.mark.parametrize("returning", "ac")
+def test_wait_ends_with_the_old_packages_or_with_the_crashed_master(returning):
     hidden = HIDDEN_CHANGES[0]
 
     async def scenario(cluster):
@@ -116,13 +117,16 @@ def test_master_that_has_recomputed_its_results_recovers_with_its_old_packages()
         await cluster.stop("b")
         cluster.processes["c"].crash(power_share=0)
         cluster.network.blocked_kinds = set()
-        for name in "abc":
+        for name in "ab":
             await cluster.start(name, hidden)
         await asyncio.sleep(15)
-        assert all(cluster.status(name).diverged for name in "abc")
-        await cluster.start("c", FIRST)
+        assert all(cluster.status(name).diverged for name in "ab")
+        cluster.is_excused = returning == "c"
+        await cluster.start(returning, hidden if returning == "c" else FIRST)
         await asyncio.sleep(15)
-        assert charges(cluster, "a") == [1]
+        assert charges(cluster, "b") == [101 if returning == "c" else 1]
+        await cluster.start("c", hidden)
+        await asyncio.sleep(5)
 
     Deployment(1).run(scenario)
 

@@ -10,14 +10,16 @@ def check_acknowledged(host: Host) -> bool:
     """Return whether this member may keep its copy. If not, have it quarantined.
 
     A copy passes if it has not reached the acknowledged results, or its checksum there is unknown.
-    So does that of the only voter, which no other member could repair.
+    So do those of the only voter and of that master itself: there is no better copy to wait for.
     """
     local = host.parts.replica.local
     record = local.trust.acknowledged
     if local.quarantined or not local.trust.must_reproduce(local.program, local.build.packages):
         return True
-    is_alone = local.log.voters == (local.name,)
-    if is_alone or host.parts.applier.checksum_at(record.seq) in (None, record.checksum):
+    ballot = local.log.ballot_at(record.seq)
+    if local.log.voters == (local.name,) or (ballot is not None and ballot.owner == local.name):
+        return True
+    if host.parts.applier.checksum_at(record.seq) in (None, record.checksum):
         return True
     reason = f"its results up to sequence {record.seq} differ from those that a master acknowledged"
     is_replayable = local.snapshot is None or local.snapshot.seq < record.seq
