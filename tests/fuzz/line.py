@@ -49,7 +49,7 @@ async def member():
             session = await access.open_session("fuzz", "", None)
             changes = Put(b"k"), Add(b"n", "1"), Transaction((), (Delete(b"a", b"b"),), ())
             requests = [
-                *(line.Write(*head, session, *each) for each in enumerate(changes, 1)),
+                *(line.Write(*head, session, n, n, each) for n, each in enumerate(changes, 1)),
                 line.Read(*head, [Range(b"k"), Range(b"a", b"z", limit=1)], False),
                 line.Read(*head, [Range(b"k")], True),
                 line.Wait(*head, Range(b"a", b"z", revision=1)),

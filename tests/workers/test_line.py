@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import os
 import shutil
 import stat
@@ -17,6 +18,7 @@ from clusterconsensus import (
     InvalidChangeError,
     OutcomeUnknownError,
     ParticipantClosedError,
+    ReadFailedError,
     Settings,
     WrongClusterError,
     WrongLoopError,
@@ -24,6 +26,7 @@ from clusterconsensus import (
 )
 from clusterconsensus.cli import main as cli
 from clusterconsensus.client import session
+from clusterconsensus.consensus.reads import Reads
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.participant.change_encoder import ChangeEncoder, LevelTooLowError
 from clusterconsensus.store import LeaseNotFoundError, Store, line
@@ -31,6 +34,7 @@ from clusterconsensus.store.caller.fallback import Fallback
 from clusterconsensus.store.caller.remote import line_client, line_connections
 from clusterconsensus.store.member import line_server
 from clusterconsensus.store.member.line_server import LineServer
+from clusterconsensus.store.model.errors import BatchLimitError
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import CheckpointLeases, Delete, Put, Range
 from clusterconsensus.sync.call_queue import CallQueue
@@ -213,6 +217,39 @@ def test_unknown_outcome_can_be_retried_after_many_later_changes(store, host, ht
     assert counter.value() == 2 * session.WINDOW + 1
 
 
+def test_unknown_outcomes_share_a_session(store, host, http, monkeypatch):
+    async def hang(*_):
+        await asyncio.Event().wait()
+
+    counter, errors = store.counter("n"), []
+    for count in range(1, 4):
+        with monkeypatch.context() as patch:
+            replace_outcomes(patch, lambda server, id: None)
+            patch.setattr(host.participant.client_access.service, "submit", hang)
+            with pytest.raises(OutcomeUnknownError) as raised:
+                counter.add(timeout=0.2)
+        errors.append(raised.value)
+        until(lambda count=count: counter.value() == count)
+        wait_for_line(store, http)
+    assert len(store._async._lanes[0].session._unknown) == 1
+    assert [store.retry(each).value for each in errors] == [1, 2, 3]
+
+
+def test_change_that_exceeds_the_limit_of_its_entry_is_sent_again(store, http, monkeypatch):
+    def refuse(response):
+        raise BatchLimitError("the results of one log entry exceed the limit")
+
+    monkeypatch.setattr(line_client, "result_in", refuse)
+    assert store.put("k", "v")
+    assert http
+
+
+def test_read_without_a_majority_reports_the_reason_of_the_member(store, host, monkeypatch):
+    monkeypatch.setattr(Reads, "ask", lambda *_, **__: None)
+    with pytest.raises(ReadFailedError):
+        store.get("k", timeout=2)
+
+
 def test_closed_session_is_replaced(store, host, http):
     lost = store._async._lanes[0].session.id
 
@@ -259,7 +296,13 @@ def test_close_wakes_a_waiting_thread_with_an_unknown_outcome(store, host, monke
         store.get("k")
 
 
-@pytest.mark.parametrize("kind", [TimeoutError, OverflowError])  # like errors of sockets and codecs
+class NumberedError(OSError):
+    def __init__(self, *_):
+        super().__init__(errno.EINTR, "raised by a signal handler")
+
+
+# They look like the errors of sockets and codecs.
+@pytest.mark.parametrize("kind", [TimeoutError, NumberedError, OverflowError])
 def test_interrupted_addition_counts_at_most_once_and_frees_its_lane(store, http, kind):
     counter, total, completed = store.counter("n"), 0, 0
     for error in interrupt_everywhere(counter.add, kind):
@@ -346,12 +389,12 @@ def test_invalid_requests_are_refused_and_a_long_frame_ends_the_connection(host,
             line.Read(own, 1.0, [Range(b"a", b"z")], False),
             line.Read(own, 1.0, [Range(b"k", revision=10**9)], False),
             line.Wait("another", 1.0, Range(b"k", revision=1)),
-            line.Write("another", 1.0, 5, 1, Put(b"k")),
-            line.Write(own, 1.0, 5, 0, Put(b"k")),
-            line.Write(own, 1.0, 5, 1, Put(b"k", want_previous=True)),
+            line.Write("another", 1.0, 5, 1, 1, Put(b"k")),
+            line.Write(own, 1.0, 5, 0, 1, Put(b"k")),
+            line.Write(own, 1.0, 5, 1, 1, Put(b"k", want_previous=True)),
         ):
             assert raw.ask(request) == line.REFUSED, request
-        assert raw.ask(line.Write(own, 1.0, 5, 1, Put(b"k"))) == line.NO_SESSION
+        assert raw.ask(line.Write(own, 1.0, 5, 1, 1, Put(b"k"))) == line.NO_SESSION
         assert b"v" in raw.ask(line.Read(own, 1.0, [key], False))
         raw.sendall(line.HEAD.pack(line.MAX_REQUEST_BYTES + 1, 1))
         assert raw.response() is None

@@ -135,17 +135,18 @@ class ClientSession:
             text = f"whether it was applied is still not known: {refusal}"
             raise OutcomeUnknownError(text, number) from refusal
 
-    def take_number(self) -> tuple[int, int] | None:
-        """Return the session and a new number for a submit that the caller sends itself.
+    def take_number(self) -> tuple[int, int, int] | None:
+        """Return the session, a new number and ``acked_below``, for a submit that the caller sends.
 
         The caller, which may be any thread, must be the only one that submits. Returns None if it
-        must call ``replace`` first: its submit would acknowledge one with an unknown outcome.
+        must call ``replace`` first: the cluster would forget a submit with an unknown outcome.
         """
-        session = self.id
-        if not session or self._unknown.get(session):
+        session, number = self.id, self._last_number + 1
+        acked_below = min(self._unknown.get(session) or (number,))
+        if not session or number - acked_below >= WINDOW:
             return None
-        self._last_number += 1
-        return session, self._last_number
+        self._last_number = number
+        return session, number, acked_below
 
     def note_unknown(self, session: int, number: int, changes: list[Any]) -> OutcomeUnknownError:
         """Keep a submit from ``take_number`` that got no result, and return it for ``retry``."""

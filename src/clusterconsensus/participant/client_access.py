@@ -118,7 +118,7 @@ class ClientAccess:
         return driver
 
     def submit_first(
-        self, cluster_id: str, session: int, number: int, change: Any, timeout: float
+        self, cluster_id: str, session: int, number: int, acked: int, change: Any, timeout: float
     ) -> asyncio.Future[bytes]:
         """Relay the first attempt of a change, and return the future of its encoded outcome.
 
@@ -131,7 +131,7 @@ class ClientAccess:
         except LevelTooLowError:
             raise NotAppliedError("the feature level is not confirmed") from None
         held = driver.client_sessions.admit(session, number, "", _fingerprint([change], request))
-        return driver.client_requests.submit(held.number, number, request, size, timeout, number)
+        return driver.client_requests.submit(held.number, number, request, size, timeout, acked)
 
     def when_readable(
         self, cluster_id: str, timeout: float | None, callback: Callable[[bool], None]

@@ -44,10 +44,11 @@ class _Request(msgspec.Struct, array_like=True, tag=str.lower):
 
 
 class Write(_Request):
-    """A change that also acknowledges all earlier ones of its session. Returns its outcome."""
+    """A change in a session; see ``calls.Submit``. Returns its outcome."""
 
     session: Number
     number: Annotated[int, msgspec.Meta(gt=0, lt=2**63 - 1)]
+    acked_below: Annotated[int, msgspec.Meta(gt=0, lt=2**63 - 1)]
     change: Change
 
 

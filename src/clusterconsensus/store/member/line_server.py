@@ -82,8 +82,9 @@ class LineServer(asyncio.Protocol):
         if not line.has_small_result(request.change):
             self._send(id, line.REFUSED)
             return
+        numbers = request.session, request.number, min(request.acked_below, request.number)
         self._access.submit_first(
-            request.cluster_id, request.session, request.number, request.change, request.seconds
+            request.cluster_id, *numbers, request.change, request.seconds
         ).add_done_callback(partial(self._on_outcome, id))
 
     def _on_outcome(self, id: int, outcome: asyncio.Future[bytes]) -> None:

@@ -28,7 +28,7 @@ from clusterconsensus.store.caller.remote.key_client import KeyClient
 from clusterconsensus.store.caller.remote.line_connections import LoopLine, ThreadLine, open_line
 from clusterconsensus.store.caller.remote.requests import RENEWALS, needs_session
 from clusterconsensus.store.model.atomic_operations import TRY_LEVEL
-from clusterconsensus.store.model.errors import refusal
+from clusterconsensus.store.model.errors import BatchLimitError, refusal
 from clusterconsensus.store.model.operations import Change, Range, RangeResult, Result
 from clusterconsensus.store.model.validation import check, check_question
 
@@ -189,7 +189,11 @@ class LineClient(KeyClient):
             lane.expires_at = -math.inf
         if response in (line.REFUSED, line.NO_SESSION):
             return None
-        return result_in(response) or await self._repeat(lane, request, deadline)
+        try:
+            result = result_in(response)
+        except BatchLimitError:  # other changes in its log entry have used up the limit
+            return None
+        return result or await self._repeat(lane, request, deadline)
 
     async def _repeat(self, lane: _Lane, request: line.Write, deadline: float) -> Result:
         """Send a change again over HTTP, in the same session and under the same number."""
@@ -210,7 +214,8 @@ class LineClient(KeyClient):
         connection: LoopLine | ThreadLine,
         seconds: float,
     ) -> list[RangeResult] | None:
-        seconds, cluster_id = min(seconds, line.MAX_SECONDS), self._channel.failover.cluster_id
+        # HTTP needs enough of the time to return the member's reason for a failure.
+        seconds, cluster_id = min(seconds / 2, line.MAX_SECONDS), self._channel.failover.cluster_id
         request = line.Read(cluster_id, seconds * MEMBER_PART, ranges, is_local)
         response = await connection.ask(request, seconds * LINE_PART)
         return _decoded(response, _decode_ranges)

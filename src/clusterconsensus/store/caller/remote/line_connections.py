@@ -144,7 +144,8 @@ class ThreadLine:
                 self._socket = _connect(self._path)
                 self._is_idle = True
             except OSError as error:
-                _raise_unless_from_socket(error)
+                if error.errno is None or isinstance(error, TimeoutError):
+                    raise  # from a signal handler: a non-blocking Unix socket never times out
             self._connect_at = now + RECONNECT_SECONDS
         return self._is_idle
 
@@ -169,7 +170,8 @@ class ThreadLine:
                     if frames is None or not chunk:
                         break
         except OSError as error:
-            _raise_unless_from_socket(error)
+            if error.__traceback__ and error.__traceback__.tb_next:  # a signal handler's frame
+                raise
         self._socket = None
         return failure
 
@@ -180,9 +182,3 @@ class ThreadLine:
         if sock is not None:
             with suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
-
-
-def _raise_unless_from_socket(error: OSError) -> None:
-    """Pass on the exception of a signal handler. A non-blocking Unix socket never times out."""
-    if error.errno is None or isinstance(error, TimeoutError):
-        raise error
