@@ -145,7 +145,7 @@ def stalling(path, media_type):
 
 
 FAULTS = {
-    "full disk": (raising(DiskFullError("no space for the snapshot")), 3, "no space for the"),
+    "full disk": (raising(DiskFullError("no space for the snapshot")), 4, "no space for the"),
     "proxy error": (lambda *_, **__: PlainTextResponse("", 502), 3, "HTTP status 502"),
     "stalled": (stalling, 3, "timed out"),
     "corrupt": (corrupt, 1, "at offset"),

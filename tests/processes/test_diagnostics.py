@@ -92,7 +92,7 @@ def start_the_master_twice(served: Served, place: Path, *, has_a_copy: bool = Fa
     name, client = before["member"]["id"], served.ports.take()
     if has_a_copy:
         shutil.copytree(
-            served.directories[name], place, ignore=shutil.ignore_patterns("*.new", "socket")
+            served.directories[name], place, ignore=shutil.ignore_patterns("*.new", "workers")
         )
     served.start_stranger(name, directory=place, client=client, listen=served.ports.take())
     whose = f"sent to {served.addresses[name]}: check that this address"

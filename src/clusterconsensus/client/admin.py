@@ -34,6 +34,7 @@ from clusterconsensus.errors import (
     ConsensusError,
     DamagedError,
     DeniedError,
+    DiskFullError,
     NotAppliedError,
     SettingsError,
 )
@@ -262,6 +263,7 @@ class AdminClient:
 
         Raises:
             NotAppliedError: no member sent a snapshot.
+            DiskFullError: no member sent one, and one lacked the space to take it.
             DamagedError: no member sent an intact snapshot, and one sent a corrupt one.
             ConsensusError: a member rejected the request, as the others would.
         """
@@ -280,6 +282,8 @@ class AdminClient:
                 return await self._download(address, target, receive)
             except (NoResponseError, TimeoutError, DamagedError) as error:
                 reasons.append(f"{address}: {reason_to_fail(error)}")
+                if isinstance(cause := error.__cause__, DiskFullError) and kind is not DamagedError:
+                    kind = type(cause)
                 kind = DamagedError if isinstance(error, DamagedError) else kind
         raise kind(f"no snapshot was received: {'; '.join(reasons)}")
 
@@ -413,7 +417,11 @@ def _penalty(event: StreamEvent) -> int:
 
 def _classified(error: ConsensusError) -> Exception:
     """Return the error if every member would raise it, and otherwise a ``NoResponseError``."""
-    return error if isinstance(error, DeniedError | SettingsError) else NoResponseError(str(error))
+    if isinstance(error, DeniedError | SettingsError):
+        return error
+    failure = NoResponseError(str(error))
+    failure.__cause__ = error
+    return failure
 
 
 def _failure_of(response: Response, body: bytes) -> Exception:

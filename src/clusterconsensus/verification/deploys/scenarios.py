@@ -111,11 +111,12 @@ async def crash_the_only_old_member(cluster: Deployment) -> None:
                 break
             await asyncio.sleep(0.01)
         cluster.processes["c"].crash(power_share=0)
-    for _ in range(2):
+    for is_clean in (False, True):
         await asyncio.sleep(15)
         expect(cluster.status("a").master is None, "V2", "a diverged member has taken over")
         quarantined = [name for name in "ab" if cluster.status(name).diverged]
-        await cluster.deploy("ab", CHARGING)
+        for name in "ab":
+            await (cluster.deploy if is_clean else cluster.start)(name, CHARGING)
         for name in quarantined:
             expect(cluster.status(name).diverged, "V2", f"a restart ended {name}'s quarantine")
 
