@@ -1,4 +1,4 @@
-"""What ``clusterconsensus status`` must report in each situation."""
+"""The expected reports of ``clusterconsensus status`` in each situation."""
 
 from __future__ import annotations
 

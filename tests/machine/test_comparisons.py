@@ -1,4 +1,4 @@
-"""What members compare, and which copy wins, in simulated clusters (V3, V10)."""
+"""Comparisons and votes in simulated clusters (V3, V10)."""
 
 import asyncio
 from types import SimpleNamespace

@@ -39,7 +39,7 @@ Followers = Mapping[Incarnation, Progress]
 
 
 class Depth(Enum):
-    """What a round compares. Each includes the rolling checksum of the results."""
+    """The extent of a comparison. Each includes the rolling checksum of the results."""
 
     RESULTS = auto()
     SAMPLE = auto()
