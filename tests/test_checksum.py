@@ -8,7 +8,7 @@ import zlib
 
 import pytest
 
-from clusterconsensus import checksum
+from clusterconsensus.util import checksum
 
 
 def test_zlib_ng_and_zlib_compute_same_checksum(monkeypatch: pytest.MonkeyPatch) -> None:

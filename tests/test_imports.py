@@ -31,7 +31,11 @@ def modules_after(program, env=None):
 def test_importing_the_package_loads_only_its_errors():
     loaded = modules_after("import clusterconsensus")
     own = {name for name in loaded if name.startswith("clusterconsensus.")}
-    assert own == {"clusterconsensus.errors", "clusterconsensus.lazy", "clusterconsensus.version"}
+    assert own == {
+        "clusterconsensus.errors",
+        "clusterconsensus.util.lazy",
+        "clusterconsensus.version",
+    }
 
 
 def test_kv_commands_load_no_member_code_and_no_slow_package(tmp_path):

@@ -10,17 +10,18 @@ import weakref
 
 import pytest
 
-from clusterconsensus import Context, memory
+from clusterconsensus import Context
 from clusterconsensus.store.member.lease_expiry import LeaseExpiry
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.operations import GrantLease, Put
+from clusterconsensus.util import memory
 from tests.machine.helpers import holding
 from tests.patience import PATIENCE
 
 PRELUDE = """
 import gc, io, os
 from clusterconsensus import Machine
-from clusterconsensus.memory import long_lived_allocations
+from clusterconsensus.util.memory import long_lived_allocations
 
 class Lists(Machine):
     lists: list[list[int]] = []
@@ -86,7 +87,7 @@ def test_server_can_avoid_full_collections():
         import sys
         from clusterconsensus.cli.commands import serve
         from clusterconsensus.cli.main import main
-        from clusterconsensus.memory import promote
+        from clusterconsensus.util.memory import promote
 
         serve.run = lambda options: 0 if promote() else 1
         sys.argv[1:] = "serve --name a --members a=127.0.0.1:1 --directory unused".split()

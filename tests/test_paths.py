@@ -10,9 +10,9 @@ import pytest
 
 from clusterconsensus import Participant, sync
 from clusterconsensus.errors import SettingsError
-from clusterconsensus.paths import settled
 from clusterconsensus.store import Store
 from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.util.paths import settled
 from tests.participant.helpers import Ports
 
 

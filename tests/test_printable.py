@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterconsensus.printable import MAX_CHARACTERS, printable
+from clusterconsensus.util.printable import MAX_CHARACTERS, printable
 
 
 @pytest.mark.parametrize(

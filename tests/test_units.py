@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from clusterconsensus.units import parse_duration, parse_size
+from clusterconsensus.util.units import parse_duration, parse_size
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from clusterconsensus.cli.cluster_view import ClusterView
 from clusterconsensus.cli.tables import headline
 from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.monitoring.health import Rank
-from clusterconsensus.printable import printable
+from clusterconsensus.util.printable import printable
 
 
 def state(member: str, master: str, *members: str) -> dict[str, Any]:

@@ -9,9 +9,9 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from clusterconsensus.clock import is_uvloop
 from clusterconsensus.runtime import event_loop
 from clusterconsensus.transport.address import parse_address
+from clusterconsensus.util.clock import is_uvloop
 from tests.lowest import ROOT, lowest
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE

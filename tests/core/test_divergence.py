@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from clusterconsensus.checksum import crc32
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.divergence import CHECKSUMS_KEPT
 from clusterconsensus.consensus.messages import (
@@ -22,6 +21,7 @@ from clusterconsensus.consensus.messages import (
 )
 from clusterconsensus.consensus.trust import certain, likely
 from clusterconsensus.consensus.types import Ballot, Member, Position, Role, SnapshotId
+from clusterconsensus.util.checksum import crc32
 from tests.core.one import FIRST, A, B, C, One, noop, of_kind, sent
 
 PROGRAM = 7

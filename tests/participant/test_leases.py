@@ -8,8 +8,8 @@ from pathlib import Path
 import msgspec
 
 from clusterconsensus import ReadFailedError, SettingsError
-from clusterconsensus.clock import boot_seconds
 from clusterconsensus.runtime.environment import Environment
+from clusterconsensus.util.clock import boot_seconds
 from tests.participant.helpers import FAST, STEADY, Cluster, cluster, error_of, run
 from tests.patience import until
 

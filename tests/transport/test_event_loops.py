@@ -11,13 +11,13 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from clusterconsensus.client.http import HttpConnector
-from clusterconsensus.clock import duration_clock, is_uvloop
 from clusterconsensus.etcd import http2
 from clusterconsensus.transport import sockets
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.asgi.connection import respond_at_once
 from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.frames import Hello, encode_control, preamble
+from clusterconsensus.util.clock import duration_clock, is_uvloop
 from tests.http.helpers import listening, raw
 from tests.patience import PATIENCE, until
 from tests.resources import open_sockets

@@ -17,8 +17,8 @@ from contextlib import contextmanager
 
 from clusterconsensus.cli.progress import Progress, progress
 from clusterconsensus.errors import ConsensusError, SettingsError, SnapshotError
-from clusterconsensus.printable import printable
 from clusterconsensus.storage.files import RealFiles, shortage
+from clusterconsensus.util.printable import printable
 
 STREAM = "-"
 MIB = 1024 * 1024

@@ -15,7 +15,7 @@ from clusterconsensus.errors import (
     ReadFailedError,
     SettingsError,
 )
-from clusterconsensus.printable import LONGEST_ERROR, printable
+from clusterconsensus.util.printable import LONGEST_ERROR, printable
 
 INVALID_OPTIONS = 2
 UNAVAILABLE = 3

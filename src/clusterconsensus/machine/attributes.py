@@ -24,7 +24,7 @@ from clusterconsensus.machine.evolution import Adapter
 from clusterconsensus.machine.fields import Fields, Records, fields_in, hints_of, records_in
 from clusterconsensus.machine.repairs import Repair, apply_repairs
 from clusterconsensus.machine.writer import Writer
-from clusterconsensus.memory import release
+from clusterconsensus.util.memory import release
 
 METADATA_KEY = "(metadata)"
 

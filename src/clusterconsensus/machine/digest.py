@@ -16,7 +16,6 @@ from itertools import chain, islice, repeat
 from operator import attrgetter
 from typing import Any, TypeAlias
 
-from clusterconsensus.checksum import small_crc32 as crc32
 from clusterconsensus.codec.nesting import EXACT, SETS, SIMPLE
 from clusterconsensus.machine.base import Machine
 from clusterconsensus.machine.digest_columns import Column, attribute_sources, field_sources
@@ -30,6 +29,7 @@ from clusterconsensus.machine.digest_encoding import (
     scalar_encoder,
     tagged,
 )
+from clusterconsensus.util.checksum import small_crc32 as crc32
 
 STEP_COST = 4_000
 """The work in one step. Hashing one short scalar costs 1."""

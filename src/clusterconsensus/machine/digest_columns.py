@@ -14,11 +14,11 @@ from functools import lru_cache
 from operator import mul
 from typing import Any, get_args, get_origin
 
-from clusterconsensus.checksum import small_crc32
 from clusterconsensus.codec.models import is_model
 from clusterconsensus.machine.base import attributes_of
 from clusterconsensus.machine.digest_encoding import class_name, record_layout
 from clusterconsensus.machine.fields import record_fields, types_in
+from clusterconsensus.util.checksum import small_crc32
 
 MAX_DEPTH = 8
 """The number of nested records that get their own columns. It limits the keys if annotations do not

@@ -22,7 +22,7 @@ from clusterconsensus.codec.canonical import force_setattr
 from clusterconsensus.codec.models import encode_field, is_model
 from clusterconsensus.codec.nesting import SETS, SIMPLE
 from clusterconsensus.machine.fields import record_fields
-from clusterconsensus.memory import STEP_OBJECTS, release
+from clusterconsensus.util.memory import STEP_OBJECTS, release
 
 Path = tuple[Any, ...]
 """Steps into a value: a field name, a list index, or an encoded set member. The n-th key of a dict

@@ -14,9 +14,9 @@ import math
 import re
 from collections.abc import Callable, Iterator
 
-from clusterconsensus.checksum import crc32
 from clusterconsensus.consensus.sessions import SessionTable
 from clusterconsensus.runtime import outcomes
+from clusterconsensus.util.checksum import crc32
 
 SMALL_BYTES = 1024
 """Results up to this size are never dropped."""

@@ -14,7 +14,6 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from clusterconsensus.clock import duration_clock
 from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.errors import DiskFullError
 from clusterconsensus.runtime.host import Host
@@ -24,6 +23,7 @@ from clusterconsensus.storage import disk_thread
 from clusterconsensus.storage.disk_thread import DiskThread
 from clusterconsensus.storage.files import RealFile
 from clusterconsensus.storage.group_commit import Write
+from clusterconsensus.util.clock import duration_clock
 
 DISK_FULL_PAUSE_SECONDS = 0.5
 """Delay before retrying a write that failed for lack of disk space or file descriptors."""

@@ -10,13 +10,13 @@ from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.types import Member, member_id_of
 from clusterconsensus.consensus.versions import holding_back
 from clusterconsensus.errors import OutOfFilesError
-from clusterconsensus.printable import printable
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.monitors.histograms import Distribution
 from clusterconsensus.runtime.monitors.quorum_monitor import TOLERANT_VOTERS
 from clusterconsensus.runtime.status import Status
 from clusterconsensus.state import hooks_of
 from clusterconsensus.storage.identity import Identity
+from clusterconsensus.util.printable import printable
 
 
 def report(driver: Driver, identity: Identity) -> Status:

@@ -23,7 +23,6 @@ import contextlib
 
 import msgspec
 
-from clusterconsensus.checksum import crc32
 from clusterconsensus.errors import (
     BrokenInvariantError,
     DamagedError,
@@ -32,9 +31,6 @@ from clusterconsensus.errors import (
     StoragePoisonedError,
     WrongDirectoryError,
 )
-from clusterconsensus.paths import IDENTITY as IDENTITY
-from clusterconsensus.paths import permission_advice
-from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.storage.files import (
     FileLock,
     Files,
@@ -44,6 +40,10 @@ from clusterconsensus.storage.files import (
     shortage,
 )
 from clusterconsensus.storage.segments import segment_numbers
+from clusterconsensus.util.checksum import crc32
+from clusterconsensus.util.paths import IDENTITY as IDENTITY
+from clusterconsensus.util.paths import permission_advice
+from clusterconsensus.util.printable import LONGEST_ERROR, printable
 
 FORMAT_VERSION = 1
 RETIRED = "identity.given-up"

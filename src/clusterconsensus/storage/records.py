@@ -45,8 +45,8 @@ from typing import TypeAlias
 
 import msgspec
 
-from clusterconsensus.checksum import crc32, small_crc32
 from clusterconsensus.consensus.types import ZERO, Ballot, Entry, Incarnation, Position
+from clusterconsensus.util.checksum import crc32, small_crc32
 
 FORMAT_VERSION = 2
 HEADER_BYTES = 4096

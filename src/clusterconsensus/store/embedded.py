@@ -10,8 +10,6 @@ from contextlib import AbstractAsyncContextManager
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Literal, Required, Self, TypedDict, Unpack, overload
 
-from clusterconsensus.affinity import LoopAffinity
-from clusterconsensus.clock import boot_seconds
 from clusterconsensus.errors import (
     ApplyError,
     ConsensusError,
@@ -53,6 +51,8 @@ from clusterconsensus.store.model.validation import check, check_question
 from clusterconsensus.transport.base import Transport
 from clusterconsensus.transport.tcp import TcpTransport
 from clusterconsensus.transport.tls import Tls
+from clusterconsensus.util.affinity import LoopAffinity
+from clusterconsensus.util.clock import boot_seconds
 
 if TYPE_CHECKING:
     from clusterconsensus.store.client import StoreClient

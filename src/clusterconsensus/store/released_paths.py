@@ -13,7 +13,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, cast
 
-from clusterconsensus.lazy import lazy_attributes
+from clusterconsensus.util.lazy import lazy_attributes
 
 PACKAGE = "clusterconsensus.store."
 

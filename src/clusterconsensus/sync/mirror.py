@@ -6,12 +6,12 @@ from collections.abc import Callable
 from copy import copy
 from typing import Any, Self, TypeVar
 
-from clusterconsensus.affinity import is_in_event_loop
 from clusterconsensus.store.recipes import mirror
 from clusterconsensus.store.recipes.map_replica import MapReplica
 from clusterconsensus.sync.bridge import described_by
 from clusterconsensus.sync.call_queue import Call
 from clusterconsensus.sync.wrapper import AnyBridge, BlockingWrapper
+from clusterconsensus.util.affinity import is_in_event_loop
 
 ValueT = TypeVar("ValueT")
 

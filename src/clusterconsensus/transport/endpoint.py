@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from clusterconsensus.consensus.types import Member
-from clusterconsensus.printable import printable
 from clusterconsensus.settings import Settings
 from clusterconsensus.transport.address import connect, parse_address
 from clusterconsensus.transport.base import Receiver
 from clusterconsensus.transport.frames import Fault
 from clusterconsensus.transport.sockets import open_transport
 from clusterconsensus.transport.tls import Tls
+from clusterconsensus.util.printable import printable
 
 if TYPE_CHECKING:
     from clusterconsensus.transport.peer import Channel, Peer

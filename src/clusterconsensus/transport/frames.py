@@ -27,7 +27,7 @@ from struct import Struct
 
 import msgspec
 
-from clusterconsensus.checksum import crc32
+from clusterconsensus.util.checksum import crc32
 
 MAGIC = b"CLCONS"
 VERSION = 1

@@ -38,8 +38,6 @@ from typing import Any
 
 from clusterconsensus.calls import Permission
 from clusterconsensus.errors import TransportError
-from clusterconsensus.paths import settled
-from clusterconsensus.printable import printable
 from clusterconsensus.transport.address import is_local
 from clusterconsensus.transport.certificate_files import (
     CERTIFICATE,
@@ -52,6 +50,8 @@ from clusterconsensus.transport.certificate_files import (
     logger,
     periods,
 )
+from clusterconsensus.util.paths import settled
+from clusterconsensus.util.printable import printable
 
 CONNECTION_SECONDS = 3600.0
 """The age by which a TLS connection is replaced with a new one."""

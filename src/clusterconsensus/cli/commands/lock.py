@@ -12,9 +12,9 @@ import sys
 from clusterconsensus.cli.connection import run_with_store
 from clusterconsensus.cli.supervised import run_supervised
 from clusterconsensus.cli.supervisor import LOST
-from clusterconsensus.printable import printable
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.model.errors import LeaseLostError
+from clusterconsensus.util.printable import printable
 
 INVALID_OPTIONS = 2
 TIMED_OUT = 75

@@ -19,8 +19,8 @@ from clusterconsensus.errors import (
     NotAppliedError,
     OutcomeUnknownError,
 )
-from clusterconsensus.printable import printable
 from clusterconsensus.runtime.logger import duration
+from clusterconsensus.util.printable import printable
 
 DIVERGED = "had diverged, and its results replace the acknowledged ones"
 

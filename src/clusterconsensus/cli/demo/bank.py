@@ -16,8 +16,8 @@ from collections.abc import Iterable
 import msgspec
 
 from clusterconsensus import Context
-from clusterconsensus.checksum import crc32
 from clusterconsensus.state import Readable
+from clusterconsensus.util.checksum import crc32
 
 ACCOUNTS = 12
 OPENING_BALANCE = 1_000

@@ -6,8 +6,8 @@ import argparse
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
-from clusterconsensus import variables
 from clusterconsensus.cli.parsers.values import argument
+from clusterconsensus.util import variables
 
 Commands: TypeAlias = "argparse._SubParsersAction[Any]"
 

@@ -7,9 +7,9 @@ import math
 from collections.abc import Callable
 from typing import TypeVar
 
-from clusterconsensus.paths import expand_home
 from clusterconsensus.store.config import values
-from clusterconsensus.units import parse_duration, parse_size
+from clusterconsensus.util.paths import expand_home
+from clusterconsensus.util.units import parse_duration, parse_size
 
 ValueT = TypeVar("ValueT")
 

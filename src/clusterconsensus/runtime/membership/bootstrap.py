@@ -22,12 +22,12 @@ from clusterconsensus.consensus.types import (
     Standing,
     member_id_of,
 )
-from clusterconsensus.printable import printable
 from clusterconsensus.runtime.host import Host, MemberComponents
 from clusterconsensus.runtime.membership.tracker import MembershipTracker
 from clusterconsensus.transport.address import is_local
 from clusterconsensus.transport.base import AddressedTransport
 from clusterconsensus.transport.peer import MAX_BACKOFF_SECONDS
+from clusterconsensus.util.printable import printable
 
 LOOK_SECONDS = MAX_BACKOFF_SECONDS + 0.2
 """The longest time that a cluster takes to reconnect to a member that has restarted."""

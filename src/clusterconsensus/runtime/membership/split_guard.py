@@ -17,9 +17,9 @@ from collections.abc import Callable
 from clusterconsensus.consensus.messages import Accept, FormAsk, FormTell, Message
 from clusterconsensus.consensus.types import Incarnation, Member, member_id_of
 from clusterconsensus.errors import WrongDirectoryError
-from clusterconsensus.printable import LONGEST_ERROR, printable
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.storage.identity import SUPERSEDED, mark_superseded
+from clusterconsensus.util.printable import LONGEST_ERROR, printable
 
 YOUNG_SECONDS = 60.0
 """How long after its start on an empty directory a member yields to a cluster without a master."""

@@ -7,9 +7,9 @@ operator can decide which one to keep.
 
 from __future__ import annotations
 
-from clusterconsensus.printable import printable
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.logger import LogBackoff
+from clusterconsensus.util.printable import printable
 
 SILENT_SECONDS = 25.0
 """A member of the other cluster is forgotten after this long without a message."""

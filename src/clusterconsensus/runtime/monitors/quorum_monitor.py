@@ -13,7 +13,6 @@ import logging
 
 from clusterconsensus.consensus.quorum import majority_size
 from clusterconsensus.consensus.types import Incarnation, Member, Seat
-from clusterconsensus.printable import printable
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.logger import LogBackoff, duration
 from clusterconsensus.runtime.membership.bootstrap import replacement_of
@@ -24,6 +23,7 @@ from clusterconsensus.runtime.monitors.clock_monitor import ClockMonitor
 from clusterconsensus.runtime.monitors.name_conflict_monitor import RivalMonitor
 from clusterconsensus.runtime.monitors.transfer_monitor import TransferMonitor
 from clusterconsensus.runtime.requests.membership_requests import JoinRequests
+from clusterconsensus.util.printable import printable
 
 TOLERANT_VOTERS = 3
 """The fewest voters that survive the failure of one."""

@@ -30,8 +30,8 @@ from clusterconsensus.consensus.sessions import (
 from clusterconsensus.consensus.types import ITSELF, Incarnation, Role, member_id_of
 from clusterconsensus.machine.base import REJECTED, Machine, methods_of
 from clusterconsensus.machine.guard import MAX_REASON_CHARACTERS, objection
-from clusterconsensus.printable import printable
 from clusterconsensus.runtime.host import Host
+from clusterconsensus.util.printable import printable
 
 MAX_REASONS = 16
 """The number of rejected calls in a group for which a voter sends the reason."""

@@ -7,13 +7,13 @@ import logging
 import math
 from collections.abc import Callable
 
-from clusterconsensus.clock import duration_clock
 from clusterconsensus.machine.guard import Guard
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.runtime.replay import records
 from clusterconsensus.runtime.replay.records import Checkpoint
 from clusterconsensus.runtime.worker import Worker, call
 from clusterconsensus.storage.files import Files
+from clusterconsensus.util.clock import duration_clock
 
 logger = logging.getLogger("clusterconsensus.runtime")
 

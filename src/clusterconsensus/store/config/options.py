@@ -12,15 +12,15 @@ from typing import Any
 
 import msgspec
 
-from clusterconsensus import variables
 from clusterconsensus.errors import SettingsError
-from clusterconsensus.paths import expand_home
 from clusterconsensus.settings import Settings
 from clusterconsensus.storage.identity import IDENTITY
 from clusterconsensus.store.config import values
 from clusterconsensus.store.member.housekeeping import HistoryRetention
 from clusterconsensus.transport.tls import Tls
-from clusterconsensus.units import parse_duration, parse_size
+from clusterconsensus.util import variables
+from clusterconsensus.util.paths import expand_home
+from clusterconsensus.util.units import parse_duration, parse_size
 
 PARSERS: Mapping[str, Callable[[str], Any]] = {
     "name": values.name,

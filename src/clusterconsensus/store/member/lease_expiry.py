@@ -19,11 +19,11 @@ from heapq import heapify, heappop, heappush
 
 import msgspec
 
-from clusterconsensus.memory import release_soon
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.operations import CheckpointLeases, RevokeLease
 from clusterconsensus.store.model.validation import MAX_CHECKPOINTED_LEASES
 from clusterconsensus.store.replicated.leases import Kind, LeaseRecord, Leases
+from clusterconsensus.util.memory import release_soon
 
 RETRY_SECONDS = 1.0
 """The delay before an expiry is proposed again."""

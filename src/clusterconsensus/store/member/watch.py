@@ -19,7 +19,6 @@ from copy import copy
 from itertools import islice
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
-from clusterconsensus.memory import release_soon
 from clusterconsensus.store.closing import AsyncClosing
 from clusterconsensus.store.member.interval_tree import Interval, IntervalTree
 from clusterconsensus.store.model.errors import CompactedError
@@ -33,6 +32,7 @@ from clusterconsensus.store.replicated.history import (
     events_in,
 )
 from clusterconsensus.store.replicated.keyspace import Keyspace
+from clusterconsensus.util.memory import release_soon
 
 MAX_WAITING_REVISIONS = 256
 """The longest backlog of one watch."""

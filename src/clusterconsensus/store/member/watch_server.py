@@ -20,7 +20,6 @@ import msgspec
 
 from clusterconsensus import calls
 from clusterconsensus.client.failover import MIN_ELECTION_SECONDS
-from clusterconsensus.clock import CLOCK_DRIFT, duration_clock
 from clusterconsensus.errors import ConsensusError, OverloadedError
 from clusterconsensus.participant import Participant
 from clusterconsensus.store import wire
@@ -31,6 +30,7 @@ from clusterconsensus.store.model.operations import Event, Range
 from clusterconsensus.store.model.validation import check_question, end_of
 from clusterconsensus.transport.http.paths import FRAMES_TYPE
 from clusterconsensus.transport.responder import BadRequestError, Body
+from clusterconsensus.util.clock import CLOCK_DRIFT, duration_clock
 
 HEARTBEAT = 0.75
 """Election timeouts between two heartbeats. A proof may take one more, and its error must arrive

@@ -9,7 +9,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from clusterconsensus.printable import printable
+from clusterconsensus.util.printable import printable
 
 MAX_TEXT_BYTES = 200
 

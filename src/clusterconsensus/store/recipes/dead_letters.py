@@ -8,7 +8,6 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from clusterconsensus.printable import printable
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.model.atomic_validation import MAX_ERROR_CHARACTERS
 from clusterconsensus.store.model.errors import WaitTimeoutError
@@ -27,6 +26,7 @@ from clusterconsensus.store.model.operations import (
     TransactionResult,
 )
 from clusterconsensus.store.recipes.waiting import Deadline
+from clusterconsensus.util.printable import printable
 
 logger = logging.getLogger("clusterconsensus.store")
 

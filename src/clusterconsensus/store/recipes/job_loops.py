@@ -14,7 +14,6 @@ from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
-from clusterconsensus.printable import printable
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.caller.arguments import ATTEMPT_SECONDS
 from clusterconsensus.store.caller.background import background
@@ -31,6 +30,7 @@ from clusterconsensus.store.model.operations import (
 from clusterconsensus.store.recipes.jobs import Executor
 from clusterconsensus.store.recipes.tick_claimer import Tick, TickClaimer
 from clusterconsensus.store.recipes.waiting import OUTAGE_RETRY_SECONDS, Deadline, may_pass
+from clusterconsensus.util.printable import printable
 
 if TYPE_CHECKING:
     from clusterconsensus.store.recipes.queue import Entry, QueueClaim

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from clusterconsensus.affinity import LoopAffinity
+from clusterconsensus.util.affinity import LoopAffinity
 
 MAX_BACKOFF_SECONDS = 30.0
 """The longest pause before something that failed is started again."""

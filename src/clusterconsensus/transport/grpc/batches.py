@@ -13,7 +13,6 @@ from typing import Protocol
 import msgspec
 from google.protobuf.message import DecodeError
 
-from clusterconsensus.checksum import crc32
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.transport import envelope
 from clusterconsensus.transport.envelope import EnvelopeError
@@ -26,6 +25,7 @@ from clusterconsensus.transport.grpc.conversion import (
     message_from_proto,
     message_to_proto,
 )
+from clusterconsensus.util.checksum import crc32
 
 MAX_KNOWN_HEADERS = 1_024
 GROWTH = 3

@@ -18,7 +18,6 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from clusterconsensus.checksum import crc32
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.transport import envelope
 from clusterconsensus.transport.endpoint import Attachment, Counters
@@ -34,6 +33,7 @@ from clusterconsensus.transport.http.json_messages import (
 )
 from clusterconsensus.transport.send_queue import WRITE_BYTES
 from clusterconsensus.transport.tls import Tls
+from clusterconsensus.util.checksum import crc32
 
 T = TypeVar("T")
 

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 
 import msgspec
 
-from clusterconsensus.checksum import crc32
 from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.consensus.log import decode_configuration
 from clusterconsensus.consensus.lost_log import LostLog
@@ -28,6 +27,7 @@ from clusterconsensus.consensus.types import (
     Position,
     SnapshotId,
 )
+from clusterconsensus.util.checksum import crc32
 from clusterconsensus.verification.durable_log import DurableLog
 
 KEPT_SNAPSHOTS = 2

@@ -23,7 +23,6 @@ from functools import partial
 
 import msgspec
 
-from clusterconsensus.checksum import crc32
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.election import IMMEDIATE_PROBES, Phase
 from clusterconsensus.consensus.log import Log, LogError
@@ -45,6 +44,7 @@ from clusterconsensus.consensus.types import (
 )
 from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.checkers.invariants import rule_of
+from clusterconsensus.util.checksum import crc32
 from clusterconsensus.verification.durable_log import DurableLog
 from clusterconsensus.verification.explorer import checks
 from clusterconsensus.verification.explorer.checks import Observation

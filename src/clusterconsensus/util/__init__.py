@@ -1,0 +1,1 @@
+"""Private helpers that know nothing about consensus, and that every layer can use."""
