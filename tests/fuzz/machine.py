@@ -13,7 +13,7 @@ from clusterconsensus import Machine, MsgpackCodec, ReplayError
 from clusterconsensus.machine.attributes import DECODE_ERRORS
 from clusterconsensus.machine.base import method_of
 from clusterconsensus.machine.guard import Guard, objection
-from clusterconsensus.runtime.replay import records
+from clusterconsensus.runtime.versions.replay import records
 from clusterconsensus.simulation.world.disk import Disk
 
 encode = msgspec.msgpack.encode

@@ -8,9 +8,9 @@ import pytest
 from clusterconsensus.consensus.events import Outvoted
 from clusterconsensus.consensus.messages import Build
 from clusterconsensus.consensus.trust import likely
-from clusterconsensus.runtime.repair import digester
-from clusterconsensus.runtime.repair.digester import Summary
-from clusterconsensus.runtime.repair.vote import takes_part
+from clusterconsensus.runtime.versions.repair import digester
+from clusterconsensus.runtime.versions.repair.digester import Summary
+from clusterconsensus.runtime.versions.repair.vote import takes_part
 from clusterconsensus.simulation.world.network import kind_of
 from clusterconsensus.verification.deploys.deployment import Deployment
 from clusterconsensus.verification.deploys.scenarios import traffic

@@ -15,8 +15,8 @@ from clusterconsensus import ApplyError, DivergedError, ReplayError
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
-from clusterconsensus.runtime.replay import records
-from clusterconsensus.runtime.replay.fingerprint import fingerprint
+from clusterconsensus.runtime.versions.replay import records
+from clusterconsensus.runtime.versions.replay.fingerprint import fingerprint
 from clusterconsensus.storage.files import RealFiles
 from tests.machine.deploys import (
     LOG_ONLY,
@@ -362,7 +362,7 @@ def test_a_class_is_deployed_after_the_feature_level_has_risen(tmp_path, monkeyp
 PROGRAM_WITH_SETS = """
 import pydantic
 from clusterconsensus import Machine
-from clusterconsensus.runtime.replay.program import program_of
+from clusterconsensus.runtime.versions.replay.program import program_of
 
 class User(pydantic.BaseModel):
     roles: set[str] = {"read", "write", "admin", "%s"}

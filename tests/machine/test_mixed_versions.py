@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from clusterconsensus import ApplyError, InvalidChangeError, Participant
-from clusterconsensus.runtime.replay.fingerprint import fingerprint
+from clusterconsensus.runtime.versions.replay.fingerprint import fingerprint
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.tcp import TcpTransport

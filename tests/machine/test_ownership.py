@@ -534,7 +534,7 @@ def test_subclass_with_its_own_hooks_works_and_is_guarded():
 FINGERPRINTED = """
 import functools
 from clusterconsensus import Machine
-from clusterconsensus.runtime.replay.fingerprint import fingerprint
+from clusterconsensus.runtime.versions.replay.fingerprint import fingerprint
 
 def logged(function):
     @functools.wraps(function)

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from clusterconsensus import ApplyError, DivergedError, Participant, ReplayError
-from clusterconsensus.runtime.repair.digester import Digester
+from clusterconsensus.runtime.versions.repair.digester import Digester
 from clusterconsensus.simulation.world.network import kind_of
 from clusterconsensus.verification.deploys import process, versions
 from clusterconsensus.verification.deploys.deployment import UNCONFIRMED, Deployment

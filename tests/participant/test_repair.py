@@ -26,7 +26,7 @@ from clusterconsensus.cli.main import main as command_line
 from clusterconsensus.client import Client
 from clusterconsensus.client.admin import AdminClient
 from clusterconsensus.monitoring.health import findings, why_not_alive, why_not_ready
-from clusterconsensus.runtime.repair import digester
+from clusterconsensus.runtime.versions.repair import digester
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.inspect import WHOLE, inspect
 from clusterconsensus.storage.snapshot_format import load_file

@@ -16,7 +16,7 @@ from clusterconsensus.consensus import events
 from clusterconsensus.consensus.messages import Accept
 from clusterconsensus.consensus.trust import LIBRARY_PROGRAM
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.repair.acknowledged import check_acknowledged
+from clusterconsensus.runtime.versions.repair.acknowledged import check_acknowledged
 
 WAIT_SECONDS = 0.5
 """The limit for each wait. A commit takes a round trip, and the results arrive with a heartbeat."""

@@ -15,7 +15,7 @@ from clusterconsensus.consensus.quorum import is_majority
 from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.trust import LIBRARY_PROGRAM, uncertain
 from clusterconsensus.consensus.types import Incarnation
-from clusterconsensus.runtime.repair.digester import Summary
+from clusterconsensus.runtime.versions.repair.digester import Summary
 
 Copies = Mapping[Incarnation, Summary]
 

@@ -1,0 +1,6 @@
+"""Keeps the copies of the state equal while members run different code.
+
+``replay`` checks a changed program against the log before it serves. ``repair`` compares the copies
+of running members, and replaces one that differs. ``drain`` preserves the acknowledged results when
+a member closes.
+"""
