@@ -4,14 +4,9 @@ from __future__ import annotations
 
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.messages import Accepted, Group
-from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
-from clusterconsensus.consensus.sessions import (
-    UNMARKED_LEVEL,
-    decode_groups,
-    encode_groups,
-    encode_requests,
-)
+from clusterconsensus.consensus.sessions import decode_groups, encode_groups, encode_requests
 from clusterconsensus.consensus.types import Entry, EntryKind
+from clusterconsensus.levels import FEATURE_LEVEL, OLDEST_LEVEL
 from tests.core.one import FIRST, A, B, C, One, noop, of_kind
 
 
@@ -40,13 +35,13 @@ def hear(one: One, *levels: int) -> None:
 def test_entries_use_new_feature_level_only_when_all_members_support_it() -> None:
     one = One()
     one.lead()
-    assert written(one, 1) == UNMARKED_LEVEL, "b is old, and c was not heard"
+    assert written(one, 1) == OLDEST_LEVEL, "b is old, and c was not heard"
     hear(one, FEATURE_LEVEL)
-    assert written(one, 2) == UNMARKED_LEVEL, "c was not heard"
+    assert written(one, 2) == OLDEST_LEVEL, "c was not heard"
     hear(one, FEATURE_LEVEL, FEATURE_LEVEL + 1)
     assert written(one, 3) == FEATURE_LEVEL
     hear(one, FEATURE_LEVEL, 2)
-    assert written(one, 4) == UNMARKED_LEVEL, "c is an older program again"
+    assert written(one, 4) == OLDEST_LEVEL, "c is an older program again"
 
 
 def test_new_cluster_uses_newest_feature_level_despite_silent_member() -> None:
@@ -73,7 +68,7 @@ def test_new_master_takes_feature_level_from_unapplied_entries() -> None:
     one.lead()
     hear(one, FEATURE_LEVEL)
     assert written(one, 2) == FEATURE_LEVEL
-    one.turn(events.Applied(one.local.applied, 0, UNMARKED_LEVEL))
+    one.turn(events.Applied(one.local.applied, 0, OLDEST_LEVEL))
     assert written(one, 3) == FEATURE_LEVEL, "an older change is applied late"
 
 
@@ -87,7 +82,7 @@ def test_single_member_uses_newest_feature_level_immediately() -> None:
 
 def test_entry_without_feature_level_keeps_earlier_encoding() -> None:
     assert encode_groups([group(1)], 1) == encode_groups([group(1)])
-    assert decode_groups(encode_groups([group(1)]))[0].level == UNMARKED_LEVEL
+    assert decode_groups(encode_groups([group(1)]))[0].level == OLDEST_LEVEL
     marked = decode_groups(encode_groups([group(1), group(2)], FEATURE_LEVEL))
     assert [(held.first, held.level) for held in marked] == [(1, FEATURE_LEVEL), (2, FEATURE_LEVEL)]
     assert marked[1].body == group(2).body

@@ -24,7 +24,6 @@ from clusterconsensus.consensus.messages import (
     SubmitReply,
     TransferMaster,
 )
-from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.consensus.types import (
     ZERO,
     Ballot,
@@ -37,6 +36,7 @@ from clusterconsensus.consensus.types import (
     Role,
     Standing,
 )
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.settings import Settings
 from tests.core.one import FIRST, A, B, C, One, noop, of_kind, seat, sent
 from tests.runtime.helpers import group, request

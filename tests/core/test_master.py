@@ -21,13 +21,13 @@ from clusterconsensus.consensus.messages import (
     SubmitReply,
 )
 from clusterconsensus.consensus.progress import Progress
-from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.consensus.sessions import (
     CloseSessions,
     decode_groups,
     decode_session_order,
 )
 from clusterconsensus.consensus.types import NO_MEMBER, Ballot, EntryKind, Position, Role
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.settings import Settings
 from tests.core.helpers import ack, group, led
 from tests.core.one import FIRST, A, B, C, D, One, configuration_entry, noop, of_kind, sent

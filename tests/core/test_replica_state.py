@@ -13,7 +13,6 @@ from clusterconsensus.consensus.replica_state import (
 )
 from clusterconsensus.consensus.types import (
     NO_MEMBER,
-    OLDEST_LEVEL,
     ZERO,
     Ballot,
     Entry,
@@ -23,6 +22,7 @@ from clusterconsensus.consensus.types import (
     SnapshotId,
     Standing,
 )
+from clusterconsensus.levels import OLDEST_LEVEL
 from clusterconsensus.settings import Settings
 from tests.core.one import FIRST, A, B, C, D, configuration_entry, noop, of_kind
 

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
+from clusterconsensus.levels import FEATURE_LEVEL
 from tests.patience import PATIENCE
 from tests.processes.children import ROOT, SOURCE, Child, Group
 from tests.searches import how_many

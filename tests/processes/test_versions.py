@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus.admin import Admin
-from clusterconsensus.consensus.types import OLDEST_LEVEL, Member
+from clusterconsensus.consensus.types import Member
+from clusterconsensus.levels import OLDEST_LEVEL
 from clusterconsensus.storage.backup import save
 from clusterconsensus.storage.disaster_recovery import recover
 from clusterconsensus.storage.files import RealFiles

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
+from clusterconsensus.levels import FEATURE_LEVEL
 from tests.remote.rig import simulate
 
 REPORTED = "clusterconsensus.consensus.acceptor.FEATURE_LEVEL"

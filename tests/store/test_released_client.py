@@ -10,7 +10,7 @@ from asyncio.subprocess import PIPE
 
 import pytest
 
-from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.store import StoreClient
 from tests.participant.helpers import Ports, run
 from tests.processes.children import SOURCE

@@ -22,8 +22,6 @@ SLOWEST_TIME = 0.9
 MAX_SKEW_SECONDS = 3.0
 """Clocks that differ by no more than this agree."""
 
-RESET_LEVEL = 5
-"""The first feature level at which all members can apply a ``CLOCK_RESET`` entry."""
 
 encode_setback = msgspec.msgpack.Encoder().encode
 decode_setback = msgspec.msgpack.Decoder(float).decode

@@ -13,8 +13,7 @@ from __future__ import annotations
 
 import msgspec
 
-COUNTER_LEVEL = 4
-"""The first feature level whose snapshots hold the counter."""
+from clusterconsensus.levels import COUNTER_LEVEL
 
 INDEX_BITS = 20
 """Bits for the index of a change, in a token that is derived from its position."""

@@ -28,6 +28,7 @@ from clusterconsensus.codec.models import (
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.errors import ApplyError
+from clusterconsensus.levels import EXACT_RESULTS_LEVEL
 from clusterconsensus.machine.attributes import DECODE_ERRORS
 from clusterconsensus.machine.evolution import Adapter
 from clusterconsensus.machine.fields import (
@@ -42,10 +43,6 @@ from clusterconsensus.machine.fields import (
 )
 from clusterconsensus.machine.results import loose_defaults, with_fields, with_level_4_fields
 from clusterconsensus.machine.writer import Writer
-
-EXACT_RESULTS_LEVEL = 5
-"""From this feature level, a record in a result keeps its class, or the call raises. Results also
-support all types that arguments do."""
 
 _CODEC_ERRORS = (*DECODE_ERRORS, OverflowError, RecursionError)
 

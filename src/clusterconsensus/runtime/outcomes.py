@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.errors import ApplyError
+from clusterconsensus.levels import CANONICAL_LEVEL, FEATURE_LEVEL
 
 RESULT = b"\0"
 FAILURE = b"\1"
@@ -95,7 +95,7 @@ def comparable(outcome: bytes, level: int = FEATURE_LEVEL) -> bytes:
     """
     if outcome[:1] == FAILURE:
         name = _decode_failure(outcome[1:])[0]
-        return FAILURE + (FORMER_NAMES.get(name, name) if level >= 3 else name)
+        return FAILURE + (FORMER_NAMES.get(name, name) if level >= CANONICAL_LEVEL else name)
     if outcome[:1] == BATCH:
         return BATCH + b"".join(comparable(part, level) for part in _decode_batch(outcome[1:]))
     return outcome

@@ -14,13 +14,14 @@ from collections.abc import Callable
 from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.membership_changes import MembershipChange
 from clusterconsensus.consensus.messages import Action, JoinAsk, MembershipReply
-from clusterconsensus.consensus.types import OLDEST_LEVEL, Incarnation, Member, Role, Seat
+from clusterconsensus.consensus.types import Incarnation, Member, Role, Seat
 from clusterconsensus.errors import (
     ConsensusError,
     DiskFullError,
     ParticipantClosedError,
     RemovedError,
 )
+from clusterconsensus.levels import OLDEST_LEVEL
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.requests.membership_requests import JoinRequests, MembershipRequests
 from clusterconsensus.runtime.status import CatchUp, MembershipChanged, Removed

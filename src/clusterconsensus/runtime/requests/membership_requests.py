@@ -12,7 +12,6 @@ import asyncio
 from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.membership_changes import MembershipChange
 from clusterconsensus.consensus.messages import Action, JoinAsk, MembershipReply
-from clusterconsensus.consensus.replicated_time import RESET_LEVEL
 from clusterconsensus.consensus.types import ITSELF, Incarnation, Member
 from clusterconsensus.errors import (
     ConsensusError,
@@ -21,6 +20,7 @@ from clusterconsensus.errors import (
     NoMasterError,
     RemovedError,
 )
+from clusterconsensus.levels import RESET_LEVEL
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.logger import because
 from clusterconsensus.runtime.requests.pending import AwaitedRequest, PendingRequests

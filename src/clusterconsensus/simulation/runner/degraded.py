@@ -11,8 +11,8 @@ import asyncio
 from random import Random
 from typing import Any
 
-from clusterconsensus.consensus.replica_state import FEATURE_LEVEL
 from clusterconsensus.errors import ConsensusError
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.simulation.clients import Clients
 from clusterconsensus.simulation.cluster import Cluster, LivenessError
 from clusterconsensus.simulation.external_clients import ExternalClient, operation_asked

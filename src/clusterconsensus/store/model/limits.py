@@ -21,11 +21,6 @@ T = TypeVar("T")
 
 MIB = 1024 * 1024
 
-LIMITS_LEVEL = 4
-"""The feature level from which these limits and the quota apply; see ``legacy`` for older ones."""
-
-DEADLINES_LEVEL = 5
-"""The feature level from which leases get deadlines; see ``replicated.leases``."""
 
 MAX_KEY_BYTES = 64 * 1024
 MAX_VALUE_BYTES = 3 * MIB // 2

@@ -7,14 +7,10 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from clusterconsensus.levels import DEADLINES_LEVEL, LIMITS_LEVEL
 from clusterconsensus.store.model.errors import KeyNotFoundError
 from clusterconsensus.store.model.keys import end_of
-from clusterconsensus.store.model.limits import (
-    DEADLINES_LEVEL,
-    LIMITS_LEVEL,
-    MAX_SWEPT_BYTES,
-    MAX_SWEPT_KEYS,
-)
+from clusterconsensus.store.model.limits import MAX_SWEPT_BYTES, MAX_SWEPT_KEYS
 from clusterconsensus.store.model.operations import (
     CheckpointLeases,
     Delete,

@@ -1,0 +1,64 @@
+"""The feature levels, and what each one changed.
+
+A cluster uses the lowest level among its members, and each log entry records the level at which it
+was written. An old entry therefore replays with its old results, and a member uses a feature only
+when all others understand it.
+"""
+
+FEATURE_LEVEL = 6
+"""The feature level of this version."""
+
+OLDEST_LEVEL = 2
+"""The oldest supported level. An entry or a member that names no level has this one."""
+
+# -- level 3
+
+CANONICAL_LEVEL = 3
+"""Equal results have equal bytes (``codec``), and failures keep their class's former name."""
+
+SECRETS_LEVEL = 3
+"""Members can look up client sessions by secret (X6)."""
+
+# -- level 4
+
+ATOMIC_LEVEL = 4
+"""A store executes atomic operations."""
+
+CHECKED_LEVEL = 4
+"""Members validate each call of a ``Machine`` before it is logged, and remove undeclared
+attributes also after a method that raised."""
+
+COUNTER_LEVEL = 4
+"""Snapshots hold the token counter (R11)."""
+
+LARGE_RESULTS_LEVEL = 4
+"""A result may exceed 1 MiB."""
+
+LIMITS_LEVEL = 4
+"""A store's limits and its quota apply; ``store.replicated.legacy`` has the older rules."""
+
+SIGNATURES_LEVEL = 4
+"""A group of changes can carry the signatures of its calls (``consensus.sessions``)."""
+
+# -- level 5
+
+DEADLINES_LEVEL = 5
+"""A store's leases have deadlines; see ``store.replicated.leases``."""
+
+EXACT_RESULTS_LEVEL = 5
+"""A record in the result of a ``Machine`` keeps its class, or the call raises. Results support all
+types that arguments do."""
+
+REPAIR_LEVEL = 5
+"""Members rank, compare and repair their copies (V1 to V7)."""
+
+RESET_LEVEL = 5
+"""Members can apply a ``CLOCK_RESET`` entry (R12)."""
+
+TRY_LEVEL = 5
+"""A store also executes ``TryEnqueue``, ``Append``, ``Take`` and ``Reject``."""
+
+# -- level 6
+#
+# Members also report their declared versions (V8), acknowledged results (V9) and samples (V3).
+# These are optional fields of messages, so no code tests for the level.
