@@ -79,6 +79,24 @@ def test_callers_that_do_not_return_are_awaited_only_briefly():
     assert submit(one) == [1], "the remaining caller is alone"
 
 
+def test_waiting_batch_carries_the_commit_instead_of_a_notice():
+    one = master()
+    submit(one, 3)
+    submit(one)
+    committed = one.local.log.last_seq
+    assert sent(ack(one, committed), Accept) == []
+    one.now += GATHER_SECONDS
+    accepts = sent(one.tick(), Accept)
+    assert {(each.commit, len(each.entries)) for each in accepts} == {(committed, 1)}
+
+
+def test_commit_is_announced_at_once_if_no_batch_waits():
+    one = master()
+    submit(one, 3)
+    committed = one.local.log.last_seq
+    assert {each.commit for each in sent(ack(one, committed), Accept)} == {committed}
+
+
 def test_late_commit_is_awaited_only_briefly():
     one = master()
     assert submit(one) + submit(one) == [1]

@@ -45,10 +45,11 @@ class CommitNotices:
         self._weight = 1
         self._session = 0
 
-    def on_commit(self, now: float) -> None:
-        """Schedule a notice for a new commit."""
+    def on_commit(self, now: float, next_batch_at: float) -> None:
+        """Schedule a notice for a new commit. It waits for a batch that is gathering callers."""
         self._burst_ends = now + self._weight * HOLD_SECONDS
-        self.due_at = min(self.due_at, self._burst_ends if self._batches >= BURST_BATCHES else now)
+        due_at = self._burst_ends if self._batches >= BURST_BATCHES else now
+        self.due_at = min(self.due_at, max(due_at, next_batch_at))
 
     def on_batch(self, now: float, requests: int, session: int, *, overlaps: bool) -> None:
         """Cancel the notice, because a new batch carries the commit.
