@@ -13,7 +13,7 @@ from clusterconsensus.consensus.events import OpenSessionLocal
 from clusterconsensus.consensus.messages import Group
 from clusterconsensus.consensus.types import NO_MEMBER
 from clusterconsensus.errors import NotAppliedError, OutcomeUnknownError, SessionExpiredError
-from clusterconsensus.runtime.monitors.histograms import Histogram
+from clusterconsensus.runtime.histograms import Histogram
 from clusterconsensus.runtime.requests.client_requests import ClientRequests
 from clusterconsensus.runtime.requests.flow_control import SendWindow
 from clusterconsensus.settings import KIB, Settings

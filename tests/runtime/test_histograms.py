@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterconsensus.runtime.monitors.histograms import CommitTimes, EntrySizes, Histogram
+from clusterconsensus.runtime.histograms import CommitTimes, EntrySizes, Histogram
 from tests.runtime.helpers import Bench, run
 
 BOUNDS = (1.0, 2.0, 4.0)

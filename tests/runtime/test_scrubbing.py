@@ -9,7 +9,7 @@ from typing import cast
 
 from clusterconsensus.consensus.types import SnapshotId
 from clusterconsensus.errors import DamagedError
-from clusterconsensus.runtime.monitors.scrubber import SLICE_BYTES, Scrubber
+from clusterconsensus.runtime.snapshots.scrubber import SLICE_BYTES, Scrubber
 from clusterconsensus.runtime.worker import ThreadWorker, Worker
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.storage.journal import Journal

@@ -8,8 +8,7 @@ from typing import Any, NamedTuple
 from rich.table import Table
 
 from clusterconsensus.cli.tables import plain_table, plain_text
-from clusterconsensus.runtime.logger import duration
-from clusterconsensus.store.model.rows import (
+from clusterconsensus.listings import (
     DeadLetterRow,
     LeaseRow,
     Listing,
@@ -17,6 +16,7 @@ from clusterconsensus.store.model.rows import (
     QueueRow,
     ScheduleRow,
 )
+from clusterconsensus.runtime.logger import duration
 
 Lines = Iterator[tuple[object, ...]]
 

@@ -18,11 +18,11 @@ import msgspec
 from clusterconsensus.codec.deep_decode import KeyMap, decode_nested
 from clusterconsensus.codec.models import decoder, encode
 from clusterconsensus.codec.outline import Outline, Run, header, outline
+from clusterconsensus.machine.corrections import Repair, apply_repairs
 from clusterconsensus.machine.decoder import decode_in_pieces
 from clusterconsensus.machine.encoder import Encoder
 from clusterconsensus.machine.evolution import Adapter
 from clusterconsensus.machine.fields import Fields, Records, fields_in, hints_of, records_in
-from clusterconsensus.machine.repairs import Repair, apply_repairs
 from clusterconsensus.machine.writer import Writer
 from clusterconsensus.util.memory import release
 

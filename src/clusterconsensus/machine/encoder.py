@@ -23,8 +23,8 @@ import msgspec
 from clusterconsensus.codec.models import decoder, encode, encode_canonical, is_model
 from clusterconsensus.codec.nesting import EXACT, SETS, SIMPLE
 from clusterconsensus.codec.outline import header
+from clusterconsensus.machine.corrections import Path, Repair, children, find_repairs, undeclared
 from clusterconsensus.machine.fields import Field, record_fields
-from clusterconsensus.machine.repairs import Path, Repair, children, find_repairs, undeclared
 
 STEP_OBJECTS = 4_000
 """The number of objects in one step."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
+from clusterconsensus.listings import QueueRow
 from clusterconsensus.monitoring.metrics import Metric
 from clusterconsensus.store.member.inspector import Inspector
-from clusterconsensus.store.model.rows import QueueRow
 
 MAX_NAMED = 50
 """Queues that get their own label value. The remaining ones are summed under ``OTHER``."""

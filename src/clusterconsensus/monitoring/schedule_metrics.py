@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
+from clusterconsensus.listings import ScheduleRow
 from clusterconsensus.monitoring.metrics import Metric
 from clusterconsensus.monitoring.queue_metrics import MAX_NAMED, MAX_SCANNED, OTHER
 from clusterconsensus.store.member.inspector import Inspector
-from clusterconsensus.store.model.rows import ScheduleRow
 
 FAILED_STATES = ("failed", "interrupted", "invalid")
 

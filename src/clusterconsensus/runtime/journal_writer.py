@@ -16,8 +16,8 @@ from collections.abc import Callable
 
 from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.errors import DiskFullError
+from clusterconsensus.runtime.histograms import Histogram
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.monitors.histograms import Histogram
 from clusterconsensus.runtime.worker import IDLE_SECONDS, ResultT
 from clusterconsensus.storage import disk_thread
 from clusterconsensus.storage.disk_thread import DiskThread

@@ -11,7 +11,7 @@ from clusterconsensus.consensus.types import Member, member_id_of
 from clusterconsensus.consensus.versions import holding_back
 from clusterconsensus.errors import OutOfFilesError
 from clusterconsensus.runtime.driver import Driver
-from clusterconsensus.runtime.monitors.histograms import Distribution
+from clusterconsensus.runtime.histograms import Distribution
 from clusterconsensus.runtime.monitors.quorum_monitor import TOLERANT_VOTERS
 from clusterconsensus.runtime.status import Status
 from clusterconsensus.state import hooks_of

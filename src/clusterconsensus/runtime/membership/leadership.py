@@ -24,8 +24,8 @@ from clusterconsensus.consensus.types import (
     member_id_of,
 )
 from clusterconsensus.errors import ConsensusError, ElectionError
+from clusterconsensus.runtime.histograms import CommitTimes
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.monitors.histograms import CommitTimes
 from clusterconsensus.runtime.requests.membership_requests import MembershipRequests
 from clusterconsensus.runtime.status import BecameMaster, LostMaster, MasterChanged
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import takewhile
 
 from clusterconsensus.errors import SettingsError
+from clusterconsensus.listings import SHOWN_PROCESSES, display
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.model.layout import READER, owner_key, parse_owner
 from clusterconsensus.store.model.operations import (
@@ -15,7 +16,6 @@ from clusterconsensus.store.model.operations import (
     KeyValue,
     Range,
 )
-from clusterconsensus.store.model.rows import SHOWN_PROCESSES, display
 from clusterconsensus.store.recipes.wait_queue import read_queue
 
 
