@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 from importlib import import_module
+from importlib.util import resolve_name
 from pathlib import Path
 
 import pytest
@@ -69,8 +70,9 @@ def test_every_export_resolves_and_unknown_names_do_not(name):
 @pytest.mark.parametrize(("old", "new"), MOVED.items())
 def test_released_path_imports_the_moved_module(old, new):
     module = import_module(f"clusterconsensus.store.{old}")
-    assert module is import_module(f"clusterconsensus.store.{new}")
-    assert module.__spec__.name == f"clusterconsensus.store.{new}"
+    name = resolve_name(f".{new}", "clusterconsensus.store")
+    assert module is import_module(name)
+    assert module.__spec__.name == name
 
 
 def test_released_paths_work_as_the_first_import_and_in_pickles():

@@ -1,11 +1,11 @@
-"""The rows of the listings, as the admin listener sends them in JSON.
+"""The listings of a store's contents, as the admin listener sends them in JSON.
 
 Names and values are for display: they are escaped and shortened. Times are Unix seconds.
 """
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -103,3 +103,18 @@ class Listing(msgspec.Struct, Generic[RowT], frozen=True):
     time: float
     usage: dict[str, int]
     """The same figures as ``Status.store``."""
+
+
+class Listings(Protocol):
+    """What a store shows to the admin listener and to the metrics of its member."""
+
+    async def page(
+        self, section: str, *, prefix: bytes, queue: bytes, cursor: str, limit: int
+    ) -> Listing[Any]:
+        """Return one page of a listing."""
+
+    def first_queues(self, steps: int) -> tuple[list[QueueRow], bool]:
+        """Return the queues found in this many steps, and whether the scan was cut short."""
+
+    def first_schedules(self, steps: int) -> tuple[list[ScheduleRow], bool, float]:
+        """Like ``first_queues``, for schedules; also return the Unix time."""

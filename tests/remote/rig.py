@@ -15,7 +15,7 @@ from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.simulation.world.network import Network
 from clusterconsensus.simulation.world.worker import SimulatedWorker
 from clusterconsensus.store import StoreClient
-from clusterconsensus.store.embedded import StoreOnParticipant
+from clusterconsensus.store.local import StoreOnParticipant
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.codec import StoreCodec
 from clusterconsensus.transport.client_protocol import admit, error_reply, respond

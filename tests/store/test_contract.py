@@ -8,7 +8,7 @@ import pytest
 
 from clusterconsensus import ConsensusError, ParticipantClosedError
 from clusterconsensus.store import InvalidOperationError, LeaseLostError, WaitTimeoutError
-from clusterconsensus.store.embedded import StoreOnParticipant
+from clusterconsensus.store.local import StoreOnParticipant
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import RevokeLease
 from tests.patience import PATIENCE, until

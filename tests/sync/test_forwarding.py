@@ -6,14 +6,14 @@ import inspect
 import pytest
 
 from clusterconsensus import client
-from clusterconsensus.store import api, embedded, shared
+from clusterconsensus.store import api, local, shared
 from clusterconsensus.store.caller import base
 from clusterconsensus.store.caller.remote import key_client
 from clusterconsensus.sync import client as sync_client
 from clusterconsensus.sync import lock, mirror, participant, recipes, schedule
 from clusterconsensus.sync import store as sync_store
 
-MODULES = [client, key_client, api, base, embedded, shared]
+MODULES = [client, key_client, api, base, local, shared]
 MODULES += [sync_client, sync_store, lock, mirror, participant, recipes, schedule]
 
 

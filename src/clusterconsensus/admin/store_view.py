@@ -11,7 +11,6 @@ from starlette.responses import Response
 
 from clusterconsensus.errors import SettingsError
 from clusterconsensus.participant import Participant
-from clusterconsensus.store.member.service import inspector_of
 
 HEADERS = {
     "Cache-Control": "no-store",
@@ -38,8 +37,8 @@ async def listing_response(participant: Participant[Any], request: Request) -> R
         SettingsError: a parameter is invalid, or the participant does not run a store.
         ConsensusError: the member cannot serve a read of the requested consistency.
     """
-    inspector = inspector_of(participant)
-    if inspector is None:
+    listings = participant.client_access.listings
+    if listings is None:
         raise SettingsError(f"cluster {participant.cluster!r} is not a store")
     given = parse_qsl(request.scope["query_string"].decode("latin-1"), encoding="latin-1")
     try:
@@ -47,7 +46,7 @@ async def listing_response(participant: Participant[Any], request: Request) -> R
     except msgspec.ValidationError as error:
         raise SettingsError(f"invalid query parameter: {error!s:.200}") from None
     await participant.read(lambda _: None, consistency=query.consistency)
-    page = await inspector.page(
+    page = await listings.page(
         request.path_params["section"],
         prefix=query.prefix.encode("latin-1"),
         queue=query.queue.encode("latin-1"),

@@ -15,7 +15,7 @@ from clusterconsensus.etcd.errors import LEADER_FAILED, NO_LEADER, Code, EtcdErr
 from clusterconsensus.etcd.leader import LeaderMonitor
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.runtime.status import Status
-from clusterconsensus.store.embedded import StoreOnParticipant
+from clusterconsensus.store.local import StoreOnParticipant
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.errors import QuotaExceededError
 from clusterconsensus.store.model.operations import Change, Range, RangeResult, Result

@@ -18,7 +18,7 @@ from clusterconsensus.etcd.gateway import Gateway
 from clusterconsensus.etcd.listener import EtcdListener
 from clusterconsensus.etcd.methods import methods
 from clusterconsensus.etcd.monitoring import Monitoring
-from clusterconsensus.store.embedded import StoreOnParticipant
+from clusterconsensus.store.local import StoreOnParticipant
 from clusterconsensus.store.model.operations import Announce
 from clusterconsensus.store.model.validation import check
 from clusterconsensus.transport.address import format_address, parse_address

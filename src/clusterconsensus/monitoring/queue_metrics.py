@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from clusterconsensus.listings import QueueRow
+from clusterconsensus.listings import Listings, QueueRow
 from clusterconsensus.monitoring.metrics import Metric
-from clusterconsensus.store.member.inspector import Inspector
 
 MAX_NAMED = 50
 """Queues that get their own label value. The remaining ones are summed under ``OTHER``."""
@@ -27,9 +26,9 @@ class Queues:
     named: int
 
     @classmethod
-    def read(cls, inspector: Inspector, with_names: bool) -> Queues:
+    def read(cls, listings: Listings, with_names: bool) -> Queues:
         """Scan the queues. Call this in the member's event loop."""
-        return cls(*inspector.first_queues(MAX_SCANNED), MAX_NAMED if with_names else 0)
+        return cls(*listings.first_queues(MAX_SCANNED), MAX_NAMED if with_names else 0)
 
     def by_label(self, field: str) -> dict[str, int]:
         """Sum one field of the rows by label value."""

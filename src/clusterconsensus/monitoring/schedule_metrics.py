@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from clusterconsensus.listings import ScheduleRow
+from clusterconsensus.listings import Listings, ScheduleRow
 from clusterconsensus.monitoring.metrics import Metric
 from clusterconsensus.monitoring.queue_metrics import MAX_NAMED, MAX_SCANNED, OTHER
-from clusterconsensus.store.member.inspector import Inspector
 
 FAILED_STATES = ("failed", "interrupted", "invalid")
 
@@ -23,9 +22,9 @@ class Schedules:
     named: int
 
     @classmethod
-    def read(cls, inspector: Inspector, with_names: bool) -> Schedules:
+    def read(cls, listings: Listings, with_names: bool) -> Schedules:
         """Scan the schedules. Call this in the member's event loop."""
-        return cls(*inspector.first_schedules(MAX_SCANNED), MAX_NAMED if with_names else 0)
+        return cls(*listings.first_schedules(MAX_SCANNED), MAX_NAMED if with_names else 0)
 
     def overdue_seconds(self, row: ScheduleRow) -> float:
         """Return for how long the next tick of a schedule has been due."""

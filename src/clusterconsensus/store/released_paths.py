@@ -18,7 +18,7 @@ from clusterconsensus.util.lazy import lazy_attributes
 PACKAGE = "clusterconsensus.store."
 
 _BY_PACKAGE = {
-    "model": "atomic.layout codec errors inspection.rows keys limits operations permissions"
+    "model": "atomic.layout codec errors keys limits operations permissions"
     " recipes.schedule_record validation",
     "replicated": "atomic.indexes draft execution history keyspace legacy queries snapshot"
     " sorted_map",
@@ -39,10 +39,13 @@ MOVED = {
     "atomic.execution": "replicated.atomic_execution",
     "atomic.operations": "model.atomic_operations",
     "atomic.validation": "model.atomic_validation",
+    "inspection.rows": ".listings",
+    "model.rows": ".listings",
     "recipes.turns": "recipes.lock",
     "remote.wire": "wire",
 }
-"""The current name of each module by its released name, both relative to the package."""
+"""The current name of each module by its released name, both relative to the package. A leading
+dot means the package above."""
 
 _FORMER_PACKAGES = ("atomic", "inspection", "remote")
 
@@ -66,6 +69,6 @@ class ReleasedPaths:
         """Replace the empty module with the moved one, or make it a package of old names."""
         name = module.__name__
         if (new := MOVED.get(name.removeprefix(PACKAGE))) is not None:
-            sys.modules[name] = import_module(PACKAGE + new)
+            sys.modules[name] = import_module(f".{new}", __package__)
         else:
             vars(module)["__getattr__"], _ = lazy_attributes(name)

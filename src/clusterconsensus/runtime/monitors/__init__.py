@@ -2,6 +2,6 @@
 
 ``quorum_monitor``: unreachable members. ``name_conflict_monitor``: another cluster with the same
 name. ``certificate_monitor``: an expired certificate. ``loop_monitor``: a blocked event loop.
-``signal_monitor``: a missing SIGTERM handler. ``scrubber``: corruption on disk. ``histograms``:
-latencies. ``transfer_monitor``: the progress of snapshot transfers.
+``signal_monitor``: a missing SIGTERM handler. ``transfer_monitor``: the progress of snapshot
+transfers.
 """

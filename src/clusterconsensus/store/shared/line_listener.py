@@ -8,7 +8,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from clusterconsensus.store.embedded import Store
+from clusterconsensus.store.local import LocalStore
 from clusterconsensus.store.member.line_server import LineServer
 from clusterconsensus.transport.address import within_file_limit
 from clusterconsensus.transport.asgi import listener
@@ -18,7 +18,7 @@ _log = logging.getLogger("clusterconsensus.store")
 
 
 @asynccontextmanager
-async def serve_lines(store: Store, path: str) -> AsyncIterator[None]:
+async def serve_lines(store: LocalStore, path: str) -> AsyncIterator[None]:
     """Listen at a Unix socket. A worker that finds it full uses HTTP.
 
     Raises:

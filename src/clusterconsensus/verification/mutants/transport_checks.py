@@ -114,9 +114,8 @@ async def _member(
         environment=Environment(files=disk, make_worker=lambda name: worker),
         transport=cast(Transport, posted),  # only ``send`` is called
     )
-    driver = Driver(
-        opened.parts, EventPublisher(EventHandler(), lambda data: data, 1), lambda error: None
-    )
+    publisher = EventPublisher(EventHandler(), lambda data: data, 1)
+    driver = Driver(opened.parts, opened.replay, publisher, lambda error: None)
     opened.attach(driver)
     return opened, driver
 
