@@ -34,6 +34,7 @@ def test_importing_the_package_loads_only_its_errors():
     own = {name for name in loaded if name.startswith("clusterconsensus.")}
     assert own == {
         "clusterconsensus.errors",
+        "clusterconsensus.util",
         "clusterconsensus.util.lazy",
         "clusterconsensus.version",
     }

@@ -8,8 +8,8 @@ import pytest
 
 from clusterconsensus.storage import identity, records, segments
 from clusterconsensus.storage.journal_scan import Scan
-from clusterconsensus.verification.journals.checks import check_flips
 from tests.searches import how_many
+from tests.verification.journal_checks import check_flips
 
 EVERY = how_many(15, 1)
 """Of so many bytes one is flipped; a step that is odd comes by all eight bits."""

@@ -1,7 +1,6 @@
 """All acknowledged data survives a power failure at any file operation.
 
-The check is part of the library (``verification.journals``). These tests run it, and verify that it
-detects injected bugs.
+These tests run the check in ``journal_checks``, and verify that it detects injected bugs.
 """
 
 from __future__ import annotations
@@ -20,8 +19,6 @@ from clusterconsensus.storage.journal import Journal
 from clusterconsensus.storage.journal_scan import Scan
 from clusterconsensus.storage.records import HEADER_BYTES
 from clusterconsensus.storage.segments import segment_path
-from clusterconsensus.verification.journals import checks as journals
-from clusterconsensus.verification.journals.checks import check_crash_states
 from clusterconsensus.verification.journals.crash_states import (
     crash_states,
     every_cut,
@@ -41,6 +38,8 @@ from tests.storage.model import (
     open_journal,
     read_all,
 )
+from tests.verification import journal_checks as journals
+from tests.verification.journal_checks import check_crash_states
 
 
 def some_cuts(content: Content) -> list[bytes]:

@@ -1,5 +1,5 @@
-"""Tests the journal against every disk state after a power failure, and against bit flips.
+"""Tests the journal against every disk state after a power failure.
 
-``checks`` runs both tests on the real journal. ``scenarios`` defines the operations, ``model`` the
-expected contents, and ``crash_states`` enumerates the disk states.
+``scenarios`` runs operations on the real journal, ``model`` has the expected contents, and
+``crash_states`` enumerates the disk states.
 """
