@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.effects import Effect
-from clusterconsensus.consensus.handover import CALM_TIMEOUTS, ENOUGH_SYNCS, LEVEL_ENTRIES
+from clusterconsensus.consensus.handover import CALM_TIMEOUTS, ENOUGH_SYNCS, MAX_LAG_ENTRIES
 from clusterconsensus.consensus.log import encode_configuration
 from clusterconsensus.consensus.messages import (
     Accept,
@@ -250,7 +250,7 @@ def test_handover_target_is_chosen_by_priority_then_log_length() -> None:
 def test_submits_are_not_held_for_target_that_lags_far_behind() -> None:
     one = Led()
     match = one.local.log.last_seq
-    for attempt in range(LEVEL_ENTRIES + 2):
+    for attempt in range(MAX_LAG_ENTRIES + 2):
         submit(one, attempt + 1)
         one.hear(C)
     one.hear(B, match=match)

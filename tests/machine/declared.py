@@ -7,8 +7,9 @@ from itertools import pairwise
 from clusterconsensus import ReplayError
 from clusterconsensus.machine import sample
 from clusterconsensus.verification.deploys.deployment import expect
-from clusterconsensus.verification.deploys.scenarios import SETTLE_SECONDS, traffic
+from clusterconsensus.verification.deploys.scenarios import traffic
 from clusterconsensus.verification.deploys.versions import FIRST, Ledger, deployed
+from tests.machine.random_deploys import SETTLE_SECONDS
 
 OUTDATED = "deploy a class that supports version"
 

@@ -25,10 +25,10 @@ from clusterconsensus.verification.deploys.versions import (
     CHARGING,
     FIRST,
     Charging,
-    Unloadable,
     deployed,
 )
 from tests.machine.declared import DECLARED, OUTDATED, WithoutFirst, charges, in_force
+from tests.machine.random_deploys import Unloadable
 from tests.participant.helpers import Book, cluster, run
 from tests.patience import eventually
 

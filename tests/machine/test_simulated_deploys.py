@@ -16,11 +16,11 @@ from clusterconsensus.verification.deploys.scenarios import (
     crash_the_only_old_member,
     incompatible_deploys,
     lost_master,
-    random_deploys,
     traffic,
 )
 from clusterconsensus.verification.deploys.versions import CHARGING, FIRST, deployed
 from tests.machine.declared import Rollouts, treat_as_large
+from tests.machine.random_deploys import Renamed, Unloadable, random_deploys
 from tests.patience import until
 from tests.searches import how_many
 
@@ -138,7 +138,7 @@ def test_takeover_before_the_difference_is_known_is_not_silent():
 
 
 def test_member_that_missed_two_deploys_starts_with_the_newest_version():
-    renamed = deployed(versions.Renamed)
+    renamed = deployed(Renamed)
 
     async def scenario(cluster):
         await cluster.book("a")
@@ -157,7 +157,7 @@ def test_version_that_cannot_load_the_state_of_the_master_is_refused():
     async def scenario(cluster):
         await cluster.book("a")
         await cluster.stop("a")
-        error = await cluster.start("a", deployed(versions.Unloadable))
+        error = await cluster.start("a", deployed(Unloadable))
         assert isinstance(error, ReplayError)
         assert "A repair failed too" in str(error)
         assert await cluster.start("a", FIRST) is None
@@ -316,7 +316,7 @@ def test_quarantine_does_not_admit_a_version_that_can_load_nothing():
     async def scenario(cluster):
         await crash_the_only_old_member(cluster)
         await cluster.stop("a")
-        assert isinstance(await cluster.start("a", deployed(versions.Unloadable)), ReplayError)
+        assert isinstance(await cluster.start("a", deployed(Unloadable)), ReplayError)
         assert await cluster.start("a", CHARGING) is None
         await cluster.start("c", FIRST)
 

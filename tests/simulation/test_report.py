@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from clusterconsensus.simulation.report.explanations import INVARIANTS, explain, explanation
+from clusterconsensus.simulation.report.explanations import INVARIANTS, explain
 from clusterconsensus.simulation.report.recording import Finding, Recorder, Recording, Span
 from clusterconsensus.simulation.report.report import render, verdict
 from tests.patience import PATIENCE
@@ -268,8 +268,8 @@ def test_rule_without_explanation_falls_back_to_its_section() -> None:
     assert "electing a master" in explain("E5").promise
     assert "E5" in explain("E5").place
     assert "“I-99” is a check" in explain("I-99").promise
-    assert explanation("I-4").count("\n\n") == 2
-    assert "not applied" in explanation("X4")
+    assert len(explain("I-4")) == 3
+    assert "not applied" in " ".join(explain("X4"))
     for rule in ("D1", "D4", "I-16", "X1", "W3", "crash", "liveness", ""):
         assert all(explain(rule)), rule
 

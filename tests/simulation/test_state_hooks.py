@@ -5,10 +5,10 @@ from unittest.mock import Mock
 import pytest
 
 from clusterconsensus.simulation.checkers.state_invariants import InstrumentedState
-from clusterconsensus.simulation.state_checks.forbidden_calls import watched
 from clusterconsensus.state import Hooks, hooks_of
 from clusterconsensus.store import StoreCodec, StoreState
 from tests.participant.helpers import Book, cluster, run
+from tests.simulation.watched_state import watched
 
 
 def instrumented(state):

@@ -82,7 +82,6 @@ class Clients:
         self._rng = rng
         self._stopped = False
         self._tasks: list[asyncio.Task[None]] = []
-        self._lives = 0
         self._shown: dict[int, int] = {}
         self._acknowledged: list[tuple[float, int]] = []
         """Each increase in the number of acknowledged changes, as time and count."""

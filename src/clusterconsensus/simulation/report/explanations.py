@@ -363,8 +363,3 @@ def explain(rule: str) -> Explanation:
         "The message above describes the problem.",
         "Check the last events before the violation.",
     )
-
-
-def explanation(rule: str) -> str:
-    """Return the explanation of a rule as three paragraphs of text."""
-    return "\n\n".join(explain(rule))

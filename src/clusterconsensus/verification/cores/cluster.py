@@ -488,7 +488,6 @@ class Cluster:
             if member.holds_apply:
                 self.say(f"{member} knows that {effect.seq} is committed")
         elif isinstance(effect, effects.Halt):
-            member.halted = effect.reason
             if self.notes is not None:
                 self.notes.mark(member.id, "halt", effect.reason)
             self.say(f"{member} halts: {effect.reason}")

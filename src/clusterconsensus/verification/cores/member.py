@@ -116,7 +116,6 @@ class Member:
         self.client = Client(0)
         self.starts = 0
         self.replica: Replica | None = None
-        self.halted = ""
         self.diverged = False
         self.holds_disk = False
         self.holds_apply = False
@@ -231,7 +230,6 @@ class Member:
         self.asked_apply = commit
         self.asked_install = None
         self.taking = None
-        self.halted = ""
         self.diverged = False
         if time_stands:
             self.local.time = ReplicatedTime(slowest=0.0)
