@@ -19,8 +19,9 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from clusterconsensus.codec.canonical import force_setattr
-from clusterconsensus.codec.models import encode_field, is_model
+from clusterconsensus.codec.models import encode_field
 from clusterconsensus.codec.nesting import SETS, SIMPLE
+from clusterconsensus.codec.records import is_model
 from clusterconsensus.machine.fields import record_fields
 from clusterconsensus.util.memory import STEP_OBJECTS, release
 

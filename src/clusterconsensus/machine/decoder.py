@@ -14,9 +14,9 @@ from typing import Any, Generic, Union, get_args, get_origin
 import msgspec
 
 from clusterconsensus.codec.canonical import force_setattr
-from clusterconsensus.codec.models import is_model
 from clusterconsensus.codec.nesting import SETS
 from clusterconsensus.codec.outline import Outline, Run, header
+from clusterconsensus.codec.records import is_model
 from clusterconsensus.machine.fields import Field, record_fields
 
 Decode = Callable[[bytes | memoryview, Any], Any]

@@ -13,10 +13,10 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from enum import Enum
 from functools import lru_cache
 from itertools import chain, islice, repeat
-from operator import attrgetter
 from typing import Any, TypeAlias
 
 from clusterconsensus.codec.nesting import EXACT, SETS, SIMPLE
+from clusterconsensus.codec.records import column_of
 from clusterconsensus.machine.base import Machine
 from clusterconsensus.machine.digest_columns import Column, attribute_sources, field_sources
 from clusterconsensus.machine.digest_encoding import (
@@ -171,7 +171,7 @@ class _Walker:
                 at = list(map(crc32, repeat(tagged(source.label)), locations))
             else:
                 target, at = column.child(source), locations
-            parts = _values_of(source.name, values)
+            parts = column_of(source.name, values)
             yield self.add_batch(target, parts, at, is_exact and source.is_exact)
 
     def _check_acyclic(self, values: list[Any]) -> _Task:
@@ -225,13 +225,6 @@ def _by_type(values: list[Any], locations: list[int]) -> dict[Any, tuple[list[An
         group.append(value)
         at.append(location)
     return groups
-
-
-def _values_of(name: str, records: list[Any]) -> list[Any]:
-    try:
-        return list(map(attrgetter(name), records))
-    except AttributeError:
-        return [getattr(record, name, None) for record in records]
 
 
 def _add_sizes(column: Column, tag: str, containers: list[Any], locations: list[int]) -> list[int]:

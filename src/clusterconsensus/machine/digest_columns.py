@@ -14,7 +14,7 @@ from functools import lru_cache
 from operator import mul
 from typing import Any, get_args, get_origin
 
-from clusterconsensus.codec.models import is_model
+from clusterconsensus.codec.records import is_model
 from clusterconsensus.machine.base import attributes_of
 from clusterconsensus.machine.digest_encoding import class_name, record_layout
 from clusterconsensus.machine.fields import record_fields, types_in

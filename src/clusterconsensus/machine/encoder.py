@@ -20,9 +20,10 @@ from typing import Any, Union, get_args, get_origin
 
 import msgspec
 
-from clusterconsensus.codec.models import decoder, encode, encode_canonical, is_model
+from clusterconsensus.codec.models import decoder, encode, encode_canonical
 from clusterconsensus.codec.nesting import EXACT, SETS, SIMPLE
 from clusterconsensus.codec.outline import header
+from clusterconsensus.codec.records import column_of, is_model
 from clusterconsensus.machine.corrections import Path, Repair, children, find_repairs, undeclared
 from clusterconsensus.machine.fields import Field, record_fields
 
@@ -99,14 +100,7 @@ class Columns:
                 self.needs_canonical = True
             elif min(map(len, map(vars, column))) < len(names):
                 self.needs_canonical = True
-        return [_values_of(field.name, column) for field in fields]
-
-
-def _values_of(name: str, records: list[Any]) -> list[Any]:
-    try:
-        return list(map(attrgetter(name), records))
-    except AttributeError:
-        return [getattr(record, name, None) for record in records]
+        return [column_of(field.name, column) for field in fields]
 
 
 class Encoder:

@@ -18,7 +18,7 @@ from types import MemberDescriptorType
 from typing import Any
 
 from clusterconsensus.codec.canonical import force_setattr
-from clusterconsensus.codec.models import is_model
+from clusterconsensus.codec.records import is_model
 from clusterconsensus.machine.base import Machine, attributes_of
 from clusterconsensus.machine.fields import record_fields
 
