@@ -18,7 +18,7 @@ import msgspec
 from clusterconsensus.codec.deep_decode import KeyMap, decode_nested
 from clusterconsensus.codec.models import decoder, encode
 from clusterconsensus.codec.outline import Outline, Run, header, outline
-from clusterconsensus.machine.corrections import Repair, apply_repairs
+from clusterconsensus.machine.corrections import Correction, apply_corrections
 from clusterconsensus.machine.decoder import decode_in_pieces
 from clusterconsensus.machine.encoder import Encoder
 from clusterconsensus.machine.evolution import Adapter
@@ -39,6 +39,7 @@ class Metadata(msgspec.Struct, omit_defaults=True):
 
     fields: Fields | None = None
     repairs: list[bytes] = []
+    """Encoded lists of corrections, under the name that snapshots store."""
     removed: bool = False
     """Whether the class that wrote the snapshot no longer had the attribute."""
     records: Records = {}
@@ -57,7 +58,7 @@ class Loaded(msgspec.Struct, frozen=True):
 
 _decode_map = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 _decode_metadata = msgspec.msgpack.Decoder(dict[str, Metadata]).decode
-_decode_repairs = msgspec.msgpack.Decoder(list[Repair]).decode
+_decode_corrections = msgspec.msgpack.Decoder(list[Correction]).decode
 
 
 class Attributes:
@@ -140,17 +141,18 @@ class Attributes:
         }
         for name, annotation in self.annotations.items():
             encoder.chunks.append(encode(name))
-            encoder.repairs, start = metadata[name].repairs, len(encoder.chunks)
+            encoder.corrections, start = metadata[name].repairs, len(encoder.chunks)
             try:
                 yield from encoder.add(values[name], annotation)
             except TypeError as error:
                 raise TypeError(f"{self.owner}.{name} {error}") from None
             initial = yield from self._encode_initial(name)
             metadata[name].is_initial = (
-                encoder.chunks[start:] == initial.chunks and encoder.repairs == initial.repairs
+                encoder.chunks[start:] == initial.chunks
+                and encoder.corrections == initial.corrections
             )
         for name in self.annotations:
-            encoder.repairs = metadata[name].repairs
+            encoder.corrections = metadata[name].repairs
             yield from encoder.add_references(values[name])
         for name, (data, kept) in loaded.removed.items():
             if not kept.is_initial:  # a version that adds it again has its own initial value
@@ -210,9 +212,11 @@ class Attributes:
             writer = Writer(about.fields, self.fields[name], self._retired, about.records)
             decode = partial(_decode_adapted, Adapter(writer, annotation))
         value = decode_in_pieces(saved, annotation, decode)
-        repairs: list[Any] = [each for chunk in about.repairs for each in _decode_repairs(chunk)]
-        value = apply_repairs(value, repairs, shared)
-        release(repairs)
+        corrections: list[Any] = [
+            each for chunk in about.repairs for each in _decode_corrections(chunk)
+        ]
+        value = apply_corrections(value, corrections, shared)
+        release(corrections)
         return value
 
     def _check_not_renamed(self, name: str, saved: Outline, added: list[str]) -> None:

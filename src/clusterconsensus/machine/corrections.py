@@ -2,7 +2,7 @@
 
 A tuple under ``Any`` decodes as a list, 0 under ``float`` as 0.0, a zoned datetime in UTC, and an
 object with two references as two objects. A restarted member would then behave differently from the
-others. So a snapshot lists each such difference as a ``Repair``, which is applied after decoding.
+others. So a snapshot lists each such difference as a ``Correction``, which is applied after decoding.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _CAST_TYPES: dict[str, Any] = {kind.__name__: kind for kind in chain(*_CASTS)}
 _CONTAINERS: dict[str, Any] = {kind.__name__: kind for kind in (dict, list, tuple, set, frozenset)}
 
 
-class Repair(msgspec.Struct, array_like=True, gc=False):
+class Correction(msgspec.Struct, array_like=True, gc=False):
     """One correction of a decoded value.
 
     It is skipped unless the value has the type ``decoded_as``, since annotations may change.
@@ -56,26 +56,26 @@ def children(value: Any) -> Iterable[tuple[Any, Any]]:
     return [(field.name, getattr(value, field.name, None)) for field in fields]
 
 
-def find_repairs(value: Any, decoded: Any, path: Path = ()) -> Iterator[Repair]:
-    """Yield the repairs that turn ``decoded`` into ``value``.
+def find_corrections(value: Any, decoded: Any, path: Path = ()) -> Iterator[Correction]:
+    """Yield the corrections that turn ``decoded`` into ``value``.
 
     Raises:
-        TypeError: a difference cannot be repaired. The message continues the attribute's name.
+        TypeError: a difference cannot be correctioned. The message continues the attribute's name.
     """
     kind, other = type(value), type(decoded)
     if kind in SIMPLE:
         if kind is not other or (value != decoded and repr(value) != repr(decoded)):
-            yield Repair(path, "value", value, other.__name__)
+            yield Correction(path, "value", value, other.__name__)
         return
     if kind is not other:
         if isinstance(value, Enum) and _enum(kind.__module__, kind.__qualname__) is kind:
-            yield Repair(path, "enum", (kind.__module__, kind.__qualname__), other.__name__)
+            yield Correction(path, "enum", (kind.__module__, kind.__qualname__), other.__name__)
             return
         if {kind, other} in _CASTS:
-            yield Repair(path, "cast", kind.__name__, other.__name__)
+            yield Correction(path, "cast", kind.__name__, other.__name__)
         elif kind in _CONTAINERS.values():  # such as a list under set, or a dict under a dataclass
             argument = (kind.__name__, encode_field(value))
-            yield Repair(path, "container", argument, other.__name__)
+            yield Correction(path, "container", argument, other.__name__)
             decoded = _container(*argument)
         else:
             raise TypeError(
@@ -88,26 +88,26 @@ def find_repairs(value: Any, decoded: Any, path: Path = ()) -> Iterator[Repair]:
     elif record_fields(kind) is not None:
         _check_undeclared(value, decoded)
         if is_model(kind) and value.model_fields_set != decoded.model_fields_set:
-            yield Repair(path, "fields_set", sorted(value.model_fields_set))
+            yield Correction(path, "fields_set", sorted(value.model_fields_set))
     elif kind is datetime:
         if value.tzinfo != decoded.tzinfo or value.fold:
-            yield Repair(path, "zone", _local_time(value), "datetime")
+            yield Correction(path, "zone", _local_time(value), "datetime")
     elif value != decoded and repr(value) != repr(decoded):
         raise TypeError(f"holds a {kind.__qualname__} that would change after a restart")
     if isinstance(value, SETS):
-        yield from _member_repairs(value, decoded, path)
+        yield from _member_corrections(value, decoded, path)
     for (step, part), (_, restored) in zip(children(value), children(decoded), strict=True):
-        yield from find_repairs(part, restored, (*path, step))
+        yield from find_corrections(part, restored, (*path, step))
 
 
-def _member_repairs(value: Any, decoded: Any, path: Path) -> Iterator[Repair]:
+def _member_corrections(value: Any, decoded: Any, path: Path) -> Iterator[Correction]:
     equal = {member: member for member in decoded}
     encoded = {encode_field(member): member for member in decoded}
     for member in sorted(value, key=encode_field):
         restored = equal[member] if member in equal else encoded.get(encode_field(member), ...)
         if restored is ...:
             raise TypeError("holds a set whose members would change after a restart")
-        yield from find_repairs(member, restored, (*path, encode_field(restored)))
+        yield from find_corrections(member, restored, (*path, encode_field(restored)))
 
 
 def undeclared(record: Any) -> dict[str, Any]:
@@ -178,53 +178,57 @@ def _moved_enum(name: str) -> type[Enum] | None:
     return found.pop() if len(found) == 1 else None
 
 
-def apply_repairs(value: Any, repairs: list[Repair], shared: dict[int, Any], depth: int = 0) -> Any:
-    """Return the repaired value. ``shared`` collects the shared objects of all attributes.
+def apply_corrections(
+    value: Any, corrections: list[Correction], shared: dict[int, Any], depth: int = 0
+) -> Any:
+    """Return the correctioned value. ``shared`` collects the shared objects of all attributes.
 
     Raises:
         TypeError, ValueError, KeyError: an enum member or a time zone no longer exists.
     """
-    below: dict[Any, list[Repair]] = {}
-    for repair in repairs:
-        if len(repair.path) > depth:
-            below.setdefault(repair.path[depth], []).append(repair)
-        elif repair.action == "container" and repair.decoded_as == type(value).__name__:
-            value = _container(*repair.argument)  # first, since the other paths lead into it
+    below: dict[Any, list[Correction]] = {}
+    for correction in corrections:
+        if len(correction.path) > depth:
+            below.setdefault(correction.path[depth], []).append(correction)
+        elif correction.action == "container" and correction.decoded_as == type(value).__name__:
+            value = _container(*correction.argument)  # first, since the other paths lead into it
 
-    def repaired(step: Any, part: Any) -> Any:
-        return apply_repairs(part, below[step], shared, depth + 1) if step in below else part
+    def correctioned(step: Any, part: Any) -> Any:
+        return apply_corrections(part, below[step], shared, depth + 1) if step in below else part
 
     if below and isinstance(value, SETS):
-        value = type(value)(repaired(encode_field(member), member) for member in value)
+        value = type(value)(correctioned(encode_field(member), member) for member in value)
     elif below and isinstance(value, dict):
-        parts = [repaired(*child) for child in children(value)]
+        parts = [correctioned(*child) for child in children(value)]
         value.clear()
         for index in range(0, len(parts), 2):  # one call of update would block other threads
             value[parts[index]] = parts[index + 1]
     elif below and isinstance(value, list | tuple):
-        value = getattr(value, "_make", type(value))(repaired(*each) for each in children(value))
+        value = getattr(value, "_make", type(value))(
+            correctioned(*each) for each in children(value)
+        )
     elif below:
         for name, part in children(value):
-            force_setattr(value, name, repaired(name, part))
+            force_setattr(value, name, correctioned(name, part))
     if len(below) > STEP_OBJECTS:
         lists: list[object] = [*below.values()]
         below.clear()
         release(lists)
-    for repair in repairs:
-        if len(repair.path) == depth and repair.decoded_as in ("", type(value).__name__):
-            value = _apply(value, repair, shared)
+    for correction in corrections:
+        if len(correction.path) == depth and correction.decoded_as in ("", type(value).__name__):
+            value = _apply(value, correction, shared)
     return value
 
 
-def _apply(value: Any, repair: Repair, shared: dict[int, Any]) -> Any:
-    argument = repair.argument
-    match repair.action:
+def _apply(value: Any, correction: Correction, shared: dict[int, Any]) -> Any:
+    argument = correction.argument
+    match correction.action:
         case "value":
             return argument
         case "cast":
             return _CAST_TYPES[argument](value)
         case "container":
-            return value  # ``apply_repairs`` has replaced it
+            return value  # ``apply_corrections`` has replaced it
         case "zone":
             return _datetime(*argument)
         case "enum":

@@ -24,7 +24,13 @@ from clusterconsensus.codec.models import decoder, encode, encode_canonical
 from clusterconsensus.codec.nesting import EXACT, SETS, SIMPLE
 from clusterconsensus.codec.outline import header
 from clusterconsensus.codec.records import column_of, is_model
-from clusterconsensus.machine.corrections import Path, Repair, children, find_repairs, undeclared
+from clusterconsensus.machine.corrections import (
+    Correction,
+    Path,
+    children,
+    find_corrections,
+    undeclared,
+)
 from clusterconsensus.machine.fields import Field, record_fields
 
 STEP_OBJECTS = 4_000
@@ -111,8 +117,8 @@ class Encoder:
 
     def __init__(self) -> None:
         self.chunks: list[bytes] = []
-        self.repairs: list[bytes] = []
-        """Encoded lists of repairs. The caller replaces it for each attribute."""
+        self.corrections: list[bytes] = []
+        """Encoded lists of corrections. The caller replaces it for each attribute."""
         self._seen: dict[int, set[int]] = {}
         """Ids of mutable objects, by address range: growing one large set would cause a pause."""
         self._shared: set[int] = set()
@@ -196,7 +202,7 @@ class Encoder:
         path: Path,
         offset: int = 0,
     ) -> bytes:
-        """Return the final encoding of a value or a chunk, and record the repairs that it needs."""
+        """Return the final encoding of a value or a chunk, and record the corrections that it needs."""
         if columns.needs_canonical:
             data = _encode_sorted(value)  # so that equal states have equal snapshots
         try:
@@ -204,14 +210,14 @@ class Encoder:
         except (msgspec.MsgspecError, TypeError, ValueError) as error:
             raise TypeError(f"does not match its annotation: {error}") from None
         if Columns(decoded).content != columns.content:
-            repairs = list(find_repairs(value, decoded))
-            for repair in repairs:
-                steps = repair.path
+            corrections = list(find_corrections(value, decoded))
+            for correction in corrections:
+                steps = correction.path
                 if offset and not isinstance(value, set):
                     steps = (steps[0] + offset, *steps[1:])
-                repair.path = path + steps
-            if repairs:
-                self.repairs.append(encode(repairs))
+                correction.path = path + steps
+            if corrections:
+                self.corrections.append(encode(corrections))
         return data
 
     def _note(self, ids: list[int]) -> None:
@@ -231,13 +237,13 @@ class Encoder:
             yield
         objects = _walk(value, ()) if self._shared else iter(())
         while batch := list(islice(objects, STEP_OBJECTS // 4)):
-            repairs = [
-                Repair(path, "shared", self._numbers.setdefault(id(part), len(self._numbers)))
+            corrections = [
+                Correction(path, "shared", self._numbers.setdefault(id(part), len(self._numbers)))
                 for path, part in batch
                 if id(part) in self._shared
             ]
-            if repairs:
-                self.repairs.append(encode(repairs))
+            if corrections:
+                self.corrections.append(encode(corrections))
             yield
 
 
