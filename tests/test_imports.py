@@ -4,6 +4,7 @@ import ast
 import re
 import subprocess
 import sys
+import tomllib
 from importlib import import_module
 from importlib.util import resolve_name
 from pathlib import Path
@@ -86,6 +87,12 @@ def test_released_paths_work_as_the_first_import_and_in_pickles():
     assert "clusterconsensus.store.model.layout" in modules_after(program)
 
 
+def test_no_import_contract_has_an_exemption():
+    project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())
+    for contract in project["tool"]["importlinter"]["contracts"]:
+        assert not contract.keys() & {"ignored_imports", "ignore_imports", "exhaustive_ignores"}
+
+
 def test_no_test_module_is_imported_by_another_file():
     """Shared helpers belong in helper modules, so that a test module can be changed freely."""
     tests = Path(__file__).parent
@@ -110,11 +117,34 @@ def private_names_of_other_modules(source):
                 defined.add(name)
             case ast.Attribute(attr=name) | ast.alias(name=name):
                 used.add(name)
-    defined.add("_exit")  # ``os._exit`` is documented
     return {name for name in used - defined if name[0] == "_" and not name.endswith("__")}
 
 
-def test_store_modules_use_no_private_names_of_other_modules():
+OF_THE_STANDARD_LIBRARY = {
+    *("_asdict", "_current_frames", "_exit", "_fields", "_thread"),  # documented
+    *("_ActionsContainer", "_get_running_loop", "_is_owned", "_log_destroy_pending"),
+    *("_set_running_loop", "_socket"),
+}
+INSPECTING = {
+    # The lease of a job, to excuse a job whose lease the simulator has revoked.
+    "simulation/recipes/expiry.py",
+    "simulation/recipes/queue.py",
+    "simulation/recipes/schedule.py",
+    # Checks that set or step the internal state of the code that they check.
+    "verification/explorer/member_state.py",
+    "verification/mutants/runtime_checks.py",
+    "verification/mutants/transport_checks.py",
+}
+
+
+def test_modules_use_no_private_names_of_other_modules():
     assert private_names_of_other_modules("from a import _b; c._d; self._e; f._e") == {"_b", "_d"}
-    for path in Path(import_module("clusterconsensus.store").__path__[0]).rglob("*.py"):
-        assert not private_names_of_other_modules(path.read_text()), path
+    package = Path(import_module("clusterconsensus").__path__[0])
+    found = {
+        str(path.relative_to(package)): names
+        for path in package.rglob("*.py")
+        if "_pb2" not in path.name  # generated
+        and (names := private_names_of_other_modules(path.read_text()) - OF_THE_STANDARD_LIBRARY)
+    }
+    assert {path: names for path, names in found.items() if path not in INSPECTING} == {}
+    assert found.keys() == INSPECTING

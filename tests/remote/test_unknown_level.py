@@ -133,7 +133,7 @@ def test_session_opened_after_a_restart_belongs_to_its_certificate():
         opening = asyncio.ensure_future(member.client_access.open_session("c" * 64, "ada", 30))
         await asyncio.sleep(1)
         await rig.start("bc", "abc")
-        held = member._driver.client_sessions._find(await opening)
+        held = member._driver.client_sessions.find(await opening)
         assert "c" * 64 + "@" in held.owner
 
     simulate(main)

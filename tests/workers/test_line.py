@@ -255,7 +255,7 @@ def test_closed_session_is_replaced(store, host, http):
 
     async def close():
         host.participant.client_access.close_session(lost, None)
-        await soon(lambda: driver_of(host).client_sessions._find(lost) is None)
+        await soon(lambda: driver_of(host).client_sessions.find(lost) is None)
 
     host._call(close)
     assert store.counter("n").add() == 1

@@ -2,7 +2,7 @@
 
 A tuple under ``Any`` decodes as a list, 0 under ``float`` as 0.0, a zoned datetime in UTC, and an
 object with two references as two objects. A restarted member would then behave differently from the
-others. So a snapshot lists each such difference as a ``Correction``, which is applied after decoding.
+others. So a snapshot lists each such difference as a ``Correction`` to apply after decoding.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def find_corrections(value: Any, decoded: Any, path: Path = ()) -> Iterator[Corr
     """Yield the corrections that turn ``decoded`` into ``value``.
 
     Raises:
-        TypeError: a difference cannot be correctioned. The message continues the attribute's name.
+        TypeError: a difference cannot be corrected. The message continues the attribute's name.
     """
     kind, other = type(value), type(decoded)
     if kind in SIMPLE:
@@ -181,7 +181,7 @@ def _moved_enum(name: str) -> type[Enum] | None:
 def apply_corrections(
     value: Any, corrections: list[Correction], shared: dict[int, Any], depth: int = 0
 ) -> Any:
-    """Return the correctioned value. ``shared`` collects the shared objects of all attributes.
+    """Return the corrected value. ``shared`` collects the shared objects of all attributes.
 
     Raises:
         TypeError, ValueError, KeyError: an enum member or a time zone no longer exists.
@@ -193,23 +193,21 @@ def apply_corrections(
         elif correction.action == "container" and correction.decoded_as == type(value).__name__:
             value = _container(*correction.argument)  # first, since the other paths lead into it
 
-    def correctioned(step: Any, part: Any) -> Any:
+    def corrected(step: Any, part: Any) -> Any:
         return apply_corrections(part, below[step], shared, depth + 1) if step in below else part
 
     if below and isinstance(value, SETS):
-        value = type(value)(correctioned(encode_field(member), member) for member in value)
+        value = type(value)(corrected(encode_field(member), member) for member in value)
     elif below and isinstance(value, dict):
-        parts = [correctioned(*child) for child in children(value)]
+        parts = [corrected(*child) for child in children(value)]
         value.clear()
         for index in range(0, len(parts), 2):  # one call of update would block other threads
             value[parts[index]] = parts[index + 1]
     elif below and isinstance(value, list | tuple):
-        value = getattr(value, "_make", type(value))(
-            correctioned(*each) for each in children(value)
-        )
+        value = getattr(value, "_make", type(value))(corrected(*each) for each in children(value))
     elif below:
         for name, part in children(value):
-            force_setattr(value, name, correctioned(name, part))
+            force_setattr(value, name, corrected(name, part))
     if len(below) > STEP_OBJECTS:
         lists: list[object] = [*below.values()]
         below.clear()

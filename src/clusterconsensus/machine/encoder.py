@@ -202,7 +202,7 @@ class Encoder:
         path: Path,
         offset: int = 0,
     ) -> bytes:
-        """Return the final encoding of a value or a chunk, and record the corrections that it needs."""
+        """Return the final encoding of a value or a chunk, and record its corrections."""
         if columns.needs_canonical:
             data = _encode_sorted(value)  # so that equal states have equal snapshots
         try:

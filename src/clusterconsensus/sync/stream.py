@@ -191,3 +191,8 @@ class Stream(Generic[ValueT]):
 
     def __exit__(self, *details: object) -> None:
         self.close()
+
+
+def opened(stream: Stream[ValueT]) -> Stream[ValueT]:
+    """Start a stream now instead of on its first read."""
+    return stream._open()

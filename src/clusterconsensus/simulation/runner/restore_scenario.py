@@ -156,10 +156,10 @@ class RestoreScenario:
     def _check_sessions(self) -> None:
         """Check that the new cluster rejects the secret session numbers of the old one (X6)."""
         (machine, *_) = self._new.masters
-        driver = machine.participant and machine.participant._driver
+        driver = machine.participant and machine.participant.client_access.driver()
         for client in self._clients.left:
             number = client.session.id
-            if driver and number >= FIRST_SECRET_NUMBER and driver.client_sessions._find(number):
+            if driver and number >= FIRST_SECRET_NUMBER and driver.client_sessions.find(number):
                 text = f"{machine} accepted session {number}, which was opened in another cluster"
                 self._new.ghost.fail("X6", text)
 

@@ -444,5 +444,5 @@ def normalise(replica: Replica) -> None:
     for progress in master.progress.values():
         progress.round = progress.answer = 0
         progress.contact_at, progress.near_at = 0.0, -math.inf
-        progress._inflight.clear()
-        progress._inflight_bytes = 0
+        progress.inflight.clear()
+        progress.inflight_bytes = 0
