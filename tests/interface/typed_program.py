@@ -30,6 +30,15 @@ def documented(shared: bool) -> None:
     sync.Store("a", members=M, directory="d", shared=True, beside=lambda member: Admin(member))
 
 
+def serve(member: Store) -> Admin:
+    return Admin(member)
+
+
+def annotated_service() -> None:
+    Store("a", members=M, directory="d", shared=True, beside=serve)
+    SharedStore("a", members=M, directory="d", beside=serve)
+
+
 def from_variables(shared: bool) -> None:
     assert_type(Store.from_env(), SharedStore | StoreClient)
     assert_type(Store.from_env(shared=shared), Store | StoreClient)

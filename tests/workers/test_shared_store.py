@@ -24,7 +24,7 @@ from clusterconsensus import (
 )
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.storage.files import RealFiles
-from clusterconsensus.store import Store
+from clusterconsensus.store import SharedStore, Store
 from clusterconsensus.transport.address import parse_address
 from tests.participant.helpers import FaultyFiles, Ports
 from tests.patience import PATIENCE
@@ -204,3 +204,21 @@ def test_second_process_does_not_wait_for_the_directory_lock(options, monkeypatc
                 assert await second.get("key") is None
 
     asyncio.run(main())
+
+
+def test_service_receives_a_store_however_the_shared_store_is_created(options):
+    class Derived(Store):
+        pass
+
+    members = []
+    options.update(beside=lambda member: contextlib.nullcontext(members.append(member)))
+
+    async def main():
+        for create in (Store, SharedStore):
+            async with create("a", **options) as store:
+                await store.put("key", "value")
+                assert not isinstance(store, Store)
+
+    asyncio.run(main())
+    assert [isinstance(each, Store) for each in members] == [True, True]
+    assert not isinstance(members[0], Derived)

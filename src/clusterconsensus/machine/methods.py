@@ -21,11 +21,11 @@ from clusterconsensus.codec.models import (
     convert,
     encode,
     encode_canonical,
-    is_model,
     is_text_type,
     load_model,
 )
 from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.records import is_model
 from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.errors import ApplyError
 from clusterconsensus.levels import EXACT_RESULTS_LEVEL

@@ -108,7 +108,7 @@ def changed(settings: Settings, words: list[str]) -> Settings:
 class _LostNotices(CommitNotices):
     """Schedules no notice, so that followers learn the commit only from other Accepts."""
 
-    def on_commit(self, now: float) -> None:
+    def on_commit(self, now: float, next_batch_at: float) -> None:
         pass
 
 
