@@ -1,5 +1,7 @@
 """The permissions that each kind of store request needs."""
 
+from typing import get_args
+
 import pytest
 
 from clusterconsensus.errors import DeniedError
@@ -27,6 +29,13 @@ NEEDS = {
         put_if(op.CompareTarget.MOD),
         atomic.QueuePut(b"q", b""),
         atomic.Release(b"k", 1),
+        atomic.PutExpiring(b"k", b"", 1, 1),
+        atomic.PutIf(b"k", b"", 1, 1, 0),
+        atomic.Append(b"q", b""),
+        atomic.Settle(b"q", b"", 1, atomic.Verdict.DONE),
+        atomic.Reject(b"q", b"", 1, "", ""),
+        atomic.RenewLeases((1,)),
+        op.GrantLease(1, 1),
     ],
     "READ SUBMIT": [
         op.Put(b"k", b"", want_previous=True),
@@ -36,7 +45,9 @@ NEEDS = {
         put_if(op.CompareTarget.MOD, range_end=b"l"),
         atomic.Add(b"k", "0"),
         atomic.Claim(b"q", 1, 1),
+        atomic.Take(b"q", 1, 1),
         atomic.Enqueue(b"l/", b"a", b"", 1),
+        atomic.TryEnqueue(b"l/", b"a", b"", 1),
     ],
 }
 
@@ -45,6 +56,11 @@ NEEDS = {
 def test_a_request_needs_exactly_its_permissions(names):
     for request in NEEDS[names]:
         assert {each.name for each in required_permissions(request)} == {*names.split()}, request
+
+
+def test_every_change_has_its_permissions_listed():
+    listed = {type(request) for requests in NEEDS.values() for request in requests}
+    assert set(get_args(op.Change)) - listed == {op.Announce, op.CheckpointLeases}
 
 
 @pytest.mark.parametrize("change", [op.Announce("a", ()), op.CheckpointLeases(())])

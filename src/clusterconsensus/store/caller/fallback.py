@@ -4,7 +4,7 @@ They write the same keys and return the same results, but take more changes. Suc
 no replicated clock to the store, so a delay is a claim on a lease that is never renewed, and locks
 have no owner record.
 
-At level 4, the operations of level 5 are replaced by their predecessors, or by a transaction.
+From level 4, the operations of later levels are replaced by their predecessors, or by a transaction.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from clusterconsensus.store.model.atomic_operations import (
     Enqueue,
     Position,
     PutExpiring,
+    PutIf,
     QueuePut,
     Reject,
     Release,
@@ -99,6 +100,7 @@ class Fallback:
         steps: dict[type, Callable[[Any], Awaitable[AtomicResult]]] = {
             Add: self._add,
             PutExpiring: self._put_expiring,
+            PutIf: self._put_if,
             RenewLeases: self._renew,
             Enqueue: self._enqueue,
             Release: self._release,
@@ -164,6 +166,16 @@ class Fallback:
     async def _put_expiring(self, change: PutExpiring) -> Applied:
         await self._grant(change.lease, change.ttl)
         return Applied((await self._change(Put(change.key, change.value, change.lease))).revision)
+
+    async def _put_if(self, change: PutIf) -> Applied:
+        await self._grant(change.lease, change.ttl)
+        put = Put(change.key, change.value, change.lease)
+        condition = layout.written_in(change.key, change.revision)
+        result = await self._change(Transaction((condition,), (put,)))
+        if not result.succeeded:
+            with contextlib.suppress(ConsensusError):  # the outcome is known, and the lease expires
+                await self._revoke(change.lease)
+        return Applied(result.revision, result.succeeded)
 
     async def _renew(self, change: RenewLeases) -> RenewResult:
         results = await asyncio.gather(*(self._change(RenewLease(id)) for id in change.ids))
@@ -322,7 +334,7 @@ class Fallback:
 
 
 def _unchanged(key: bytes, seen: KeyValue | None) -> Compare:
-    return Compare(key, CompareTarget.MOD, CompareResult.EQUAL, seen.mod_revision if seen else 0)
+    return layout.written_in(key, seen.mod_revision if seen else 0)
 
 
 def _attached(key: bytes, lease: int) -> Compare:
