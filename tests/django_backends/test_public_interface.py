@@ -1,0 +1,37 @@
+"""The Django backends use only what applications can use."""
+
+import ast
+from importlib import import_module
+from pathlib import Path
+
+import clusterconsensus.django
+
+PUBLIC = {f"clusterconsensus{name}" for name in ("", ".store", ".sync", ".jobs")}
+
+
+def internal_names(source):
+    """Return the imports and attributes of a module that are not part of the public interface."""
+    found = set()
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.ImportFrom(module=module, names=names) if module in PUBLIC:
+                paths = {f"{module}.{each.name}" for each in names}
+                exported = {f"{module}.{name}" for name in import_module(module).__all__}
+                found |= paths - exported - PUBLIC
+            case ast.ImportFrom(module=module):
+                found.add(module)
+            case ast.Import(names=names):
+                found |= {each.name for each in names} - PUBLIC
+            case ast.Attribute(attr="internals" | "_async" | "_bridge" as name):
+                found.add(f"clusterconsensus:{name}")
+    own = "clusterconsensus.django"
+    return {name for name in found if name.startswith("clusterconsensus") and own not in name}
+
+
+def test_backends_use_only_the_public_interface():
+    for wrong in ("from clusterconsensus.store import api", "import clusterconsensus.util"):
+        assert internal_names(wrong)
+    assert internal_names("from clusterconsensus.sync.bridge import Bridge")
+    assert internal_names("store.internals")
+    for path in Path(clusterconsensus.django.__path__[0]).rglob("*.py"):
+        assert not internal_names(path.read_text()), path
