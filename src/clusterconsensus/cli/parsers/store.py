@@ -11,7 +11,7 @@ from clusterconsensus.cli.parsers.common import Commands, add_actions, add_comma
 from clusterconsensus.cli.parsers.connection import add_connection
 
 STATUSES = (
-    "Exit status: 0 success; 1 nothing to break, requeue or discard; 2 invalid options; 3 the "
+    "Exit status: 0 success; 1 nothing to break, remove or requeue; 2 invalid options; 3 the "
     "cluster is unavailable, try again later; 4 request rejected; 5 outcome unknown: the change "
     "may still be applied."
 )
@@ -29,7 +29,7 @@ LISTINGS = {
 
 def add_to(commands: Commands) -> None:
     """Add ``store`` and its actions."""
-    summary = "list locks, queues and schedules; break a lock; requeue or discard dead letters"
+    summary = "list locks, queues and schedules; break a lock; remove or requeue entries"
     actions = add_actions(add_command(commands, "store", summary, epilog=STATUSES))
 
     def add(
@@ -62,6 +62,17 @@ def add_to(commands: Commands) -> None:
         metavar="N",
         help="remove only the holder with this fencing token; required if there are several",
     )
+
+    parser = add("cancel", "remove one waiting entry from a queue")
+    _add_queue(parser)
+    parser.add_argument("id", metavar="ID", help="id of the entry, as returned by put")
+
+    parser = add(
+        "clear",
+        "remove all waiting entries from a queue",
+        "Remove all ready and delayed entries from a queue. Running entries and dead letters stay.",
+    )
+    _add_queue(parser)
 
     parser = add(
         "requeue", "put one or all dead letters of a queue back into it", aliases=["revive"]

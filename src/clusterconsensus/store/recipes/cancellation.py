@@ -1,0 +1,125 @@
+"""Removes waiting entries from a work queue.
+
+Each entry goes with all its keys in one conditional transaction, which fails if a consumer has
+claimed it. The log orders the two, so exactly one of them wins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+from msgspec.structs import replace
+
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.model.errors import WaitTimeoutError
+from clusterconsensus.store.model.layout import QueueKeys, end_of_directory, parse_timed_name
+from clusterconsensus.store.model.limits import MAX_OPERATIONS, MAX_VALUE_BYTES
+from clusterconsensus.store.model.operations import (
+    Compare,
+    CompareResult,
+    CompareTarget,
+    Delete,
+    Range,
+    Transaction,
+    TransactionResult,
+)
+from clusterconsensus.store.recipes.waiting import Deadline
+
+SEARCH_PAGE = 2000
+"""Timers that one request reads, in search of the one that ends a backoff."""
+
+
+class Cancellation:
+    """One call of ``Queue.cancel`` or ``Queue.clear``. ``label`` names the queue in errors."""
+
+    def __init__(self, store: KeyStore, keys: QueueKeys, label: str, deadline: Deadline) -> None:
+        self._store = store
+        self._keys = keys
+        self._label = label
+        self._deadline = deadline
+
+    async def cancel(self, id: str) -> bool:
+        """Remove an entry unless a consumer holds it, and return whether it was removed."""
+        if not isinstance(id, str):
+            raise TypeError(f"the id of an entry must be a str, got {id!r:.80}")
+        name = id.encode(errors="surrogateescape")
+        state = [Range(each + name, keys_only=True) for each in (self._keys.entries, self._keys.claims)]
+        while True:
+            entry, claim = await self._store.ask_all(state, timeout=self._deadline.request_timeout)
+            if not entry.kvs or any(kv.lease for kv in claim.kvs):
+                return False
+            timer = await self._find_timer(name) if claim.kvs else None
+            # A claim without a lease is a delay. If it has changed, so has its timer.
+            revision = claim.kvs[0].mod_revision if claim.kvs else 0
+            if await self._apply([self._removal(name, CompareTarget.MOD, revision, timer)]):
+                return True
+            if self._deadline.has_passed:
+                raise WaitTimeoutError(f"timed out cancelling an entry of {self._label}")
+
+    async def clear(self) -> int:
+        """Remove the entries that were waiting when the call began, and return their number."""
+        keys, count = self._keys, 0
+        start = await self._store.ask(Range(keys.top), timeout=self._deadline.request_timeout)
+        # A removal names seven keys, and a request must stay small however long they are.
+        size = min(MAX_OPERATIONS, MAX_VALUE_BYTES // (16 * len(keys.timers)))
+        for prefix in (keys.timers, keys.entries):  # in this order, because delays end meanwhile
+            async for page in self._pages(prefix, size, start.revision):
+                if count and self._deadline.has_passed:
+                    raise WaitTimeoutError(
+                        f"timed out after removing {count} entries of {self._label}"
+                    )
+                count += await self._apply([self._removal_by_key(key) for key in page])
+        return count
+
+    async def _find_timer(self, name: bytes) -> bytes | None:
+        """Return the timer of a delayed entry. Its name tells the time, except for a backoff."""
+        if parsed := parse_timed_name(name):
+            # Half a millisecond earlier, so that rounding up restores the exact time.
+            key = self._keys.timer(parsed[1] - 0.0005, name)
+            if await self._store.entry(key, timeout=self._deadline.request_timeout):
+                return key
+        async for page in self._pages(self._keys.timers, SEARCH_PAGE):
+            for key in page:
+                if key.endswith(b"/" + name):
+                    return key
+        return None
+
+    async def _pages(self, prefix: bytes, size: int, newest: int = 0) -> AsyncIterator[list[bytes]]:
+        """Yield the keys below a prefix; with ``newest``, only those created by that revision."""
+        query = Range(
+            prefix, end_of_directory(prefix), size, keys_only=True, max_create_revision=newest
+        )
+        while True:
+            found = await self._store.ask(query, timeout=self._deadline.request_timeout)
+            if found.kvs:
+                yield [kv.key for kv in found.kvs]
+            if not found.more:
+                return
+            query = replace(query, key=found.kvs[-1].key + b"\0")
+
+    def _removal_by_key(self, key: bytes) -> Transaction:
+        """Return the removal of a ready entry by its own key, or of a delayed one by its timer."""
+        if key.startswith(self._keys.entries):
+            return self._removal(key.removeprefix(self._keys.entries), CompareTarget.MOD, 0, None)
+        _, name = self._keys.parse_timer(key)
+        removal = self._removal(name, CompareTarget.LEASE, 0, key)
+        return replace(removal, compare=(*removal.compare, _exists(key)))
+
+    def _removal(
+        self, name: bytes, target: CompareTarget, number: int, timer: bytes | None
+    ) -> Transaction:
+        """Return the removal of an entry, provided that ``target`` of its claim is ``number``."""
+        entry, claim = self._keys.entries + name, self._keys.claims + name
+        doomed = filter(None, (entry, claim, self._keys.tries + name, timer))
+        conditions = (_exists(entry), Compare(claim, target, CompareResult.EQUAL, number))
+        return Transaction(conditions, tuple(map(Delete, doomed)))
+
+    async def _apply(self, removals: list[Transaction]) -> int:
+        result = await self._store.transaction([], removals, timeout=self._deadline.request_timeout)
+        return sum(
+            isinstance(each, TransactionResult) and each.succeeded for each in result.responses
+        )
+
+
+def _exists(key: bytes) -> Compare:
+    return Compare(key, CompareTarget.VERSION, CompareResult.GREATER, 0)
