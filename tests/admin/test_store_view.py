@@ -53,6 +53,27 @@ async def command(address, *arguments):
     return await asyncio.to_thread(cli, ["store", *arguments, "--address", address])
 
 
+def test_commands_cancel_an_entry_and_clear_a_queue(tmp_path, capsys):
+    async def main():
+        async with serving(tmp_path) as (store, address, _):
+            queue = store.queue("mail")
+            ids = [await queue.put("x", delay=delay) for delay in (0, 600, 0, 600)]
+            assert await command(address, "cancel", "mail", ids[0]) == 0
+            assert await command(address, "cancel", "mail", ids[1], "--json") == 0
+            text, _, result = capsys.readouterr().out.partition("\n")
+            assert text == "cancelled 1 entry of queue 'mail'"
+            assert json.loads(result) == {"cancelled": 1}
+            assert await command(address, "cancel", "mail", MARKUP) == 1
+            assert f"has no waiting entry '{ESCAPED}'" in capsys.readouterr().err
+            assert await command(address, "clear", "mail") == 0
+            assert "cancelled 2 entries" in capsys.readouterr().out
+            assert await command(address, "clear", "mail") == 1
+            assert await command(address, "clear", "mail/dead") == 2
+            assert (await queue.size(), len(await queue.dead())) == (0, 1)
+
+    run(main())
+
+
 @pytest.mark.parametrize("shared", [False, True])
 def test_commands_list_break_and_requeue(tmp_path, capsys, shared):
     async def main():

@@ -43,7 +43,9 @@ class Cancellation:
         if not isinstance(id, str):
             raise TypeError(f"the id of an entry must be a str, got {id!r:.80}")
         name = id.encode(errors="surrogateescape")
-        state = [Range(each + name, keys_only=True) for each in (self._keys.entries, self._keys.claims)]
+        state = [
+            Range(each + name, keys_only=True) for each in (self._keys.entries, self._keys.claims)
+        ]
         while True:
             entry, claim = await self._store.ask_all(state, timeout=self._deadline.request_timeout)
             if not entry.kvs or any(kv.lease for kv in claim.kvs):

@@ -1,0 +1,162 @@
+"""Cancelling a waiting entry, and emptying a queue."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from clusterconsensus.jobs import Jobs
+from clusterconsensus.store import QuotaExceededError, WaitTimeoutError
+from clusterconsensus.store.model.atomic_operations import Append
+from clusterconsensus.store.model.operations import SetQuota, Transaction
+from clusterconsensus.store.recipes import cancellation
+from clusterconsensus.store.recipes.consumer import LOOP_LENGTH
+from clusterconsensus.testing import BlockingTemporaryStore
+from tests.store.virtual import at_levels, stop
+
+
+async def fail(queue):
+    with contextlib.suppress(ValueError):
+        async with queue.take():
+            raise ValueError
+
+
+async def waiting_entries(store, name="x"):
+    """Return the ids of four entries: in a backoff, ready again, delayed and new."""
+    ids = [await store.queue(name).put("x") for _ in range(2)]
+    await fail(store.queue(name, backoff=500))
+    await fail(store.queue(name))
+    return [*ids, await store.queue(name).put("x", delay=100), await store.queue(name).put("x")]
+
+
+async def keys(store):
+    return [kv.key for kv in (await store.range("queue/")).kvs]
+
+
+@at_levels(4, 5, 6)
+async def test_cancel_removes_each_kind_of_waiting_entry_with_all_its_keys(cluster, monkeypatch):
+    monkeypatch.setattr(cancellation, "SEARCH_PAGE", 1)
+    store = cluster.process()
+    queue, ids = store.queue("x"), await waiting_entries(store)
+    for number, id in enumerate(ids):
+        assert (await queue.cancel(id), await queue.cancel(id)) == (True, False)
+        assert await queue.size() == 3 - number
+    assert await keys(store) == []
+
+
+@at_levels(4, 5, 6)
+@pytest.mark.parametrize("name", ["x", "x" * 60_000], ids=["short", "long"])
+async def test_clear_removes_each_kind_of_waiting_entry_with_all_its_keys(cluster, name):
+    store = cluster.process()
+    await waiting_entries(store, name)
+    other = store.queue(name + "/other")
+    id = await other.put("x", delay=100)
+    assert (await store.queue(name).clear(), await store.queue(name).clear()) == (4, 0)
+    assert await other.cancel(id)
+    assert await keys(store) == []
+
+
+@at_levels(3, 5)
+async def test_running_done_and_dead_entries_are_not_removed(cluster):
+    queue = cluster.process().queue("x", max_tries=1)
+    dead, running = await queue.put("dead"), await queue.put("running")
+    await fail(queue)
+    async with queue.take() as entry:
+        assert (await queue.cancel(running), await queue.clear(), entry.held) == (False, 0, True)
+    await queue.put("later")
+    for id in (dead, running, "", "100/", "\udcff"):
+        assert not await queue.cancel(id)
+    assert (await queue.size(), await queue.dead()) == (1, [b"dead"])
+    assert (await queue.revive(), await queue.cancel(dead), await queue.clear()) == (1, True, 1)
+    with pytest.raises(TypeError, match="must be a str, got None"):
+        await queue.cancel(None)
+
+
+@at_levels(5)
+async def test_entry_that_the_same_store_has_claimed_ahead_is_cancelled(cluster):
+    store = cluster.process()
+    queue = store.queue("x")
+    ids = [await queue.put("x") for _ in range(LOOP_LENGTH + 2)]
+    for _ in ids[1:]:
+        async with queue.take():
+            pass
+    assert (await store.entry(queue.claims + ids[-1].encode())).lease
+    assert await queue.cancel(ids[-1])
+    assert await keys(store) == []
+
+
+@at_levels(4, 5)
+@pytest.mark.parametrize("delay", [0, 0.004])
+async def test_race_with_a_claim_has_one_winner(cluster, delay):
+    store, consumer, delivered, cancelled = cluster.process(), cluster.process(), [], []
+
+    queue, ids = store.queue("x"), []
+
+    async def take():
+        await asyncio.sleep(consumer.chance.uniform(0, 0.012))
+        with contextlib.suppress(WaitTimeoutError):
+            async with consumer.queue("x").take(timeout=0.1) as entry:
+                delivered.append(entry.id)
+
+    for number in range(60):
+        ids.append(id := await queue.put("x", delay=delay))
+        was_removed, _ = await asyncio.gather(
+            queue.cancel(id) if number % 2 else queue.clear(), take()
+        )
+        cancelled += [id] * was_removed
+    assert min(len(delivered), len(cancelled)) > 0
+    assert (sorted(delivered + cancelled), await keys(store)) == (ids, [])
+
+
+@at_levels(5)
+async def test_concurrent_calls_count_each_entry_once(cluster):
+    store = cluster.process()
+    queue, ids = store.queue("x"), await waiting_entries(store)
+    calls = [queue.cancel(id) for id in ids * 10] + [queue.clear(), queue.clear()]
+    assert (sum(await asyncio.gather(*calls)), await keys(store)) == (4, [])
+
+
+@at_levels(5)
+async def test_clear_takes_small_steps_and_ends_beside_faster_producers(cluster):
+    store, added = cluster.process(), 0
+
+    async def produce():
+        nonlocal added
+        await asyncio.sleep(0.0015)
+        while True:
+            for number in range(150):
+                await cluster.apply(Append(b"x", b"new", 100, number % 2 * 600))
+            added += 150
+            await asyncio.sleep(0.002)
+
+    for number in range(400):
+        await cluster.apply(Append(b"x", b"old", 99 + number % 3, number % 2 * 900))
+    producer = asyncio.create_task(produce())
+    assert await store.queue("x").clear() == 400
+    await stop(producer)
+    assert await store.queue("x").size() == added > 400
+    assert max(len(each.success) for each in cluster.changes if type(each) is Transaction) == 128
+
+
+@at_levels(5)
+async def test_clear_of_a_full_store_continues_after_a_timeout(cluster):
+    queue = cluster.process().queue("x")
+    for _ in range(300):
+        await cluster.apply(Append(b"x", b"old"))
+    await cluster.apply(SetQuota(1))
+    with pytest.raises(QuotaExceededError):
+        await queue.put("x")
+    with pytest.raises(WaitTimeoutError, match="after removing 128 entries of queue 'x'"):
+        await queue.clear(timeout=0)
+    assert await queue.clear() == 172
+
+
+def test_registered_job_cancels_and_clears_through_its_blocking_queue():
+    with BlockingTemporaryStore() as store:
+        done = []
+        job = Jobs(store).queue("x", int)(lambda value: done.append(value))
+        ids = [job.put(value, delay=60) for value in range(3)]
+        assert job.queue.cancel(ids[1])
+        store.run_until_empty(job)
+        job.put(3)
+        assert (done, job.queue.clear(), store.range("queue/").count) == ([0, 2], 1, 0)
