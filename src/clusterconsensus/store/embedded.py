@@ -99,11 +99,12 @@ class StoreOnParticipant(BaseStore):
         inspector = Inspector(state, self.lease_seconds_left, lambda: self.internals.wall_clock())
         participant.client_access.service = StoreService(participant, state, self._reads, inspector)
         self._clock = clock
+        waits = self.internals.clock_waits  # not those of a test store that redirects this one
         self._housekeeping = Housekeeping(
             state,
             self.change,
             lambda: participant.is_master,
-            lambda: clock() + self.internals.clock_waits.skipped,
+            lambda: clock() + waits.skipped,
             window or HistoryRetention(),
             quota_bytes,
         )

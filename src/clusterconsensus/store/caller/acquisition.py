@@ -75,7 +75,7 @@ class Acquisition(LeaseState):
         """Returns the public ``Lease`` of this acquisition, while a program refers to it."""
         self.is_work = False
         """Whether the lease holds an entry or a tick, whose block a closing store lets finish."""
-        self._store = store
+        self._store = store.internals.store  # a test store stays, also after its redirection
         self._in_flight: asyncio.Task[Any] | None = None
         """The latest request, unless it is known that the lease was never granted."""
         self._ending: asyncio.Task[bool | ConsensusError] | None = None

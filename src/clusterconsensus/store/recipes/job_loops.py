@@ -20,6 +20,7 @@ from clusterconsensus.store.caller.background import background
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.drain import JobLoop, LoopGroup
 from clusterconsensus.store.caller.keeper import CLOSED
+from clusterconsensus.store.caller.redirectable import STATEFUL
 from clusterconsensus.store.model.layout import QueueKeys, counting
 from clusterconsensus.store.model.operations import (
     Compare,
@@ -45,6 +46,7 @@ class Loops(ABC):
         self.store = store
         self.label = label
         self.group = LoopGroup()
+        STATEFUL[id(self)] = self
 
     async def run(self, loop: JobLoop, executor: Executor, *groups: LoopGroup) -> None:
         """Run one loop until this object, the store or one of the groups stops it."""
