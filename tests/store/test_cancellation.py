@@ -100,10 +100,11 @@ async def test_race_with_a_claim_has_one_winner(cluster, delay):
 
     for number in range(60):
         ids.append(id := await queue.put("x", delay=delay))
-        was_removed, _ = await asyncio.gather(
-            queue.cancel(id) if number % 2 else queue.clear(), take()
-        )
-        cancelled += [id] * was_removed
+        taking = asyncio.create_task(take())
+        await asyncio.sleep(store.chance.uniform(0, 0.012))
+        if await (queue.cancel(id) if number % 2 else queue.clear()):
+            cancelled.append(id)
+        await taking
     assert min(len(delivered), len(cancelled)) > 0
     assert (sorted(delivered + cancelled), await keys(store)) == (ids, [])
 

@@ -18,7 +18,8 @@ SHOP = """
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.testing import BlockingTemporaryStore
 
-jobs, sent, reports = Jobs(BlockingTemporaryStore()), [], []  # a store that is never started
+store = BlockingTemporaryStore()  # it is never started
+jobs, logins, sent, reports = Jobs(store), store.counter("logins", ttl=60), [], []
 
 
 @jobs.queue("mails")

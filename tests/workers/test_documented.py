@@ -13,6 +13,7 @@ import pytest
 from clusterconsensus.cli import main
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import LeaseLostError
+from clusterconsensus.testing import BlockingTemporaryStore
 from tests.patience import PATIENCE
 from tests.store.virtual import at_levels
 from tests.sync.helpers import until
@@ -33,7 +34,10 @@ def run(source, **names):
     return names
 
 
-store = run(example("Testing your application", 20, "unit-tests.md"))["store"]
+@pytest.fixture
+def store():
+    with BlockingTemporaryStore() as store:
+        yield store
 
 
 @contextlib.contextmanager

@@ -129,7 +129,8 @@ class AsyncRedirection(_Redirection):
         """Call a function in the test store's event loop, if that store is open."""
         with contextlib.suppress(RuntimeError):  # no event loop runs in this thread
             if asyncio.get_running_loop() is self._store.event_loop:
-                return function()
+                function()
+                return
         if (loop := self._store.event_loop) is not None and not loop.is_closed():
             loop.call_soon_threadsafe(function)
 
