@@ -1,0 +1,161 @@
+"""The test runner and the pytest plugin for Django projects."""
+
+import os
+import re
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+from clusterconsensus.testing.django import current_store
+from tests.documents import DOCS, read
+from tests.patience import PATIENCE
+
+PAGE = read(DOCS / "unit-tests.md")
+
+PROJECT = {
+    "settings.py": """
+        import django
+
+        SECRET_KEY, ROOT_URLCONF = "test", "views"
+        INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth"]
+        INSTALLED_APPS += ["django_tasks"] * (django.VERSION < (6,))
+        MIDDLEWARE = ["clusterconsensus.django.start_member"]
+        DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}}
+        BACKEND = "clusterconsensus.django.cache.Cache"
+        CACHES = {
+            "default": {"BACKEND": BACKEND},
+            "own": {"BACKEND": BACKEND, "LOCATION": "own", "OPTIONS": {"STORE": "unshared.store"}},
+        }
+        TASKS = {
+            "default": {
+                "BACKEND": "clusterconsensus.django.tasks.TaskBackend",
+                "QUEUES": ["default", "slow"],
+            }
+        }
+    """,
+    "unshared.py": """
+        from clusterconsensus.sync import Store
+
+        store = Store("a", members={"a": "127.0.0.1:0"}, directory="real/unshared")
+    """,
+    "views.py": """
+        from django.http import JsonResponse
+        from django.urls import path
+
+        from clusterconsensus.django import store_of
+        from clusterconsensus.sync import Store
+
+        store = Store.from_env()
+        flags, visits = store.map("flags", bool).mirror(), store.counter("visits")
+        default_visits = store_of().counter("visits")
+
+
+        def view(request):
+            return JsonResponse([visits.add(), default_visits.add(), flags.get("new")], safe=False)
+
+
+        urlpatterns = [path("", view)]
+    """,
+    "tasks.py": """
+        from django.contrib.auth.models import User
+        from django.core.mail import send_mail
+
+        try:
+            from django.tasks import task
+        except ImportError:
+            from django_tasks import task
+
+
+        @task
+        def welcome(name):
+            send_mail("Welcome", "", "shop@example.org", [f"{name}@example.org"])
+
+
+        @task(queue_name="slow")
+        async def count_users():
+            await welcome.aenqueue("admin")
+            return await User.objects.acount()
+    """,
+    "test_shop.py": """
+        from datetime import timedelta
+
+        from django.contrib.auth.models import User
+        from django.core import mail
+        from django.core.cache import cache, caches
+        from django.test import TestCase
+        from django.utils import timezone
+        from tasks import count_users, welcome
+
+
+        class ShopTests(TestCase):
+            @classmethod
+            def setUpTestData(cls):
+                cache.set("class", 1)
+
+            def test_store_starts_empty(self):
+                for each in (cache, caches["own"]):
+                    self.assertEqual((each.add("once", 1), each.get("class")), (True, None))
+                current_store().map("flags", bool).set("new", True)
+                self.assertEqual(self.client.get("/").json(), [1, 2, True])
+                run_tasks()
+                self.assertEqual(mail.outbox, [])
+                welcome.enqueue("never run")
+
+            test_store_starts_empty_again = test_store_starts_empty
+
+            def test_deferred_task_sees_the_transaction_and_enqueues_another(self):
+                User.objects.create(username="ada")
+                result = count_users.using(run_after=timezone.now() + timedelta(days=1)).enqueue()
+                run_tasks()
+                result.refresh()
+                self.assertEqual((result.return_value, User.objects.count()), (1, 1))
+                self.assertEqual(mail.outbox[0].to, ["admin@example.org"])
+    """,
+}
+
+COMMANDS = {
+    "manage": ["django", "test"],
+    "parallel": ["django", "test", "--parallel", "2"],
+    "pytest": ["pytest", "-p", "pytest_django.plugin"],
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("runner", COMMANDS)
+def test_documented_line_gives_each_test_an_empty_store_and_starts_no_member(tmp_path, runner):
+    files = {name: textwrap.dedent(text) for name, text in PROJECT.items()}
+    files["test_shop.py"] += re.search(r"```py\n(.*?)```", PAGE, re.DOTALL)[1]
+    if runner == "pytest":
+        files["conftest.py"] = re.search(r"`(pytest_plugins = .*)`", PAGE)[1]
+    else:
+        files["settings.py"] += re.search(r"`(TEST_RUNNER = .*)`", PAGE)[1]
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    (temporary := tmp_path / "tmp").mkdir()
+    variables = {
+        "DJANGO_SETTINGS_MODULE": "settings",
+        "CLUSTERCONSENSUS_DIRECTORY": str(tmp_path / "real"),
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        "PYTEST_ADDOPTS": "",
+        "TMPDIR": str(temporary),
+    }
+    done = subprocess.run(
+        [sys.executable, "-m", *COMMANDS[runner]],
+        cwd=tmp_path,
+        env=os.environ | variables,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=2 * PATIENCE,
+    )
+    assert done.returncode == 0, done.stdout
+    assert re.search("Ran 5 tests|5 passed", done.stdout), done.stdout
+    assert not (tmp_path / "real").exists()
+    assert list(temporary.glob("clusterconsensus-*")) == []
+
+
+def test_current_store_without_the_runner_names_the_setting():
+    with pytest.raises(RuntimeError, match="set TEST_RUNNER"):
+        current_store()
