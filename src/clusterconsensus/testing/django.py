@@ -54,6 +54,24 @@ def current_store() -> BlockingTemporaryStore:
     return _open[-1]
 
 
+def run_tasks(backend: str = "default") -> None:
+    """Run the enqueued tasks of a backend in this thread, and the tasks that they enqueue.
+
+    The store's clock advances over ``run_after``. A task's exception is recorded in its result.
+
+    Raises:
+        WaitTimeoutError: a queue was not empty after 30 seconds.
+    """
+    from clusterconsensus.django.tasks import framework  # needs Django 6 or the backport
+
+    store, source = current_store(), framework.package.task_backends[backend]
+    while jobs := [
+        job for job in source.jobs(source.busy_queues()).internals.queue_jobs if job.queue.size()
+    ]:
+        for job in jobs:
+            store.run_until_empty(job)
+
+
 def _begin_test() -> None:
     _test.close()  # the parent of parallel workers sees their tests overlap
     store = _test.enter_context(temporary_store())
