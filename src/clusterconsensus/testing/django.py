@@ -10,6 +10,7 @@ shared stores and clients of the process are therefore redirected, also future o
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Iterator
 from typing import Any
 from unittest import TextTestResult
@@ -20,7 +21,7 @@ from django.test import runner
 from clusterconsensus.django import stores
 from clusterconsensus.sync.lazy_bridge import LazyBridge
 from clusterconsensus.testing.redirection import BlockingRedirection
-from clusterconsensus.testing.store import BlockingTemporaryStore
+from clusterconsensus.testing.store import JOBS_SECONDS, BlockingTemporaryStore
 
 _STAND_IN = BlockingTemporaryStore()
 """The backends' default store. It is never started, and a module may keep it across tests."""
@@ -60,16 +61,17 @@ def run_tasks(backend: str = "default") -> None:
     The store's clock advances over ``run_after``. A task's exception is recorded in its result.
 
     Raises:
-        WaitTimeoutError: a queue was not empty after 30 seconds.
+        WaitTimeoutError: tasks were left after 30 seconds.
     """
     from clusterconsensus.django.tasks import framework  # needs Django 6 or the backport
 
     store, source = current_store(), framework.package.task_backends[backend]
+    deadline = time.monotonic() + JOBS_SECONDS
     while jobs := [
         job for job in source.jobs(source.busy_queues()).internals.queue_jobs if job.queue.size()
     ]:
         for job in jobs:
-            store.run_until_empty(job)
+            store.run_until_empty(job, timeout=max(0.0, deadline - time.monotonic()))
 
 
 def _begin_test() -> None:
