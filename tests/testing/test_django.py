@@ -22,7 +22,8 @@ PROJECT = {
         INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth"]
         INSTALLED_APPS += ["django_tasks"] * (django.VERSION < (6,))
         MIDDLEWARE = ["clusterconsensus.django.start_member"]
-        DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}}
+        SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}
+        DATABASES = {"default": SQLITE | {"TEST": {"NAME": "test.db"}}}  # a file can be closed
         BACKEND = "clusterconsensus.django.cache.Cache"
         CACHES = {
             "default": {"BACKEND": BACKEND},
