@@ -206,6 +206,18 @@ def test_async_store_in_use_is_redirected_test_after_test_and_restored(tmp_path,
     run(main())
 
 
+def test_clock_of_the_test_store_expires_nothing_in_the_real_async_store():
+    async def main():
+        async with TemporaryStore() as real, TemporaryStore() as temporary:
+            await real.put("session", "ada", ttl=3600)
+            lease = (await real.entry("session")).lease
+            with temporary.redirect(real):
+                await temporary.advance(7200)
+                assert real.lease_seconds_left(lease) > 0
+
+    run(main())
+
+
 @pytest.mark.parametrize("kind", ["member", "shared", "client"])
 def test_lifespan_opens_the_test_store_instead_of_the_real_one(tmp_path, kind):
     with closing(Ports()) as ports:
