@@ -63,5 +63,8 @@ TRY_LEVEL = 5
 # Members also report their declared versions (V8), acknowledged results (V9) and samples (V3).
 # These are optional fields of messages, so no code tests for the level.
 
+CACHE_LEVEL = 6
+"""A store also executes ``CacheWrite``."""
+
 PUT_IF_LEVEL = 6
 """A store also executes ``PutIf``."""

@@ -38,6 +38,7 @@ from tests.sync.helpers import until
 from tests.workers.helpers import stop_member
 
 RUN_ELSEWHERE = {
+    "django-cache.md": "django_backends/test_cache_processes.py",
     "jobs.md": "jobs/test_documented.py",
     "keys.md": "store/documented.py",
     "locks.md": "store/test_documented.py",

@@ -44,6 +44,7 @@ NEEDS = {
         put_if(op.CompareTarget.VALUE),
         put_if(op.CompareTarget.MOD, range_end=b"l"),
         atomic.Add(b"k", "0"),
+        atomic.CacheWrite(b"c", atomic.CacheAction.INCREMENT, ((b"k", b"0"),), None, 1, 1),
         atomic.Claim(b"q", 1, 1),
         atomic.Take(b"q", 1, 1),
         atomic.Enqueue(b"l/", b"a", b"", 1),

@@ -1,6 +1,6 @@
 """Django backends, which need the extra ``django`` and use only the public interface.
 
-``stores`` finds the store of a backend.
+``stores`` finds the store of a backend, and ``cache`` is the cache backend.
 """
 
 from clusterconsensus.django.stores import start_member, store_of

@@ -10,6 +10,7 @@ from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.connection import Consistency, WatchStream
 from clusterconsensus.store.model.keys import Text
 from clusterconsensus.store.recipes.barrier import Barrier, DoubleBarrier
+from clusterconsensus.store.recipes.cache import Cache
 from clusterconsensus.store.recipes.counter import Counter
 from clusterconsensus.store.recipes.election import Election
 from clusterconsensus.store.recipes.group import Group
@@ -146,6 +147,18 @@ class BaseStore(KeyStore):
     def counter(self, name: Text, *, ttl: Duration | None = None) -> Counter:
         """Return a shared integer. With a ``ttl`` it resets that long after its first addition."""
         return Counter(self, name, ttl=ttl)
+
+    def cache(self, name: Text, *, max_entries: int, max_bytes: int, cull: int = 0) -> Cache:
+        """Return a shared cache that evicts entries to stay within its limits; see ``Cache``.
+
+        Arguments:
+            name: The cache's name.
+            max_entries: The most entries to keep.
+            max_bytes: The most bytes of the quota to use, with up to 600 of overhead per entry.
+            cull: Above ``max_entries``, evict up to one in this many entries, if they have the
+                same TTL as the new one. By default only the excess is evicted.
+        """
+        return Cache(self, name, max_entries, max_bytes, cull)
 
     @overload
     def map(self, name: Text, value_type: type[ValueT]) -> Map[ValueT]: ...

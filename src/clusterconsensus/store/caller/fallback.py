@@ -4,7 +4,8 @@ They write the same keys and return the same results, but take more changes. Suc
 no replicated clock to the store, so a delay is a claim on a lease that is never renewed, and locks
 have no owner record.
 
-From level 4, the operations of later levels are replaced by their predecessors, or by a transaction.
+From level 4, later operations are replaced by their predecessors, or by a transaction. A cache has
+no substitute, because only the members can enforce its limits.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from msgspec.structs import astuple
 from clusterconsensus.errors import ConsensusError, NotAppliedError, OutcomeUnknownError
 from clusterconsensus.store.model import layout
 from clusterconsensus.store.model.atomic_operations import (
+    OPERATION_LEVELS,
     Add,
     AddResult,
     Append,
@@ -112,6 +114,11 @@ class Fallback:
             Take: self._take,
             Reject: self._reject,
         }
+        if type(change) not in steps:
+            raise UnsupportedOperationError(
+                f"{type(change).__name__} needs feature level {OPERATION_LEVELS[type(change)]}; "
+                "upgrade all members"
+            )
         return await steps[type(change)](change)
 
     @contextlib.asynccontextmanager

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from clusterconsensus.calls import Permission
 from clusterconsensus.errors import DeniedError
-from clusterconsensus.store.model.atomic_operations import Add, Claim, Enqueue
+from clusterconsensus.store.model.atomic_operations import Add, CacheWrite, Claim, Enqueue
 from clusterconsensus.store.model.operations import (
     Announce,
     Change,
@@ -62,4 +62,4 @@ def _reveals_data(part: Change | Range | Compare) -> bool:
     if isinstance(part, Compare):
         # Repeated comparisons find a value, or the keys of a range, by binary search.
         return part.target == CompareTarget.VALUE or bool(part.range_end)
-    return isinstance(part, (Range, Add, Claim, Enqueue))
+    return isinstance(part, (Range, Add, CacheWrite, Claim, Enqueue))

@@ -1,6 +1,7 @@
 """The recipes of a store. Programs obtain them from its methods, such as ``store.lock(name)``."""
 
 from clusterconsensus.store.recipes.barrier import Barrier, DoubleBarrier
+from clusterconsensus.store.recipes.cache import Cache
 from clusterconsensus.store.recipes.contenders import Contender
 from clusterconsensus.store.recipes.counter import Counter
 from clusterconsensus.store.recipes.dead_letters import DeadLetter
@@ -16,6 +17,7 @@ from clusterconsensus.store.recipes.tick_claimer import Tick
 __all__ = [
     "Barrier",
     "BaseLock",
+    "Cache",
     "Contender",
     "Counter",
     "DeadLetter",

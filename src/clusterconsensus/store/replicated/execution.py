@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from clusterconsensus.levels import DEADLINES_LEVEL, LIMITS_LEVEL
+from clusterconsensus.store.model.atomic_operations import CacheWrite
 from clusterconsensus.store.model.errors import KeyNotFoundError
 from clusterconsensus.store.model.keys import end_of
 from clusterconsensus.store.model.limits import MAX_SWEPT_BYTES, MAX_SWEPT_KEYS
@@ -30,6 +31,7 @@ from clusterconsensus.store.model.operations import (
     TransactionResult,
 )
 from clusterconsensus.store.replicated.atomic_execution import ATOMIC_EXECUTORS
+from clusterconsensus.store.replicated.cache_execution import write_cache
 from clusterconsensus.store.replicated.draft import Draft
 from clusterconsensus.store.replicated.leases import LeaseRecord
 
@@ -199,5 +201,6 @@ EXECUTORS: dict[type, Callable[[Draft, Any], Result]] = {
     RenewLease: _renew,
     RevokeLease: _revoke,
     CheckpointLeases: _checkpoint,
+    CacheWrite: write_cache,
     **ATOMIC_EXECUTORS,
 }

@@ -1,0 +1,88 @@
+"""A project with the manual's settings: commands, forks and web workers share one member."""
+
+import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.documents import DOCS, FENCE, free_ports, read
+from tests.patience import PATIENCE
+from tests.sync.helpers import until
+from tests.workers import servers
+from tests.workers.helpers import member_pid, stop_member
+
+pytestmark = pytest.mark.slow
+
+SETTINGS, EXAMPLE = (code for _, code in FENCE.findall(read(DOCS / "django-cache.md")))
+PROJECT = f"""
+SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "test", ["*"], "urls"
+DATABASES = {{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}}}
+MIDDLEWARE = []
+{SETTINGS}
+"""
+URLS = """
+from django.core.cache import cache
+from django.http import HttpResponse
+from django.urls import path
+
+def count(request):
+    cache.add("hits", 0)
+    return HttpResponse(cache.incr("hits"))
+
+async def count_async(request):
+    await cache.aadd("hits", 0)
+    return HttpResponse(await cache.aincr("hits"))
+
+urlpatterns = [path("", count), path("async", count_async)]
+"""
+
+
+@pytest.fixture
+def data(tmp_path, monkeypatch):
+    (tmp_path / "project.py").write_text(PROJECT)
+    (tmp_path / "urls.py").write_text(URLS)
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "project")
+    monkeypatch.setenv("CLUSTERCONSENSUS_DIRECTORY", str(tmp_path / "data"))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    yield tmp_path / "data"
+    stop_member(tmp_path / "data")
+
+
+def manage(*arguments):
+    command = [sys.executable, "-m", "django", *arguments, "--verbosity=0"]
+    return subprocess.check_output(command, text=True, timeout=PATIENCE)
+
+
+def test_check_and_migrate_start_no_member(data):
+    manage("check")
+    manage("migrate")
+    assert not data.exists()
+
+
+def test_forked_child_and_later_command_continue_the_count(data):
+    fork = "import os\nif os.fork(): os.wait()\nprint(cache.incr('logins:alice'), flush=True)"
+    assert manage("shell", "-c", f"{EXAMPLE}import sys; sys.stdout.flush()\n{fork}") == "1\n2\n3\n"
+    assert manage("shell", "-c", EXAMPLE) == "4\n"
+
+
+@pytest.mark.parametrize(
+    "server",
+    [
+        "gunicorn --workers 2 --bind 127.0.0.1:{} django.core.wsgi:get_wsgi_application()",
+        "uvicorn --factory --port {} django.core.asgi:get_asgi_application",
+    ],
+)
+def test_server_starts_the_member_before_any_request_and_shares_it(data, server):
+    [port] = free_ports(1)
+    address, command = f"127.0.0.1:{port}", [sys.executable, "-m", *server.format(port).split()]
+    with servers.running(command, data.parent), ThreadPoolExecutor(4) as pool:
+        until(lambda: member_pid(data))
+        member = member_pid(data)
+        until(lambda: servers.get(address))
+        counts = pool.map(lambda path: int(servers.get(address, path)), ["/", "/async"] * 10)
+        assert sorted(counts) == list(range(2, 22))
+        program = "from django.core.cache import cache; print(cache.get('hits'))"
+        assert manage("shell", "-c", program) == "21\n"
+        assert member_pid(data) == member
