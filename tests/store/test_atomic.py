@@ -17,6 +17,7 @@ from clusterconsensus.store import (
 )
 from clusterconsensus.store.model.atomic_operations import (
     Append,
+    AppendWith,
     Claim,
     Enqueue,
     QueuePut,
@@ -52,6 +53,7 @@ def random_change(rng, state):
             Claim(queue, 1, old, rng.choice([0, 9])),  # may fail after it has written
             Settle(queue, b"", old, rng.choice(list(Verdict)), delay),
             Append(queue, value, rng.randrange(3), delay),
+            AppendWith(queue, value, 1, delay, ((stray(), value),), rng.choice([None, stray()])),
             Take(queue, 2, new, 9, flags[0], "host", b"", old),
             Reject(queue, b"", old, "error", "host"),
             Delete(rng.choice(keys)),

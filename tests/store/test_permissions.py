@@ -26,6 +26,7 @@ NEEDS = {
         op.Transaction((), (), (op.Transaction((), (), (op.Delete(b"k"),)),)),
         put_if(op.CompareTarget.MOD),
         atomic.QueuePut(b"q", b""),
+        atomic.AppendWith(b"q", b"", puts=((b"k", b"v"),), id_key=b"id"),
         atomic.Release(b"k", 1),
     ],
     "READ SUBMIT": [

@@ -27,6 +27,7 @@ from clusterconsensus.store.model.atomic_operations import (
     AddResult,
     Append,
     Appended,
+    AppendWith,
     Applied,
     AtomicChange,
     AtomicResult,
@@ -107,6 +108,7 @@ class Fallback:
             Settle: self._settle,
             TryEnqueue: lambda attempt: self._atomic(Enqueue(*astuple(attempt))),
             Append: self._append,
+            AppendWith: self._queue_put,
             Take: self._take,
             Reject: self._reject,
         }
@@ -231,6 +233,8 @@ class Fallback:
         [now] = await self._read([Range(queue.entries, count_only=True)])
         name = layout.entry_name(change.priority, now.revision, self._rng.getrandbits(64))
         puts = [Put(queue.entries + name, change.value)]
+        if isinstance(change, AppendWith):
+            puts += [Put(key, value) for key, value in change.writes(name)]
         if change.delay:
             puts.append(await self._delay(queue, name, change.delay))
         return Appended((await self._change(Transaction((), tuple(puts)))).revision, name=name)
