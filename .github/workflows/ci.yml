@@ -48,6 +48,16 @@ jobs:
           sudo git config --system --add safe.directory "$PWD"
           sudo env "PATH=$PATH:$CONDA/condabin" .ci/run
 
+  django:
+    name: Django 6
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: PATH="$PATH:$CONDA/condabin" make django
+
   # The extra "http" caps uvicorn, and with it the application's server. This shows when to raise the cap.
   uvicorn:
     name: Newest uvicorn

@@ -65,3 +65,6 @@ TRY_LEVEL = 5
 
 PUT_IF_LEVEL = 6
 """A store also executes ``PutIf``."""
+
+APPEND_WITH_LEVEL = 6
+"""A store also executes ``AppendWith``."""

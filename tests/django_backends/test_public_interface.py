@@ -7,6 +7,7 @@ from pathlib import Path
 import clusterconsensus.django
 
 PUBLIC = {f"clusterconsensus{name}" for name in ("", ".store", ".sync", ".jobs")}
+WORKER_PROCESS = {"clusterconsensus.cli.commands.worker", "clusterconsensus.cli.parsers"}
 
 
 def internal_names(source):
@@ -34,4 +35,5 @@ def test_backends_use_only_the_public_interface():
     assert internal_names("from clusterconsensus.sync.bridge import Bridge")
     assert internal_names("store.internals")
     for path in Path(clusterconsensus.django.__path__[0]).rglob("*.py"):
-        assert not internal_names(path.read_text()), path
+        shared = WORKER_PROCESS if path.name == "clusterconsensus_worker.py" else set()
+        assert internal_names(path.read_text()) == shared, path

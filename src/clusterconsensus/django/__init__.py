@@ -1,6 +1,7 @@
 """Django backends, which need the extra ``django`` and use only the public interface.
 
 ``stores`` finds the store of a backend.
+``tasks`` is the task backend, and ``management`` has its worker command.
 """
 
 from clusterconsensus.django.stores import start_member, store_of

@@ -1,0 +1,1 @@
+"""The commands that the app ``clusterconsensus.django`` adds to ``manage.py``."""

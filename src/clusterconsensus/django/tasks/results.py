@@ -1,0 +1,79 @@
+"""Converts between records and Django's tasks, results and errors."""
+
+from __future__ import annotations
+
+import copy
+import json
+import traceback
+from typing import Any
+
+from django.utils import timezone
+from django.utils.module_loading import import_string
+from msgspec.structs import replace
+
+from clusterconsensus.django.tasks.framework import base, normalize_json
+from clusterconsensus.django.tasks.records import Record
+
+MAX_JSON_BYTES = 512 * 1024
+"""The limit for the arguments of a task, and for its return value. Both share one stored value."""
+
+MAX_TRACEBACK_CHARACTERS = 20_000
+
+
+class TaskAbandonedError(Exception):
+    """The error of a task whose queue entry became a dead letter, or was removed."""
+
+
+def as_json(what: str, value: object) -> Any:
+    """Return a value as it is after a round trip through JSON."""
+    text = json.dumps(normalize_json(value))
+    if len(text) > MAX_JSON_BYTES:
+        raise ValueError(f"{what}: {len(text)} bytes of JSON exceed the limit of {MAX_JSON_BYTES}")
+    return json.loads(text)
+
+
+def task_of(record: Record, alias: str) -> Any:
+    """Import the task of a record, or raise ``ImportError``."""
+    task = import_string(record.path)
+    if not isinstance(task, base.Task):
+        raise ImportError(f"{record.path!r:.200} is not a Task")
+    return task.using(
+        priority=record.priority,
+        queue_name=record.queue_name,
+        run_after=record.run_after,
+        backend=alias,
+    )
+
+
+def result_of(record: Record, task: Any) -> Any:
+    """Return a ``TaskResult`` that shares nothing with its record."""
+    result = base.TaskResult(
+        task=task,
+        id=record.id,
+        status=base.TaskResultStatus(record.status),
+        enqueued_at=record.enqueued_at,
+        started_at=record.started_at,
+        last_attempted_at=record.last_attempted_at,
+        finished_at=record.finished_at,
+        args=record.args,
+        kwargs=record.kwargs,
+        backend=task.backend,
+        errors=[base.TaskError(**error) for error in record.errors],
+        worker_ids=list(record.worker_ids),
+    )
+    # The framework gives backends no other way to set the return value.
+    object.__setattr__(result, "_return_value", copy.deepcopy(record.return_value))
+    return result
+
+
+def failed(record: Record, error: BaseException) -> Record:
+    """Return a record that has ended with an error."""
+    text = "".join(traceback.format_exception(error))
+    if len(text) > MAX_TRACEBACK_CHARACTERS:
+        half = MAX_TRACEBACK_CHARACTERS // 2
+        text = (
+            f"{text[:half]}\n[shortened to {MAX_TRACEBACK_CHARACTERS} characters]\n{text[-half:]}"
+        )
+    path = f"{type(error).__module__}.{type(error).__qualname__}"
+    errors = [*record.errors, {"exception_class_path": path, "traceback": text}]
+    return replace(record, status="FAILED", finished_at=timezone.now(), errors=errors)

@@ -1,0 +1,205 @@
+"""``manage.py clusterconsensus_worker``, with real processes and Django's default logging."""
+
+import json
+import re
+import signal
+from pathlib import Path
+
+import django
+import pytest
+
+from tests.jobs.processes import Site
+from tests.patience import BUSY, PATIENCE
+from tests.sync.helpers import served, until
+
+IS_BACKPORT = django.VERSION < (6,)
+FRAMEWORK = "django_tasks" if IS_BACKPORT else "django.tasks"
+APPS = ["django_tasks"] * IS_BACKPORT
+
+SETTINGS = """
+INSTALLED_APPS = {apps} + ["clusterconsensus.django"]
+DATABASES = {{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}}}}
+TASKS = {{
+    "default": {{
+        "BACKEND": "clusterconsensus.django.tasks.TaskBackend",
+        "QUEUES": {queues},
+        "OPTIONS": {{"STORE": "stores.store", **{options}}},
+    }},
+    "now": {{"BACKEND": "{framework}.backends.immediate.ImmediateBackend"}},
+}}
+"""
+
+TASKS = f"""
+import asyncio, os, time
+from {FRAMEWORK} import task
+
+def note(text):
+    with open("began", "a") as file:
+        file.write(f"{{text}}\\n")
+
+@task(takes_context=True)
+def hold(context):
+    note(context.attempt)
+    while not os.path.exists("release"):
+        time.sleep(0.005)
+    return context.attempt
+
+@task(takes_context=True)
+async def hold_async(context):
+    note(context.attempt)
+    while not os.path.exists("release"):
+        await asyncio.sleep(0.005)
+    return context.attempt
+
+@task
+def fail():
+    raise ValueError("no luck")
+
+@task
+def crash():
+    os._exit(9)
+"""
+
+
+@pytest.fixture
+def site(tmp_path):
+    with served(tmp_path) as (store, address), Site(tmp_path) as site:
+        site.store = store
+        site.environment["DJANGO_SETTINGS_MODULE"] = "settings"
+        client = f"from clusterconsensus import sync\nstore = sync.StoreClient([{address!r}])"
+        site.write("stores.py", client)
+        site.write("shop.py", TASKS)
+        configure(site)
+        yield site
+
+
+def configure(site, queues=("default",), **options):
+    text = SETTINGS.format(apps=APPS, queues=queues, options=options, framework=FRAMEWORK)
+    site.write("settings.py", text)
+
+
+def worker(site, *arguments):
+    return site.python("-m", "django", "clusterconsensus_worker", *arguments)
+
+
+def run(site, code):
+    program = f"import django\ndjango.setup()\nfrom shop import *\n{code}"
+    assert site.python("-c", program).wait(PATIENCE) == 0
+
+
+def records(site):
+    return [json.loads(kv.value) for kv in site.store.range("django-tasks:default/results/").kvs]
+
+
+def statuses(site):
+    return sorted(record.get("status", "READY") for record in records(site))
+
+
+def test_task_of_a_killed_worker_runs_again(site):
+    configure(site, CLAIM_TTL=2 * BUSY)
+    first = worker(site)
+    run(site, "hold.enqueue()")
+    until(lambda: site.lines("began"))
+    first.kill()
+    first.wait()
+    site.write("release", "")
+    worker(site)
+    until(lambda: statuses(site) == ["SUCCESSFUL"])
+    [record] = records(site)
+    assert record["return_value"] == len(record["worker_ids"])
+    assert len(set(record["worker_ids"])) == 2
+
+
+@pytest.mark.slow
+def test_signal_drains_all_threads_of_all_queues_and_failures_are_logged(site):
+    configure(site, queues=[])
+    process = worker(site, "--threads", "2")
+    run(site, "fail.enqueue()\nfor name in 'aab': hold.using(queue_name=name).enqueue()")
+    until(lambda: len(site.lines("began")) == 3 and site.logged("ValueError: no luck"))
+    process.send_signal(signal.SIGTERM)
+    until(lambda: not site.store.range(".consumers/").kvs)
+    site.write("release", "")
+    assert process.wait(PATIENCE) == 0
+    assert statuses(site) == ["FAILED", *["SUCCESSFUL"] * 3]
+    assert not site.store.range("queue/").kvs
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("task", ["hold", "hold_async"])
+def test_task_that_outlasts_the_grace_period_runs_again_without_losing_a_try(site, task):
+    configure(site, CLAIM_TTL=2 * BUSY, MAX_TRIES=1)
+    process = worker(site, "--grace", "0.1s")
+    run(site, f"{task}.enqueue()")
+    until(lambda: site.lines("began"))
+    process.send_signal(signal.SIGTERM)
+    assert process.wait(PATIENCE) == 0
+    site.write("release", "")
+    worker(site)
+    until(lambda: statuses(site) == ["SUCCESSFUL"])
+    assert site.lines("began") == ["1", "2"]
+
+
+@pytest.mark.slow
+def test_task_that_keeps_killing_its_worker_fails_with_the_reason(site):
+    configure(site, CLAIM_TTL=2 * BUSY, MAX_TRIES=2)
+    run(site, "crash.enqueue()")
+    assert [worker(site).wait(PATIENCE) for _ in range(2)] == [9, 9]
+    worker(site)
+    until(site.store.queue("django-tasks:default:default").dead)
+    run(site, f"assert crash.get_result({records(site)[0]['id']!r}).status == 'FAILED'")
+    assert "the consumer died" in records(site)[0]["errors"][0]["traceback"]
+
+
+@pytest.mark.slow
+def test_worker_serves_only_its_queues_and_transactions_delay_only_on_commit(site):
+    configure(site, queues=["default", "mails"])
+    site.write("release", "")
+    run(
+        site,
+        """
+from django.db import transaction
+with transaction.atomic():
+    hold.enqueue()
+    transaction.on_commit(fail.using(queue_name="mails").enqueue)
+    transaction.set_rollback(True)
+with transaction.atomic():
+    transaction.on_commit(hold.using(queue_name="mails").enqueue)
+""",
+    )
+    worker(site, "--queue", "mails")
+    until(lambda: statuses(site) == ["READY", "SUCCESSFUL"])
+    assert not site.logged("default:default")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "options", "message"),
+    [
+        (["--backend", "now"], {}, "TASKS['now'] must use"),
+        (["--backend", "missing"], {}, "TASKS['missing'] must use"),
+        (["--queue", "other"], {}, "'other' is not among the QUEUES"),
+        (["--threads", "0"], {}, "1000"),
+        ([], {"RESULT_TTL": -1}, "clusterconsensus.E002"),
+    ],
+)
+def test_wrong_option_is_explained(site, arguments, options, message):
+    configure(site, **options)
+    assert worker(site, *arguments).wait(PATIENCE) != 0
+    assert site.logged(message)
+    assert not site.logged("Traceback")
+
+
+@pytest.mark.slow
+def test_documented_project_runs_on_the_store_of_the_environment(site):
+    page = (Path(__file__).parents[2] / "docs/django-tasks.md").read_text()
+    settings, tasks, view = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    site.write("settings.py", f"INSTALLED_APPS = {APPS}\n{settings}")
+    site.write("shop.py", tasks.replace("django.tasks", FRAMEWORK))
+    site.environment["CLUSTERCONSENSUS_DIRECTORY"] = str(site.directory / "data")
+    command = re.search(r"python manage.py (.*)", page)[1]
+    process = site.python("-m", "django", *command.split())
+    enqueue, later = view.split("# Later")
+    wait = "import time\nwhile not add.get_result(result.id).is_finished: time.sleep(0.02)"
+    run(site, f"{enqueue}\n{wait}\n#{later}\nassert result.return_value == 5")
+    process.terminate()
+    assert process.wait(PATIENCE) == 0
