@@ -68,3 +68,6 @@ CACHE_LEVEL = 6
 
 PUT_IF_LEVEL = 6
 """A store also executes ``PutIf``."""
+
+APPEND_WITH_LEVEL = 6
+"""A store also executes ``AppendWith``."""
