@@ -4,7 +4,8 @@ They write the same keys and return the same results, but take more changes. Suc
 no replicated clock to the store, so a delay is a claim on a lease that is never renewed, and locks
 have no owner record.
 
-At level 4, the operations of level 5 are replaced by their predecessors, or by a transaction.
+From level 4, later operations are replaced by their predecessors, or by a transaction. A cache has
+no substitute, because only the members can enforce its limits.
 """
 
 from __future__ import annotations
@@ -23,10 +24,12 @@ from msgspec.structs import astuple
 from clusterconsensus.errors import ConsensusError, NotAppliedError, OutcomeUnknownError
 from clusterconsensus.store.model import layout
 from clusterconsensus.store.model.atomic_operations import (
+    OPERATION_LEVELS,
     Add,
     AddResult,
     Append,
     Appended,
+    AppendWith,
     Applied,
     AtomicChange,
     AtomicResult,
@@ -35,6 +38,7 @@ from clusterconsensus.store.model.atomic_operations import (
     Enqueue,
     Position,
     PutExpiring,
+    PutIf,
     QueuePut,
     Reject,
     Release,
@@ -99,6 +103,7 @@ class Fallback:
         steps: dict[type, Callable[[Any], Awaitable[AtomicResult]]] = {
             Add: self._add,
             PutExpiring: self._put_expiring,
+            PutIf: self._put_if,
             RenewLeases: self._renew,
             Enqueue: self._enqueue,
             Release: self._release,
@@ -107,9 +112,15 @@ class Fallback:
             Settle: self._settle,
             TryEnqueue: lambda attempt: self._atomic(Enqueue(*astuple(attempt))),
             Append: self._append,
+            AppendWith: self._queue_put,
             Take: self._take,
             Reject: self._reject,
         }
+        if type(change) not in steps:
+            raise UnsupportedOperationError(
+                f"{type(change).__name__} needs feature level {OPERATION_LEVELS[type(change)]}; "
+                "upgrade all members"
+            )
         return await steps[type(change)](change)
 
     @contextlib.asynccontextmanager
@@ -164,6 +175,16 @@ class Fallback:
     async def _put_expiring(self, change: PutExpiring) -> Applied:
         await self._grant(change.lease, change.ttl)
         return Applied((await self._change(Put(change.key, change.value, change.lease))).revision)
+
+    async def _put_if(self, change: PutIf) -> Applied:
+        await self._grant(change.lease, change.ttl)
+        put = Put(change.key, change.value, change.lease)
+        condition = layout.written_in(change.key, change.revision)
+        result = await self._change(Transaction((condition,), (put,)))
+        if not result.succeeded:
+            with contextlib.suppress(ConsensusError):  # the outcome is known, and the lease expires
+                await self._revoke(change.lease)
+        return Applied(result.revision, result.succeeded)
 
     async def _renew(self, change: RenewLeases) -> RenewResult:
         results = await asyncio.gather(*(self._change(RenewLease(id)) for id in change.ids))
@@ -231,6 +252,8 @@ class Fallback:
         [now] = await self._read([Range(queue.entries, count_only=True)])
         name = layout.entry_name(change.priority, now.revision, self._rng.getrandbits(64))
         puts = [Put(queue.entries + name, change.value)]
+        if isinstance(change, AppendWith):
+            puts += [Put(key, value) for key, value in change.writes(name)]
         if change.delay:
             puts.append(await self._delay(queue, name, change.delay))
         return Appended((await self._change(Transaction((), tuple(puts)))).revision, name=name)
@@ -322,7 +345,7 @@ class Fallback:
 
 
 def _unchanged(key: bytes, seen: KeyValue | None) -> Compare:
-    return Compare(key, CompareTarget.MOD, CompareResult.EQUAL, seen.mod_revision if seen else 0)
+    return layout.written_in(key, seen.mod_revision if seen else 0)
 
 
 def _attached(key: bytes, lease: int) -> Compare:
