@@ -1,14 +1,21 @@
 """``Queue.put`` with further keys, and ``Queue.status``."""
 
 import asyncio
+import contextlib
 
 import pytest
 
 from clusterconsensus.jobs import Jobs
-from clusterconsensus.store import InvalidOperationError, QuotaExceededError, WaitTimeoutError
+from clusterconsensus.store import (
+    InvalidOperationError,
+    QuotaExceededError,
+    Store,
+    WaitTimeoutError,
+)
 from clusterconsensus.store.model.atomic_operations import Append, AppendWith
 from clusterconsensus.store.model.operations import SetQuota, Transaction
 from clusterconsensus.testing import BlockingTemporaryStore
+from tests.patience import PATIENCE, until
 from tests.store.virtual import at_levels
 
 
@@ -114,3 +121,29 @@ def test_blocking_job_puts_keys_with_its_entry():
         id = job.put("v", with_keys={"a": "1"}, id_key="id")
         assert (store.get("a"), store.get("id")) == (b"1", id.encode())
         assert job.queue.status(id) == "waiting"
+
+
+@pytest.mark.slow
+def test_each_put_is_applied_once_although_the_master_stops(tmp_path):
+    async def main(members):
+        async with contextlib.AsyncExitStack() as stack:
+            stores = [Store(name, members=members, directory=tmp_path / name) for name in members]
+            await asyncio.gather(*map(stack.enter_async_context, stores))
+            await until(lambda: any(each.participant.is_master for each in stores))
+            store, _, master = sorted(stores, key=lambda each: each.participant.is_master)
+            queue, ids = store.queue("q"), {}
+
+            async def put(producer):
+                for key in (f"id/{producer}/{number}" for number in range(20)):
+                    ids[key] = await queue.put(key, id_key=key, timeout=PATIENCE)
+
+            producers = asyncio.gather(*map(put, range(10)))
+            await until(lambda: ids)
+            await master.aclose()
+            await producers
+            kvs = (await store.range("id/")).kvs
+            assert {kv.key.decode(): kv.value.decode() for kv in kvs} == ids
+            assert ({kv.version for kv in kvs}, await queue.size()) == ({1}, 200)
+
+    with contextlib.closing(Ports()) as ports:
+        asyncio.run(main({name: ports.take() for name in "abc"}))
