@@ -15,6 +15,7 @@ from clusterconsensus.store import (
 from clusterconsensus.store.model.atomic_operations import Append, AppendWith
 from clusterconsensus.store.model.operations import SetQuota, Transaction
 from clusterconsensus.testing import BlockingTemporaryStore
+from tests.participant.helpers import Ports
 from tests.patience import PATIENCE, until
 from tests.store.virtual import at_levels
 
