@@ -144,8 +144,11 @@ def test_task_that_keeps_killing_its_worker_fails_with_the_reason(site):
     configure(site, CLAIM_TTL=2 * BUSY, MAX_TRIES=2)
     run(site, "crash.enqueue()")
     assert [worker(site).wait(PATIENCE) for _ in range(2)] == [9, 9]
-    worker(site)
-    until(site.store.queue("django-tasks:default:default").dead)
+    dead, third = site.store.queue("django-tasks:default:default").dead, worker(site)
+    until(lambda: dead() or third.poll())
+    if not dead():  # a queue may run the entry once more, alone, before it blames it
+        worker(site)
+        until(dead)
     run(site, f"assert crash.get_result({records(site)[0]['id']!r}).status == 'FAILED'")
     assert "the consumer died" in records(site)[0]["errors"][0]["traceback"]
 
