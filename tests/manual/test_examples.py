@@ -39,6 +39,7 @@ from tests.workers.helpers import stop_member
 
 RUN_ELSEWHERE = {
     "django-cache.md": "django_backends/test_cache_processes.py",
+    "django-tasks.md": "django_backends/test_task_worker.py",
     "jobs.md": "jobs/test_documented.py",
     "keys.md": "store/documented.py",
     "locks.md": "store/test_documented.py",
