@@ -10,11 +10,11 @@ from types import SimpleNamespace
 import pytest
 
 from clusterconsensus import ParticipantClosedError
-from clusterconsensus.jobs import Jobs, slot
+from clusterconsensus.jobs import Jobs
 from clusterconsensus.jobs.functions import for_entries
 from clusterconsensus.store.caller import base
 from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
-from clusterconsensus.sync import StoreClient
+from clusterconsensus.sync import StoreClient, job_thread
 from clusterconsensus.sync.job_thread import JobThread
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
@@ -160,7 +160,7 @@ def test_run_frees_the_entry_of_a_hanging_thread_and_waits_for_it(store, release
 
 
 def test_runner_replaces_hanging_threads_up_to_a_limit(store, release, monkeypatch, caplog):
-    monkeypatch.setattr(slot, "MAX_HANGING", 2)
+    monkeypatch.setattr(job_thread, "MAX_HANGING", 2)
     jobs = Jobs(store)
 
     @jobs.queue("x", max_tries=1, time_limit=0.05)

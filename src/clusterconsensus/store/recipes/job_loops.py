@@ -1,6 +1,8 @@
-"""The loops of ``Queue.run`` and ``Schedule.run``.
+"""The loop that runs jobs: claim an entry or a tick, run its job, acknowledge it, and stop.
 
-Blocking stores use them too: their loops run in the event loop, and only the jobs in a thread.
+``Loops.run`` is that loop, for queues and schedules, with or without ``Jobs``. It always runs in
+the store's event loop; its ``Executor`` may hand the job itself to a thread. ``JobLoop`` decides
+when a stop cancels it.
 """
 
 from __future__ import annotations
@@ -8,17 +10,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.store.caller.acquisition import Acquisition
-from clusterconsensus.store.caller.arguments import ATTEMPT_SECONDS
+from clusterconsensus.store.caller.arguments import ATTEMPT_SECONDS, Duration, duration
 from clusterconsensus.store.caller.background import background
 from clusterconsensus.store.caller.base import KeyStore
-from clusterconsensus.store.caller.drain import JobLoop, LoopGroup
+from clusterconsensus.store.caller.drain import LoopGroup
 from clusterconsensus.store.caller.keeper import CLOSED
 from clusterconsensus.store.model.layout import QueueKeys, counting
 from clusterconsensus.store.model.operations import (
@@ -29,7 +32,7 @@ from clusterconsensus.store.model.operations import (
 )
 from clusterconsensus.store.recipes.jobs import Executor
 from clusterconsensus.store.recipes.tick_claimer import Tick, TickClaimer
-from clusterconsensus.store.recipes.waiting import OUTAGE_RETRY_SECONDS, Deadline, may_pass
+from clusterconsensus.store.recipes.waiting import OUTAGE_RETRY_SECONDS, may_pass
 from clusterconsensus.util.printable import printable
 
 if TYPE_CHECKING:
@@ -37,41 +40,162 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("clusterconsensus.store")
 
+Claim = AbstractAsyncContextManager[Any]
+"""A block that waits for an entry or a tick, holds it, and acknowledges it at its end."""
+
 
 class Loops(ABC):
-    """The loops of one queue or schedule object. It is not public."""
+    """The loops of one queue or schedule object. It is not public.
 
-    def __init__(self, store: KeyStore, label: str) -> None:
+    Arguments:
+        store: The store.
+        label: The name of the queue or schedule in messages.
+        claim: Returns the block for the next job, given whether the loop goes on after it.
+        lease: Returns the lease of an entry or a tick.
+    """
+
+    def __init__(
+        self,
+        store: KeyStore,
+        label: str,
+        claim: Callable[[Callable[[], bool]], Claim],
+        lease: Callable[[Any], Acquisition],
+    ) -> None:
         self.store = store
         self.label = label
         self.group = LoopGroup()
+        self._claim = claim
+        self._lease = lease
 
     async def run(self, loop: JobLoop, executor: Executor, *groups: LoopGroup) -> None:
         """Run one loop until this object, the store or one of the groups stops it."""
         if self.store.internals.keeper.is_closing:
             raise ParticipantClosedError(CLOSED)
         async with loop.running(self.store.internals.drain, self.group, *groups):
-            await self._repeat(loop, executor)
+            is_outage = False
+            while not loop.is_stopping:
+                await executor.until_ready()
+                try:
+                    await self._run_next(loop, executor)
+                    is_outage = False
+                except Exception as error:
+                    if loop.is_stopping:
+                        return
+                    if not (isinstance(error, ConsensusError) and may_pass(error)):
+                        raise
+                    if not is_outage:
+                        logger.warning("%s is waiting for the store: %s", self.label, error)
+                    is_outage = True
+                    await asyncio.sleep(OUTAGE_RETRY_SECONDS)
+
+    async def _run_next(self, loop: JobLoop, executor: Executor) -> None:
+        """Claim work, run its job and acknowledge it. Only a failure to claim is raised."""
+        claim, work = self._claim(lambda: not loop.is_stopping), None
+        try:
+            with background(), contextlib.ExitStack() as until_acknowledged:
+                async with claim as work:
+                    until_acknowledged.enter_context(loop.busy())
+                    try:
+                        await executor.perform(work, self._lease(work))
+                    except (Exception, asyncio.CancelledError):
+                        if loop.is_interrupted:
+                            if executor.is_running:
+                                _let_expire(self._lease(work))
+                            await self._on_interrupted(claim, work, executor.is_running)
+                        raise
+        except Exception:
+            if work is None:
+                raise
+            self._report_failure(work)
 
     async def stop(self) -> None:
         """Stop all loops, and wait for their jobs."""
         await self.store.internals.drain.stop_group(self.group)
 
     @abstractmethod
-    async def _repeat(self, loop: JobLoop, executor: Executor) -> None:
-        """Claim work and run its job, until the loop is stopping."""
+    def _report_failure(self, work: Any) -> None:
+        """Log the exception that is being handled as the failure of a job."""
+
+    @abstractmethod
+    async def _on_interrupted(self, claim: Any, work: Any, is_running: bool) -> None:
+        """Handle a job whose grace period has ended. Its thread may still be running."""
+
+
+class JobLoop:
+    """The state of one loop. A stop cancels its task at once if it is idle, else after ``grace``.
+
+    Arguments:
+        grace: Seconds that a running job has to finish after a stop.
+    """
+
+    def __init__(self, grace: Duration) -> None:
+        self.grace = duration("grace", grace)
+        self.is_stopping = False
+        """Whether the loop must take no more work."""
+        self.task: asyncio.Task[Any] | None = None
+        self.is_busy = False
+        self.deadline = math.inf
+        """The event loop's time at which a running job is cancelled."""
+        self.ended = asyncio.Event()
+        """Set when no stop needs to wait for the loop."""
+        self._alarm: asyncio.Timeout | None = None
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether a stop has cancelled the task."""
+        return self._alarm is not None and self._alarm.expired()
+
+    @contextlib.asynccontextmanager
+    async def running(self, *groups: LoopGroup) -> AsyncIterator[None]:
+        """Enclose the loop, which each of the groups can stop. The block then ends normally."""
+        alarm, self.task = asyncio.timeout(None), asyncio.current_task()
+        try:
+            for group in groups:
+                group.loops[self] = None  # before the flag is read, because a thread can set it
+                self.is_stopping |= group.is_stopped
+            async with alarm as self._alarm:
+                yield
+        except TimeoutError:
+            if not alarm.expired():
+                raise
+        finally:
+            self._alarm = None
+            self.ended.set()
+            for group in groups:
+                group.loops.pop(self, None)
+
+    @contextlib.contextmanager
+    def busy(self) -> Iterator[None]:
+        """Mark a block that a stop lets finish."""
+        self.is_busy = True
+        self._set_alarm()
+        try:
+            yield
+        finally:
+            self.is_busy = False
+            self._set_alarm()
+
+    def stop(self, grace: float | None = None) -> None:
+        """Begin to stop. A later call can only shorten the grace period."""
+        now = asyncio.get_running_loop().time()
+        self.is_stopping = True
+        self.deadline = min(self.deadline, now + (self.grace if grace is None else grace))
+        self._set_alarm()
+
+    def detach(self) -> None:
+        """Stop after the running job, which is closing the store and so cannot be awaited."""
+        self.is_stopping = True
+        self.ended.set()
+        self._set_alarm()
+
+    def _set_alarm(self) -> None:
+        if self.is_stopping and self._alarm is not None and not self._alarm.expired():
+            when = self.deadline if self.is_busy else asyncio.get_running_loop().time()
+            self._alarm.reschedule(None if when == math.inf or self.ended.is_set() else when)
 
 
 class QueueLoops(Loops):
-    """The loops of a queue.
-
-    Arguments:
-        store: The store.
-        label: The queue's name in messages.
-        keys: The queue's keys.
-        take: Returns the block for the next entry, given whether the loop goes on after it.
-        lease: Returns the lease of an entry.
-    """
+    """The loops of a queue, whose keys are ``keys``."""
 
     def __init__(
         self,
@@ -81,48 +205,20 @@ class QueueLoops(Loops):
         take: Callable[[Callable[[], bool]], QueueClaim[Any]],
         lease: Callable[[Entry[Any]], Acquisition],
     ) -> None:
-        super().__init__(store, label)
+        super().__init__(store, label, take, lease)
         self._keys = keys
-        self._take = take
-        self._lease = lease
 
-    async def _repeat(self, loop: JobLoop, executor: Executor) -> None:
-        is_outage = False
-        while not loop.is_stopping:
-            await executor.until_ready()
-            claim, entry = self._take(lambda: not loop.is_stopping), None
-            try:
-                with background(), contextlib.ExitStack() as until_acknowledged:
-                    async with claim as entry:
-                        until_acknowledged.enter_context(loop.busy())
-                        is_outage = False
-                        await self._perform(loop, executor, claim, entry)
-            except Exception as error:
-                if entry is not None:
-                    logger.exception("try %d of %s failed", entry.tries, self._describe(entry))
-                elif not loop.is_stopping:
-                    if not (isinstance(error, ConsensusError) and may_pass(error)):
-                        raise
-                    if not is_outage:
-                        logger.warning("%s is waiting for the store: %s", self.label, error)
-                    is_outage = True
-                    await asyncio.sleep(OUTAGE_RETRY_SECONDS)
+    def _report_failure(self, work: Entry[Any]) -> None:
+        logger.exception("try %d of %s failed", work.tries, self._describe(work))
 
-    async def _perform(
-        self, loop: JobLoop, executor: Executor, claim: QueueClaim[Any], entry: Entry[Any]
+    async def _on_interrupted(
+        self, claim: QueueClaim[Any], work: Entry[Any], is_running: bool
     ) -> None:
-        lease = self._lease(entry)
-        try:
-            await executor.perform(entry, lease)
-        except (Exception, asyncio.CancelledError):
-            if loop.is_interrupted:
-                logger.warning("a stop interrupted %s; it will run again", self._describe(entry))
-                claim.abandon()
-                if executor.is_running:
-                    _let_expire(lease)
-                    refund = self.store.spawn(self._refund(entry, lease.id))
-                    await asyncio.wait([refund], timeout=ATTEMPT_SECONDS)
-            raise
+        logger.warning("a stop interrupted %s; it will run again", self._describe(work))
+        claim.abandon()
+        if is_running:
+            refund = self.store.spawn(self._refund(work, self._lease(work).id))
+            await asyncio.wait([refund], timeout=ATTEMPT_SECONDS)
 
     def _describe(self, entry: Entry[Any]) -> str:
         return f"entry {printable(entry.id)} of {self.label}"
@@ -138,45 +234,17 @@ class QueueLoops(Loops):
 
 
 class ScheduleLoops(Loops):
-    """The loops of a schedule.
+    """The loops of a schedule, whose ``claim`` returns the block for the next tick."""
 
-    Arguments:
-        store: The store.
-        claimer: Claims the ticks.
-        hold: Returns the block that holds a tick, and records how its job ended.
-    """
+    def __init__(self, store: KeyStore, claimer: TickClaimer, claim: Callable[[], Claim]) -> None:
+        super().__init__(store, claimer.label, lambda goes_on: claim(), claimer.lease)
 
-    def __init__(
-        self,
-        store: KeyStore,
-        claimer: TickClaimer,
-        hold: Callable[[Tick], AbstractAsyncContextManager[Any]],
-    ) -> None:
-        super().__init__(store, claimer.label)
-        self._claimer = claimer
-        self._hold = hold
+    def _report_failure(self, work: Tick) -> None:
+        if self._lease(work).loss != CLOSED:
+            logger.exception("the job of %s for %s failed", self.label, work.time)
 
-    async def _repeat(self, loop: JobLoop, executor: Executor) -> None:
-        while not loop.is_stopping:
-            await executor.until_ready()
-            tick = await self._claimer.claim_next(Deadline(None))
-            try:
-                with loop.busy():
-                    async with self._hold(tick):
-                        await self._perform(loop, executor, tick)
-            except Exception:
-                self._claimer.report_failure(tick)
-
-    async def _perform(self, loop: JobLoop, executor: Executor, tick: Tick) -> None:
-        lease = self._claimer.lease(tick)
-        try:
-            await executor.perform(tick, lease)
-        except (Exception, asyncio.CancelledError):
-            if loop.is_interrupted:
-                logger.warning("a stop interrupted the job of %s for %s", self.label, tick.time)
-                if executor.is_running:
-                    _let_expire(lease)
-            raise
+    async def _on_interrupted(self, claim: Claim, work: Tick, is_running: bool) -> None:
+        logger.warning("a stop interrupted the job of %s for %s", self.label, work.time)
 
 
 def _let_expire(lease: Acquisition) -> None:
