@@ -62,3 +62,6 @@ TRY_LEVEL = 5
 #
 # Members also report their declared versions (V8), acknowledged results (V9) and samples (V3).
 # These are optional fields of messages, so no code tests for the level.
+
+ISOLATION_LEVEL = 6
+"""A store records ``Deliveries``, and buries an entry for a death only if it ran alone."""

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import importlib
 import inspect
+import sys
+import threading
 import time
+import traceback
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 from weakref import WeakSet
 
@@ -31,6 +36,36 @@ def begin_loops(bridge: Bridge[Any], call: Call[None]) -> None:
     """Start a call that runs loops. The program's exit drains them."""
     bridge.begin(call)
     _with_loops.add(bridge)
+    _precede_exit()
+
+
+@cache  # once
+def _precede_exit() -> None:
+    """Drain before the interpreter shuts down its thread pools, which precedes ``atexit``.
+
+    Python has no public hook for that moment. Without this one, the store's close still drains.
+    """
+    for pools in ("thread", "process"):  # they register on import, and later hooks run earlier
+        with contextlib.suppress(ImportError, RuntimeError):
+            importlib.import_module(f"concurrent.futures.{pools}")
+    with contextlib.suppress(AttributeError, RuntimeError):  # it is gone, or the exit has begun
+        threading._register_atexit(_on_main_thread_end)  # type: ignore[attr-defined]
+
+
+def _on_main_thread_end() -> None:
+    atexit.register(drain_all)  # the latest handler runs first, before those of the application
+    if not any(map(_continues_program, threading.enumerate())):
+        drain_all()
+
+
+def _continues_program(thread: threading.Thread) -> bool:
+    """Return whether the program goes on in a thread. That of a pool is about to be ended."""
+    if thread.daemon or thread in (threading.main_thread(), threading.current_thread()):
+        return False
+    frame = sys._current_frames().get(thread.ident or 0)
+    stack = traceback.walk_stack(frame) if frame else ()
+    modules = {str(each.f_globals.get("__name__")) for each, _ in stack}
+    return __name__ in modules or not any(each.startswith("concurrent.futures") for each in modules)
 
 
 def run_loop(

@@ -6,7 +6,12 @@ Django is never imported here: a program that has not imported its ORM has no co
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import sys
+from collections.abc import AsyncIterator
+
+_closing: set[asyncio.Task[None]] = set()
 
 
 def refresh() -> None:
@@ -18,10 +23,31 @@ def refresh() -> None:
                 connection.close_if_unusable_or_obsolete()
 
 
-async def refresh_async() -> None:
-    """Close the stale connections of the thread in which Django runs async queries."""
-    if _is_in_use():
-        await sys.modules["asgiref.sync"].sync_to_async(refresh)()
+@contextlib.asynccontextmanager
+async def own_thread() -> AsyncIterator[None]:
+    """Give an async job its own thread for queries, and so its own connections, like a request."""
+    if not _is_in_use():
+        yield
+        return
+    # Leaving a ``ThreadSensitiveContext`` block would wait for a query that hangs, in some versions
+    # by blocking the event loop. This way, the thread ends when its context is collected.
+    asgiref = sys.modules["asgiref.sync"]
+    variable = asgiref.SyncToAsync.thread_sensitive_context
+    token = variable.set(asgiref.ThreadSensitiveContext())
+    try:
+        yield
+    finally:
+        closing = asyncio.create_task(asgiref.sync_to_async(_close_all)())
+        _closing.add(closing)
+        closing.add_done_callback(_closing.discard)
+        variable.reset(token)
+        if not ((task := asyncio.current_task()) and task.cancelling()):
+            await asyncio.wait([closing])
+
+
+def _close_all() -> None:
+    with contextlib.suppress(Exception):  # the job's outcome stands
+        sys.modules["django.db"].connections.close_all()
 
 
 def _is_in_use() -> bool:

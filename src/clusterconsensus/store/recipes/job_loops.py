@@ -23,16 +23,17 @@ from clusterconsensus.store.caller.background import background
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.drain import LoopGroup
 from clusterconsensus.store.caller.keeper import CLOSED
-from clusterconsensus.store.model.layout import QueueKeys, counting
+from clusterconsensus.store.model.layout import QueueKeys, refunded
 from clusterconsensus.store.model.operations import (
     Compare,
     CompareResult,
     CompareTarget,
     Put,
 )
-from clusterconsensus.store.recipes.jobs import Executor
+from clusterconsensus.store.recipes.jobs import Executor, release_frames
 from clusterconsensus.store.recipes.tick_claimer import Tick, TickClaimer
 from clusterconsensus.store.recipes.waiting import OUTAGE_RETRY_SECONDS, may_pass
+from clusterconsensus.util.loggers import enable_loggers
 from clusterconsensus.util.printable import printable
 
 if TYPE_CHECKING:
@@ -71,6 +72,7 @@ class Loops(ABC):
         """Run one loop until this object, the store or one of the groups stops it."""
         if self.store.internals.keeper.is_closing:
             raise ParticipantClosedError(CLOSED)
+        enable_loggers()
         async with loop.running(self.store.internals.drain, self.group, *groups):
             is_outage = False
             while not loop.is_stopping:
@@ -103,10 +105,12 @@ class Loops(ABC):
                                 _let_expire(self._lease(work))
                             await self._on_interrupted(claim, work, executor.is_running)
                         raise
-        except Exception:
+        except Exception as error:
             if work is None:
                 raise
+            enable_loggers()
             self._report_failure(work)
+            release_frames(error)
 
     async def stop(self) -> None:
         """Stop all loops, and wait for their jobs."""
@@ -229,7 +233,7 @@ class QueueLoops(Loops):
         is_mine = Compare(keys.claims + entry.name, CompareTarget.LEASE, CompareResult.EQUAL, lease)
         with contextlib.suppress(ConsensusError):  # the try then counts, as after a crash
             if record := await store.entry(keys.tries + entry.name):
-                write = Put(record.key, counting(record, entry.tries - 1))
+                write = Put(record.key, refunded(record, entry.tries))
                 await store.transaction([is_mine], [write])
 
 
