@@ -39,6 +39,7 @@ from tests.workers.helpers import stop_member
 
 RUN_ELSEWHERE = {
     "jobs.md": "jobs/test_documented.py",
+    "exact-jobs.md": "jobs/test_programs.py",
     "keys.md": "store/documented.py",
     "locks.md": "store/test_documented.py",
     "queues.md": "store/test_documented.py",

@@ -34,11 +34,11 @@ async def fail(queue, error=None):
 
 
 @at_levels(3, 4, 5)
-async def test_undecodable_entries_become_dead_letters_at_once(cluster, caplog):
+async def test_undecodable_entries_become_dead_letters_with_their_last_try(cluster, caplog):
     store = cluster.process()
     bad = [b"\xff", b'"\xff"', b"{}", b'{"to": "nobody"}', b"[" * 100_000]
     ids = [await store.queue("x").put(value) for value in bad]
-    queue = store.queue("x", Mail)
+    queue = store.queue("x", Mail, max_tries=1)
     good = await queue.put(Mail("ada"), delay=timedelta(milliseconds=-1))
     async with queue.take(timeout=0) as entry:
         assert (entry.id, entry.value) == (good, Mail("ada"))
@@ -46,6 +46,19 @@ async def test_undecodable_entries_become_dead_letters_at_once(cluster, caplog):
     assert [(each.id, each.value) for each in letters] == list(zip(ids, bad, strict=True))
     assert all(each.error.startswith("failed to decode the entry: ") for each in letters)
     assert all(id in caplog.text for id in ids)
+
+
+@pytest.mark.parametrize("form", ["take", "run"])
+@at_levels(3, 4, 5, 6)
+async def test_entry_that_an_old_consumer_cannot_decode_waits_for_a_new_one(cluster, form, caplog):
+    old, new = cluster.process().queue("x", int), cluster.process().queue("x", str)
+    id = await new.put("text")
+    consumer = await started(hold(old.take()) if form == "take" else old.run(print))
+    await asyncio.sleep(10)
+    await stop(consumer)
+    async with new.take() as entry:
+        assert (entry.value, entry.tries, entry.is_last_try) == ("text", 4, False)
+    assert f"try 3 of entry {id} of queue 'x' failed: failed to decode" in caplog.text
 
 
 @at_levels(5)

@@ -69,10 +69,15 @@ def describe(error: BaseException, context: str = "") -> str:
     return text if len(text) <= MAX_ERROR_CHARACTERS else text[: MAX_ERROR_CHARACTERS - 3] + "..."
 
 
+def describe_entry(label: str, name: bytes) -> str:
+    """Return how the log names an entry of the queue ``label``."""
+    return f"entry {printable(entry_id(name))} of {label}"
+
+
 def log_dead_letter(label: str, name: bytes, error: str) -> None:
     """Log that an entry of the queue ``label`` has become a dead letter."""
     reason = printable(error, MAX_ERROR_CHARACTERS) or "it has used up its tries"
-    logger.warning("entry %s of %s is a dead letter: %s", printable(entry_id(name)), label, reason)
+    logger.warning("%s is a dead letter: %s", describe_entry(label, name), reason)
 
 
 class DeadLetters:

@@ -6,12 +6,9 @@ Django is never imported here: a program that has not imported its ORM has no co
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import sys
-from collections.abc import AsyncIterator
-
-_closing: set[asyncio.Task[None]] = set()
+from collections.abc import Iterator
 
 
 def refresh() -> None:
@@ -23,31 +20,25 @@ def refresh() -> None:
                 connection.close_if_unusable_or_obsolete()
 
 
-@contextlib.asynccontextmanager
-async def own_thread() -> AsyncIterator[None]:
+@contextlib.contextmanager
+def own_thread() -> Iterator[None]:
     """Give an async job its own thread for queries, and so its own connections, like a request."""
     if not _is_in_use():
         yield
         return
     # Leaving a ``ThreadSensitiveContext`` block would wait for a query that hangs, in some versions
-    # by blocking the event loop. This way, the thread ends when its context is collected.
+    # by blocking the event loop.
     asgiref = sys.modules["asgiref.sync"]
-    variable = asgiref.SyncToAsync.thread_sensitive_context
-    token = variable.set(asgiref.ThreadSensitiveContext())
+    adapter, context = asgiref.SyncToAsync, asgiref.ThreadSensitiveContext()
+    token = adapter.thread_sensitive_context.set(context)
     try:
         yield
     finally:
-        closing = asyncio.create_task(asgiref.sync_to_async(_close_all)())
-        _closing.add(closing)
-        closing.add_done_callback(_closing.discard)
-        variable.reset(token)
-        if not ((task := asyncio.current_task()) and task.cancelling()):
-            await asyncio.wait([closing])
-
-
-def _close_all() -> None:
-    with contextlib.suppress(Exception):  # the job's outcome stands
-        sys.modules["django.db"].connections.close_all()
+        with contextlib.suppress(ValueError):  # the garbage collector runs in another context
+            adapter.thread_sensitive_context.reset(token)
+        if thread := adapter.context_to_thread_executor.pop(context, None):
+            thread.submit(sys.modules["django.db"].connections.close_all)
+            thread.shutdown(wait=False)
 
 
 def _is_in_use() -> bool:

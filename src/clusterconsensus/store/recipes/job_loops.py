@@ -24,17 +24,12 @@ from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.drain import LoopGroup
 from clusterconsensus.store.caller.keeper import CLOSED
 from clusterconsensus.store.model.layout import QueueKeys, refunded
-from clusterconsensus.store.model.operations import (
-    Compare,
-    CompareResult,
-    CompareTarget,
-    Put,
-)
+from clusterconsensus.store.model.operations import Compare, CompareResult, CompareTarget, Put
+from clusterconsensus.store.recipes.dead_letters import describe_entry
 from clusterconsensus.store.recipes.jobs import Executor, release_frames
 from clusterconsensus.store.recipes.tick_claimer import Tick, TickClaimer
 from clusterconsensus.store.recipes.waiting import OUTAGE_RETRY_SECONDS, may_pass
 from clusterconsensus.util.loggers import enable_loggers
-from clusterconsensus.util.printable import printable
 
 if TYPE_CHECKING:
     from clusterconsensus.store.recipes.queue import Entry, QueueClaim
@@ -213,19 +208,17 @@ class QueueLoops(Loops):
         self._keys = keys
 
     def _report_failure(self, work: Entry[Any]) -> None:
-        logger.exception("try %d of %s failed", work.tries, self._describe(work))
+        logger.exception("try %d of %s failed", work.tries, describe_entry(self.label, work.name))
 
     async def _on_interrupted(
         self, claim: QueueClaim[Any], work: Entry[Any], is_running: bool
     ) -> None:
-        logger.warning("a stop interrupted %s; it will run again", self._describe(work))
+        entry = describe_entry(self.label, work.name)
+        logger.warning("a stop interrupted %s; it will run again", entry)
         claim.abandon()
         if is_running:
             refund = self.store.spawn(self._refund(work, self._lease(work).id))
             await asyncio.wait([refund], timeout=ATTEMPT_SECONDS)
-
-    def _describe(self, entry: Entry[Any]) -> str:
-        return f"entry {printable(entry.id)} of {self.label}"
 
     async def _refund(self, entry: Entry[Any], lease: int) -> None:
         """Take back the count of a try, but leave the entry claimed."""
