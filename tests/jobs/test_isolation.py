@@ -194,6 +194,16 @@ async def test_suspect_waits_for_a_running_tick(cluster):
 
 
 @at_levels(6)
+async def test_next_runner_names_the_tick_whose_process_died(cluster, caplog):
+    dying, schedule = cluster.process(), cluster.process().schedule("y", every=0.05)
+    await started(hold(dying.schedule("y", every=0.05).claim()))
+    dying.is_partitioned = True
+    for _ in range(3):
+        await hold(schedule.claim(), 0)
+    assert caplog.text.count("did not finish: it was interrupted, or its process died") == 1
+
+
+@at_levels(6)
 async def test_process_with_a_suspect_leaves_other_entries_to_other_processes(cluster):
     queue = await suspect(cluster)
     tasks = [await started(hold(queue.take())) for _ in range(5)]

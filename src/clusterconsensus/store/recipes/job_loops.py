@@ -70,7 +70,7 @@ class Loops(ABC):
         enable_loggers()
         async with loop.running(self.store.internals.drain, self.group, *groups):
             is_outage = False
-            while not loop.is_stopping:
+            while loop.goes_on():
                 await executor.until_ready()
                 try:
                     await self._run_next(loop, executor)
@@ -87,7 +87,7 @@ class Loops(ABC):
 
     async def _run_next(self, loop: JobLoop, executor: Executor) -> None:
         """Claim work, run its job and acknowledge it. Only a failure to claim is raised."""
-        claim, work = self._claim(lambda: not loop.is_stopping), None
+        claim, work = self._claim(loop.goes_on), None
         try:
             with background(), contextlib.ExitStack() as until_acknowledged:
                 async with claim as work:
@@ -138,6 +138,10 @@ class JobLoop:
         self.ended = asyncio.Event()
         """Set when no stop needs to wait for the loop."""
         self._alarm: asyncio.Timeout | None = None
+
+    def goes_on(self) -> bool:
+        """Return whether the loop will claim more work."""
+        return not self.is_stopping
 
     @property
     def is_interrupted(self) -> bool:
