@@ -10,7 +10,7 @@ from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Claim, Take
 from clusterconsensus.store.model.operations import RevokeLease, SetQuota
-from clusterconsensus.store.recipes.isolation import PATIENCE_SECONDS
+from clusterconsensus.store.recipes.isolation import PATIENCE_SECONDS, Isolation
 from tests.store.virtual import at_levels, hold, started, stop
 
 
@@ -191,6 +191,27 @@ async def test_suspect_waits_for_a_running_tick(cluster):
     began = now()
     await hold(queue.take(), 0)
     assert now() - began == pytest.approx(10, abs=0.5)
+
+
+@at_levels(6)
+async def test_tick_whose_claim_had_begun_does_not_start_beside_a_suspect(cluster):
+    queue, store = await suspect(cluster), cluster.processes[0]
+    await started(hold(cluster.process().schedule("y", every=0.05).claim(), 5))
+    runner = await started(hold(store.schedule("y", every=0.05).claim(), 0))
+    async with queue.take():
+        await asyncio.sleep(10)
+        assert not runner.done()
+    await runner
+
+
+@at_levels(6)
+async def test_other_work_starts_only_after_the_suspect_is_acknowledged(cluster):
+    queue, store = await suspect(cluster), cluster.processes[0]
+    alone = await started(hold(queue.take(), 1))
+    store.response_seconds = 2
+    await store.internals.singleton(Isolation).until_open()
+    assert not cluster.state.leases
+    await alone
 
 
 @at_levels(6)
