@@ -71,3 +71,6 @@ PUT_IF_LEVEL = 6
 
 APPEND_WITH_LEVEL = 6
 """A store also executes ``AppendWith``."""
+
+ISOLATION_LEVEL = 6
+"""A store records ``Deliveries``, and buries an entry for a death only if it ran alone."""

@@ -41,6 +41,7 @@ RUN_ELSEWHERE = {
     "django-cache.md": "django_backends/test_cache_processes.py",
     "django-tasks.md": "django_backends/test_task_worker.py",
     "jobs.md": "jobs/test_documented.py",
+    "exact-jobs.md": "jobs/test_programs.py",
     "keys.md": "store/documented.py",
     "locks.md": "store/test_documented.py",
     "queues.md": "store/test_documented.py",

@@ -6,7 +6,9 @@ Django is never imported here: a program that has not imported its ORM has no co
 
 from __future__ import annotations
 
+import contextlib
 import sys
+from collections.abc import Iterator
 
 
 def refresh() -> None:
@@ -18,10 +20,25 @@ def refresh() -> None:
                 connection.close_if_unusable_or_obsolete()
 
 
-async def refresh_async() -> None:
-    """Close the stale connections of the thread in which Django runs async queries."""
-    if _is_in_use():
-        await sys.modules["asgiref.sync"].sync_to_async(refresh)()
+@contextlib.contextmanager
+def own_thread() -> Iterator[None]:
+    """Give an async job its own thread for queries, and so its own connections, like a request."""
+    if not _is_in_use():
+        yield
+        return
+    # Leaving a ``ThreadSensitiveContext`` block would wait for a query that hangs, in some versions
+    # by blocking the event loop.
+    asgiref = sys.modules["asgiref.sync"]
+    adapter, context = asgiref.SyncToAsync, asgiref.ThreadSensitiveContext()
+    token = adapter.thread_sensitive_context.set(context)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(ValueError):  # the garbage collector runs in another context
+            adapter.thread_sensitive_context.reset(token)
+        if thread := adapter.context_to_thread_executor.pop(context, None):
+            thread.submit(sys.modules["django.db"].connections.close_all)
+            thread.shutdown(wait=False)
 
 
 def _is_in_use() -> bool:
