@@ -8,7 +8,7 @@ import textwrap
 
 import pytest
 
-from clusterconsensus.testing.django import current_store
+from clusterconsensus.django.testing import current_store
 from tests.documents import DOCS, read
 from tests.patience import PATIENCE
 
