@@ -19,7 +19,10 @@ from tests.workers.servers import get, running
 
 BUILDS = {
     "pypi": shutil.which("uwsgi", path=os.path.dirname(sys.executable)),
-    "debian": shutil.which("uwsgi_python{}{}".format(*sys.version_info)),
+    # Debian's plugin embeds Debian's Python, which cannot use another build's standard library.
+    "debian": shutil.which(
+        "uwsgi_python{}{}".format(*sys.version_info), path=os.path.join(sys.base_prefix, "bin")
+    ),
 }
 
 pytestmark = pytest.mark.slow
@@ -83,7 +86,7 @@ class Site:
 @pytest.fixture(params=BUILDS)
 def site(request, tmp_path):
     if BUILDS[request.param] is None:
-        pytest.skip("this build of uWSGI is not installed")
+        pytest.skip("this build of uWSGI is not installed for this Python")
     with contextlib.closing(Ports()) as ports:
         yield Site(BUILDS[request.param], tmp_path, ports)
 
