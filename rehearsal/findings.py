@@ -48,10 +48,20 @@ def check_never_repaired(status: dict[str, Any]) -> None:
         )
 
 
+def check_level(statuses: list[dict[str, Any]], level: int) -> None:
+    """Raise ``StepError`` unless every member is at a feature level."""
+    for status in statuses:
+        if status["feature_level"] != level:
+            raise StepError(
+                f"{status['member']['id']} of the {status['cluster']} is at feature level "
+                f"{status['feature_level']} instead of {level}"
+            )
+
+
 _NOT_ADDED = "error: {} is on the member list, but not in the cluster"
 
 ONE_HOST = Report(0, "a")
-TWO_HOSTS = Report(0, "ab", ("warning: the cluster has only 2 voters",))
+TWO_HOSTS = Report(0, "ab")  # the first release does not warn of too few voters
 HEALTHY = Report(0, "abc")
 HELD_BACK = Report(
     0, "abc", till_findings=("warning: c holds the state at version 1: it declares version 1",)

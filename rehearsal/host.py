@@ -59,7 +59,7 @@ class Host:
 
     def activate(self) -> None:
         """Use the installation's current virtualenv for commands and services from now on."""
-        self.environment["PATH"] = f"{self._installation.programs}:{os.environ['PATH']}"
+        self.environment["PATH"] = f"{self._installation.programs[self.name]}:{os.environ['PATH']}"
 
     def address(self, port: int) -> str:
         """Return the address of one of this host's ports."""

@@ -11,16 +11,18 @@ from rehearsal.commands import StepError, run
 
 ROOT = Path(__file__).parent.parent
 FIRST_RELEASE = "1c0359d"  # 0.5.0
+FIRST_LEVEL = 5
 
 
 class Installation:
-    """Builds the wheels of ``FIRST_RELEASE`` and of the checkout, and a virtualenv for each.
+    """Builds the wheels of ``FIRST_RELEASE`` and of the checkout, and the virtualenvs.
 
-    The hosts begin with the first. The second is ready in advance, as if it was built elsewhere.
+    Each host begins with a virtualenv of its own, which has the first release. The next one, which
+    all hosts share, is ready in advance, as if it was built elsewhere.
     """
 
-    def __init__(self, base: Path) -> None:
-        self.programs = base / "venv" / "bin"
+    def __init__(self, base: Path, hosts: str) -> None:
+        self.programs = {host: base / f"venv-{host}" / "bin" for host in hosts}
         self._next_programs = base / "next-venv" / "bin"
         self.application = shutil.copytree(ROOT / "rehearsal" / "shop", base / "application/shop")
         source, archive = base / FIRST_RELEASE, base / "source.tar"
@@ -28,30 +30,30 @@ class Installation:
         run("git", "archive", "--output", archive, FIRST_RELEASE, cwd=ROOT)
         run("tar", "-xf", archive, "-C", source)
         first, self._current = _wheel(source, base / "first"), _wheel(ROOT, base / "current")
+        wheels = dict.fromkeys(self.programs.values(), first) | {self._next_programs: self._current}
         with ThreadPoolExecutor() as pool:
-            libraries = (f"{first}[web]", f"{self._current}[web]")
-            list(pool.map(_create, (self.programs, self._next_programs), libraries))
+            list(pool.map(_create, wheels, wheels.values()))
 
-    def upgrade(self) -> None:
-        """Install the checkout's wheel over the first."""
-        before = self.version()
-        _pip(self.programs, "--upgrade", f"{self._current}[web]")
-        if self.version() == before:
-            raise StepError(f"pip has kept {before}")
+    def upgrade(self, host: str) -> None:
+        """Install the checkout's wheel over a host's first one."""
+        before = self.version(host)
+        _pip(self.programs[host], "--upgrade", f"{self._current}[web]")
+        if self.version(host) == before:
+            raise StepError(f"pip has kept {before} on {host}")
 
-    def switch(self) -> Path:
-        """Make the second virtualenv the current one, and return the folder of the first."""
-        old, self.programs = self.programs, self._next_programs
+    def switch(self, host: str) -> Path:
+        """Make the next virtualenv a host's current one, and return the folder of its first."""
+        old, self.programs[host] = self.programs[host], self._next_programs
         return old.parent
 
-    def version(self) -> str:
-        """Return the name and version of the installed library."""
-        return run(self.programs / "clusterconsensus", "--version").strip()
+    def version(self, host: str) -> str:
+        """Return the version of a host's library."""
+        return run(self.programs[host] / "clusterconsensus", "--version").split()[-1]
 
 
-def _create(programs: Path, library: str) -> None:
+def _create(programs: Path, wheel: Path) -> None:
     run(sys.executable, "-m", "venv", "--without-pip", programs.parent)
-    _pip(programs, library, "flask", "gunicorn")
+    _pip(programs, f"{wheel}[web]", "flask", "gunicorn")
 
 
 def _pip(programs: Path, *arguments: str) -> None:

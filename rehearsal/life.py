@@ -19,8 +19,8 @@ from tests.hosts.hosts import Hosts
 
 STEPS = {
     Operator.run_on_one_host: findings.ONE_HOST,
-    Operator.upgrade: findings.ONE_HOST,
     Operator.grow_to_three_hosts: findings.HEALTHY,
+    Operator.upgrade_each_host: findings.HEALTHY,
     Operator.deploy_to_two_hosts: findings.HELD_BACK,
     Operator.roll_back: findings.HEALTHY,
     Operator.deploy_a_fix_by_sigkill: findings.HEALTHY,
@@ -45,7 +45,7 @@ class Life:
         self._plan = plan
         self._stack = stack
         self._log = stack.enter_context((base / "requests.log").open("w", buffering=1))
-        installation = Installation(base)
+        installation = Installation(base, "abc")
         network = stack.enter_context(Hosts("abcl"))  # l is the load balancer
         work = base / "work"
         work.touch()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import shutil
 import time
@@ -11,11 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from clusterconsensus.levels import FEATURE_LEVEL
 from rehearsal import findings, probes
 from rehearsal.balancer import Balancer
 from rehearsal.commands import StepError, run, wait_until
 from rehearsal.host import ADMIN_PORTS, PORTS, WEB_PORT, Host
-from rehearsal.installation import Installation
+from rehearsal.installation import FIRST_LEVEL, Installation
 from rehearsal.ledger import Prices
 from rehearsal.plan import AFTERMATH_SECONDS
 from rehearsal.results import FAILURE, INTERRUPTED, KILLED, PLANNED, Limits
@@ -61,22 +61,6 @@ class Operator:
         """Pauses of the first release are reported, but do not fail the rehearsal."""
         return INTERRUPTED
 
-    def upgrade(self) -> Limits:
-        """The upgrade notes. A single host is down meanwhile."""
-        for cluster, backup in self._backups.items():
-            self._a.operate(cluster, "snapshot", "save", f"{backup}.first")
-        self._balancer.drain(self._a.address(WEB_PORT))
-        self._a.stop()
-        self._installation.upgrade()
-        self._a.start()
-        self._balancer.add(self._a.address(WEB_PORT))
-        version = self._installation.version().split()[-1]
-        for cluster in PORTS:
-            status = json.loads(self._a.operate(cluster, "status", "--json"))["members"]["a"]
-            if status["version"] != version:
-                raise StepError(f"the {cluster} runs {status['version']} instead of {version}")
-        return INTERRUPTED
-
     def grow_to_three_hosts(self) -> Limits:
         """operations.md, "From one running host to three"."""
         for host in (self._b, self._c):
@@ -89,6 +73,24 @@ class Operator:
         self._join(self._c, "add", by=self._a)
         self.check_status(findings.HEALTHY)
         self._restart(self._a)
+        return PLANNED
+
+    def upgrade_each_host(self) -> Limits:
+        """upgrading.md, "Steps". Each mix of versions serves under an old and a new master."""
+        for cluster, backup in self._backups.items():
+            self._a.operate(cluster, "snapshot", "save", f"{backup}.first")
+        for host in self._hosts:
+            findings.check_level(self._statuses(*self._hosts), FIRST_LEVEL)
+            self._upgrade(host)
+            if host is not self._c:
+                self._serve_under(host)
+                self._serve_under(self._c)
+
+        def has_risen() -> bool:
+            findings.check_level(self._statuses(*self._hosts), FEATURE_LEVEL)
+            return True
+
+        wait_until("the feature level has risen", has_risen)
         return PLANNED
 
     def deploy_to_two_hosts(self) -> Limits:
@@ -154,14 +156,13 @@ class Operator:
 
     def change_the_virtualenv(self) -> Limits:
         """operations.md, "Restart and maintenance". The store's members must move by themselves."""
-        old = self._installation.switch()
         for host in self._hosts:
+            old = self._installation.switch(host.name)
             if not host.users_of(old):
                 raise StepError(f"no process on {host.name} uses {old} before the deploy")
             host.activate()
             self._restart(host)
-        run("rm", "-r", old)  # in another process, so that it does not delay the load generator
-        for host in self._hosts:
+            run("rm", "-r", old)  # in another process, so that it does not delay the load generator
             if left := host.users_of(old):
                 raise StepError(f"the processes {left} on {host.name} still use {old}")
         return PLANNED
@@ -214,8 +215,33 @@ class Operator:
 
     def _check_never_repaired(self, host: Host) -> None:
         """A restart resets the counts, so this check also precedes each restart."""
-        for port in ADMIN_PORTS.values():
-            findings.check_never_repaired(self._balancer.run(probes.status(host, port)))
+        for status in self._statuses(host):
+            findings.check_never_repaired(status)
+
+    def _statuses(self, *hosts: Host) -> list[dict[str, Any]]:
+        """Return the own status of each member of some hosts."""
+        ports = ADMIN_PORTS.values()
+        return [self._balancer.run(probes.status(host, port)) for host in hosts for port in ports]
+
+    def _upgrade(self, host: Host) -> None:
+        """The store's old member outlives the services, and must make way by itself."""
+        self._balancer.drain(host.address(WEB_PORT))
+        self._check_never_repaired(host)
+        host.stop()
+        self._installation.upgrade(host.name)
+        version = self._installation.version(host.name)
+        host.start()
+        wait_until(
+            f"the members of {host.name} run {version}",
+            lambda: all(status["version"] == version for status in self._statuses(host)),
+        )
+        self._probe(host, probes.is_ready)
+        self._balancer.add(host.address(WEB_PORT))
+
+    def _serve_under(self, host: Host) -> None:
+        """Make a host the master of both clusters, and wait for requests."""
+        host.operate("store", "master", "transfer", host.name)
+        self._sell_under(host)
 
     def _sell_under(self, host: Host) -> None:
         """Make a host the till's master, and wait for sales, which would show an early fix."""
@@ -224,7 +250,7 @@ class Operator:
         wait_until(f"{host.name} has led sales", lambda: self._prices.sales >= enough)
 
     def _certs(self, action: str, *arguments: str) -> None:
-        program = self._installation.programs / "clusterconsensus"
+        program = self._installation.programs["a"] / "clusterconsensus"
         run(program, "certs", action, self._certificates, *arguments)
 
     def _join(self, host: Host, action: str, by: Host) -> None:

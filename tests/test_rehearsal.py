@@ -169,6 +169,14 @@ def test_a_divergence_or_a_repair_is_reported(counter):
         findings.check_never_repaired(status | {counter: 1})
 
 
+@pytest.mark.parametrize("level", [4, 6])
+def test_a_member_at_another_feature_level_is_reported(level):
+    status = {"cluster": "till", "member": {"id": "b"}, "feature_level": 5}
+    findings.check_level([status, status], 5)
+    with pytest.raises(StepError, match=f"b of the till is at feature level {level} instead of 5"):
+        findings.check_level([status, status | {"feature_level": level}], 5)
+
+
 @pytest.mark.parametrize("resource", resources.TOLERANCES)
 def test_steady_growth_is_reported_but_not_a_sawtooth(resource):
     def series(value):
