@@ -18,6 +18,7 @@ from clusterconsensus.errors import (
     Outcome,
     OutcomeUnknownError,
 )
+from tests.error_table import ERRORS, ROWS, check_attributes
 
 
 def test_calls_round_trip_as_tagged_json_and_have_permissions() -> None:
@@ -36,6 +37,9 @@ def test_calls_round_trip_as_tagged_json_and_have_permissions() -> None:
         "Elect",
         "Snapshot",
     }
+    reading = {name for name, permission in needed.items() if permission is Permission.READ}
+    assert reading == {"Read", "Status", "Ping"}
+    assert needed.keys() - changing - reading == {"Submit", "OpenSession", "CloseSession"}
     call = calls.Submit(changes=[["apple", -1]], timeout_seconds=2.5)
     data = msgspec.json.encode(call)
     assert msgspec.json.decode(data)["type"] == "submit"
@@ -61,6 +65,12 @@ def test_every_error_type_round_trips_through_json(kind: type[ConsensusError]) -
     data = msgspec.json.encode(calls.failure(kind("no apples")))
     again = calls.error(msgspec.json.decode(data, type=Failure))
     assert (type(again), str(again), again.outcome) == (kind, "no apples", kind.outcome)
+
+
+def test_every_error_has_the_code_the_outcome_and_the_advice_of_its_row() -> None:
+    assert sorted(kind.__name__ for kind in ERRORS) == sorted(ROWS)
+    for kind in ERRORS:
+        check_attributes(kind)
 
 
 def test_apply_error_keeps_kind_and_detail_through_round_trip() -> None:

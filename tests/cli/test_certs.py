@@ -221,3 +221,12 @@ def test_cluster_certificates_are_renewed_together_under_the_same_authority(tmp_
     assert contents() == before
     assert certs("cluster", tmp_path, "b", "--replace") == 0
     assert dict(contents().items() & before.items()).keys() == {"authority.pem", "authority.key"}
+
+
+def test_replaced_key_is_private_although_the_old_one_was_not(tmp_path: Path) -> None:
+    assert main(["certs", "cluster", str(tmp_path), "a"]) == 0
+    key = tmp_path / "member-a.key"
+    key.chmod(0o644)
+    old = key.read_bytes()
+    assert main(["certs", "member", str(tmp_path), "a", "--replace"]) == 0
+    assert (key.stat().st_mode & 0o777, key.read_bytes() != old) == (0o600, True)

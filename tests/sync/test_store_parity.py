@@ -4,13 +4,16 @@ import ast
 import inspect
 import textwrap
 import typing
+from unittest.mock import Mock
 
 import pytest
 
+import clusterconsensus
 from clusterconsensus import store, sync
 from clusterconsensus.client import Client
 from clusterconsensus.sync import mirror, recipes, schedule
 from clusterconsensus.sync.bridge import ASYNC_NAMES
+from tests.samples import markers
 from tests.sync.helpers import parameters, public
 
 PAIRS = {
@@ -35,6 +38,18 @@ OWN_DESCRIPTION = {"holding", "wait_lost", "run", "claim"}
 """These differ because a thread cannot be cancelled."""
 WITHOUT_TIMEOUT = {"start", "aclose", "settle", "run", "stop"}
 """These manage the lifetime of an object."""
+OWN_CODE = {
+    "start",
+    "close",
+    "run",
+    "stop",
+    "acquire",
+    "release",
+    "holding",
+    "wait_lost",
+    "abandon",
+}
+"""These may do their work without calling the async method of the same name."""
 
 
 def signature(function):
@@ -120,3 +135,49 @@ def test_constructor_takes_the_arguments_of_the_async_one(blocking, original, ad
 def test_shared_store_takes_the_arguments_of_a_store():
     common = signature(store.Store)[:-1]
     assert signature(store.SharedStore)[: len(common)] == common
+
+
+def delegations(function):
+    """Yield the name, the arguments and the keywords of each ``self._async.name(...)``, as text."""
+    for node in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(function)))):
+        if isinstance(node, ast.Call) and ast.unparse(node.func).startswith("self._async."):
+            keywords = {each.arg: ast.unparse(each.value) for each in node.keywords}
+            yield node.func.attr, [*map(ast.unparse, node.args)], keywords
+
+
+@pytest.mark.parametrize(("blocking", "original"), [*PAIRS.items(), (sync.Store, store.Store)])
+def test_method_calls_its_twin_with_its_own_parameters(blocking, original):
+    for name, method in public(blocking).items():
+        twin = getattr(original, ASYNC_NAMES.get(name, name), None)
+        if not inspect.isfunction(method) or method is twin:
+            continue
+        calls = [*delegations(method)]
+        assert calls or name in OWN_CODE, f"{name} does not call its twin"
+        for called, arguments, keywords in calls:
+            assert called == twin.__name__, name
+            given = inspect.signature(twin).bind("self", *arguments, **keywords).arguments
+            assert given == {each: each for each in inspect.signature(method).parameters}, name
+
+
+class CreatedError(Exception):
+    """Ends a constructor at the point where it creates its twin."""
+
+
+@pytest.mark.parametrize(
+    ("blocking", "original", "place"),
+    [
+        (sync.Participant, clusterconsensus.Participant, "participant.Participant"),
+        (sync.Client, Client, "client.Client"),
+        (sync.StoreClient, store.StoreClient, "store.client.StoreClient"),
+        (sync.Store, store.SharedStore, "store.embedded.Store"),
+    ],
+)
+def test_constructor_passes_on_every_argument(blocking, original, place, monkeypatch):
+    twin, signature = Mock(side_effect=CreatedError), inspect.signature(original)
+    monkeypatch.setattr(f"clusterconsensus.{place}", twin)
+    given = markers(blocking, without=["loop_thread"])
+    if "directory" in given:
+        given["directory"] = "/the-directory"
+    with pytest.raises(CreatedError):
+        blocking(**given)
+    assert signature.bind(*twin.call_args.args, **twin.call_args.kwargs).arguments == given

@@ -1,0 +1,21 @@
+"""A valid request of each kind, derived from the names and types of its fields."""
+
+import msgspec
+
+from clusterconsensus.store.model.operations import Announce, CheckpointLeases, GrantLease
+from tests.samples import sample
+
+OF_MEMBERS = (Announce, CheckpointLeases)
+"""The changes that no client may send."""
+
+_VALUES = {"prefix": b"p/", "id": 1, "lease": 1, "ttl": 60, "ages": (), "size_bytes": 10**9}
+
+
+def valid(kind):
+    """Return a request with only its required fields, for a store at revision 2 with lease 1."""
+    full = sample(kind)
+    required = [field.name for field in msgspec.structs.fields(kind) if field.required]
+    values = {name: _VALUES.get(name, getattr(full, name)) for name in required}
+    if "ttl" in values:  # it grants a lease
+        values["id" if kind is GrantLease else "lease"] = 7
+    return kind(**values)
