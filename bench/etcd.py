@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import shutil
-import subprocess
 import sys
 import tempfile
 import time
@@ -25,10 +24,11 @@ import msgspec
 from hpack import Encoder
 
 from bench.figures import Figures, cpu_seconds
-from bench.network import free_ports
-from bench.processes import BenchError
+from bench.processes import BenchError, await_start
 from bench.workload import OUTSTANDING, VALUE, key_of
 from clusterconsensus.etcd.schema import messages
+from tests.harness.ports import free_ports
+from tests.harness.processes import Process
 
 CLIENTS = 64
 REQUEST = [
@@ -163,23 +163,13 @@ async def load(cluster: Cluster, seconds: float, count: int = CLIENTS) -> Cost:
 def running(commands: list[list[str]], port: int, directory: Path) -> Iterator[Cluster]:
     """Start the members, and wait until the one at ``port`` accepts puts."""
     with ExitStack() as stack:
-        processes = []
-        for number, command in enumerate(commands):
-            log = stack.enter_context((directory / f"{number}.log").open("wb"))
-            process = subprocess.Popen(command, stdout=log, stderr=log)
-            stack.callback(process.wait)
-            stack.callback(process.kill)
-            processes.append(process)
+        processes = [
+            stack.enter_context(Process(command, directory / f"{number}.log"))
+            for number, command in enumerate(commands)
+        ]
         cluster = Cluster(port, [process.pid for process in processes])
-        deadline = time.monotonic() + START_SECONDS
-        while True:
-            try:
-                asyncio.run(load(cluster, 0.1))
-                break
-            except (OSError, BenchError) as error:
-                if time.monotonic() > deadline:
-                    raise BenchError(f"{commands[0][0]} failed to start: {error}") from error
-                time.sleep(0.2)
+        what = f"{commands[0][0]} accepts puts"
+        await_start(what, lambda: asyncio.run(load(cluster, 0.1)), START_SECONDS)
         yield cluster
 
 

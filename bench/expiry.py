@@ -12,8 +12,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from bench.figures import Figures
-from bench.network import free_ports
 from bench.processes import Child, Command
+from tests.harness.ports import free_ports
 
 SIZES = {200_000: ("plain", "ttl", "leased"), 1_000_000: ("plain", "ttl")}
 QUICK_SIZES = {50_000: ("plain", "ttl", "leased")}
@@ -46,7 +46,7 @@ def measure_kind(figures: Figures, directory: Path, kind: str, count: int, secon
             members.append(
                 Child(f"member {id}", "expiry_child", arguments, directory / f"{id}.log")
             )
-            stack.callback(members[-1].kill)
+            stack.callback(members[-1].end)
         first, second, _ = members
         first.do(Command("lead"))
         first.do(Command("fill", count=count), PATIENCE_SECONDS)

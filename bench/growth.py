@@ -10,10 +10,10 @@ import os
 from pathlib import Path
 
 from bench.figures import Figures
-from bench.network import free_ports
 from bench.ours import Cluster
 from bench.processes import Child, Command
 from bench.workload import VALUE_BYTES_VARIABLE, Load
+from tests.harness.ports import free_ports
 
 GROWTH: dict[str, tuple[int, int, int]] = {
     "submits outstanding": (3_200, 32_000, 40_000),

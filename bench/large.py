@@ -18,8 +18,8 @@ from pathlib import Path
 import msgspec
 
 from bench.figures import Figures
-from bench.network import free_ports
 from bench.processes import Child, Command
+from tests.harness.ports import free_ports
 
 MEMBERS = "abc"
 FULL = (400_000, 25.0)

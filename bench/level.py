@@ -76,7 +76,7 @@ def measure(directory: Path, value_bytes: int, changes: int, rest_seconds: float
     with Cluster(directory) as cluster:
         master, followers = cluster.roles()
         missing = followers[0]
-        cluster.members[missing].kill()
+        cluster.members[missing].end()
         cluster.members[master].call(Command("fill", outstanding=512, count=changes), Load, 300)
         target = cluster.members[master].call(Command("status"), Status).applied
         stream = stream_seconds(directory, changes * value_bytes)

@@ -15,8 +15,8 @@ from typing import Self
 import msgspec
 
 from bench.figures import Figures, add_idle_cpu, resident_bytes
-from bench.network import free_ports
 from bench.processes import BenchError, Child, Command
+from tests.harness.ports import free_ports
 
 SETTLE_SECONDS = 120.0
 
@@ -67,7 +67,7 @@ class Hosts:
     def close(self) -> None:
         """Kill the processes, which avoids hundreds of needless shutdown snapshots."""
         for child in self.children:
-            child.kill()
+            child.end()
 
     def _all(self, command: Command) -> None:
         for child in self.children:
@@ -107,7 +107,7 @@ def measure(figures: Figures, directory: Path, clusters: int, seconds: float) ->
         )
         _add_resources(figures, hosts)
         gone = time.monotonic()
-        children[0].kill()
+        children[0].end()
         for child in children[1:]:
             child.send(Command("write each"))
         ends: list[float] = []

@@ -11,11 +11,11 @@ from typing import Self
 import msgspec
 
 from bench.figures import Figures, add_idle_cpu, cpu_seconds, resident_bytes
-from bench.network import free_ports
 from bench.processes import BenchError, Child, Command
 from bench.workload import KEYS, OUTSTANDING, Load
 from clusterconsensus.cli.ca import issue, make_authority
 from clusterconsensus.transport.tls import MEMBER_NAME
+from tests.harness.ports import free_ports
 
 ROLES = ("master", "follower")
 READS_OUTSTANDING = (1, 64)
@@ -207,7 +207,7 @@ def measure_catch_up(figures: Figures, cluster: Cluster, changes: int) -> None:
     """
     master, followers = cluster.roles()
     missing = followers[0]
-    cluster.members[missing].kill()
+    cluster.members[missing].end()
     load = cluster.members[master].call(Command("fill", outstanding=512, count=changes), Load, 120)
     if load.failures:
         raise BenchError(f"{load.failures} writes failed with one member gone: {load.first_error}")
@@ -254,7 +254,7 @@ def measure_outages(figures: Figures, cluster: Cluster, kind: str, times: int) -
         time.sleep(0.3)
         gone = time.monotonic()
         if kind == "failover":
-            cluster.members[master].kill()
+            cluster.members[master].end()
         else:
             cluster.members[master].pause()
         for member_id in others:

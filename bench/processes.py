@@ -8,22 +8,20 @@ if the parent dies.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
-import select
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
-from types import TracebackType
-from typing import BinaryIO, Self, TypeVar
+from typing import BinaryIO, TypeVar
 
 import msgspec
 
-ROOT = Path(__file__).resolve().parent.parent
-PR_SET_PDEATHSIG = 1
+from tests.harness import processes
+from tests.harness.processes import PIPES, ROOT, Process
+from tests.harness.waiting import WaitError, until
+
 ResultT = TypeVar("ResultT")
 
 
@@ -65,55 +63,30 @@ def environment() -> dict[str, str]:
     }
 
 
-class Child:
+class Child(Process):
     """One child process. Leaving the ``with`` block ends it."""
 
     def __init__(self, name: str, module: str, arguments: list[str], log: Path) -> None:
         self.name = name
-        self.log = log
-        self._buffer = bytearray()
-        self._stopped = False
-        with log.open("ab") as log_file:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", f"bench.{module}", str(os.getpid()), *arguments],
-                cwd=ROOT,
-                env=environment(),
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=log_file,
-                bufsize=0,
-                process_group=0,  # a Ctrl-C reaches the parent only, which then ends its children
-            )
+        self._is_paused = False
+        command = [sys.executable, "-m", f"bench.{module}", os.getpid(), *arguments]
+        # In its own group, a Ctrl-C reaches only the parent, which then ends its children.
+        super().__init__(command, log, cwd=ROOT, env=environment(), process_group=0, **PIPES)
 
-    @property
-    def pid(self) -> int:
-        return self._process.pid
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def send(self, command: Command) -> None:
         """Send a command without waiting for the response."""
-        assert self._process.stdin is not None
-        try:
-            self._process.stdin.write(msgspec.json.encode(command) + b"\n")
-        except OSError as error:
-            raise BenchError(
-                f"failed to send to {self.name}: {error}; {self._log_tail()}"
-            ) from error
+        self.write_line(msgspec.json.encode(command))
 
     def receive(self, result_type: type[ResultT], timeout_seconds: float = 30.0) -> ResultT:
         """Wait for the result of the oldest pending command."""
-        line = self._read_line(time.monotonic() + timeout_seconds)
-        response = msgspec.json.decode(line, type=Response)
+        try:
+            response = msgspec.json.decode(self.read_line(timeout_seconds), type=Response)
+        except WaitError as error:  # the report has one line for each failure
+            summary, *log = str(error).splitlines()
+            raise BenchError(" ".join([f"{self.name}:", summary, *log[-1:]])) from None
         if response.error:
             raise BenchError(f"{self.name}: {response.error}")
         return msgspec.json.decode(response.result, type=result_type)
@@ -129,68 +102,34 @@ class Child:
         """Send a command and wait until it has completed."""
         self.call(command, object, timeout_seconds)
 
-    def kill(self) -> None:
-        """Send SIGKILL and wait for the process to exit."""
-        self._process.kill()
-        self._reap()
-
     def pause(self) -> None:
         """Freeze the process with SIGSTOP. Its connections stay open."""
-        self._stopped = True
-        self._process.send_signal(signal.SIGSTOP)
+        self._is_paused = True
+        self.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        self._stopped = False
-        self._process.send_signal(signal.SIGCONT)
+        self._is_paused = False
+        self.send_signal(signal.SIGCONT)
 
     def close(self) -> None:
         """Close the child's input, and kill the child if it does not exit."""
-        if self._process.stdin is not None and not self._process.stdin.closed:
-            with contextlib.suppress(OSError):
-                self._process.stdin.close()
-        if not self._stopped:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(5)
-        if self._process.poll() is None:
-            self._process.kill()
-        self._reap()
-
-    def _reap(self) -> None:
-        self._process.wait()
-        for stream in (self._process.stdin, self._process.stdout):
-            if stream is not None:
-                with contextlib.suppress(OSError):
-                    stream.close()
-
-    def _read_line(self, deadline: float) -> bytes:
-        assert self._process.stdout is not None
-        descriptor = self._process.stdout.fileno()
-        while True:
-            line, newline, rest = self._buffer.partition(b"\n")
-            if newline:
-                self._buffer = rest
-                return bytes(line)
-            wait_seconds = deadline - time.monotonic()
-            if wait_seconds <= 0 or not select.select([descriptor], [], [], wait_seconds)[0]:
-                raise BenchError(f"timed out waiting for {self.name}; {self._log_tail()}")
-            data = os.read(descriptor, 1 << 16)
-            if not data:
-                raise BenchError(f"{self.name} exited; {self._log_tail()}")
-            self._buffer += data
-
-    def _log_tail(self) -> str:
-        with contextlib.suppress(OSError):
-            lines = self.log.read_text(errors="replace").strip().splitlines()
-            if lines:
-                return f"the last line of its log: {lines[-1]}"
-        return "its log is empty"
+        with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+            self.stdin.close()
+            self.wait(0 if self._is_paused else 5)
+        self.end()
 
 
 def die_with_parent() -> None:
     """Make the kernel kill this child when its parent dies. Must be called at startup."""
-    ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != int(sys.argv[1]):  # the parent died before the line above
-        os._exit(1)
+    processes.die_with_parent(int(sys.argv[1]))
+
+
+def await_start(what: str, condition: Callable[[], object], seconds: float) -> None:
+    """Poll until a server responds, or raise ``BenchError``."""
+    try:
+        until(condition, what, seconds=seconds, pause=0.05, ignoring=(OSError, BenchError))
+    except WaitError as error:
+        raise BenchError(str(error)) from None
 
 
 def encode_result(result: object) -> bytes:

@@ -18,10 +18,10 @@ from bench import theirs
 from bench.figures import Figures, Summary, readable
 from bench.growth import GROWTH
 from bench.ours import ROLES, TRANSPORTS
-from bench.processes import ROOT
 from bench.store.table import add_ratios, comparison_table
 from bench.web import table as web
 from bench.workload import KEYS, OUTSTANDING, VALUE_BYTES
+from tests.harness.processes import ROOT
 
 console = Console(stderr=True)
 if not console.is_terminal:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from bench.figures import Figures
-from bench.network import free_ports
 from bench.processes import Child, Command
+from tests.harness.ports import free_ports
 
 FULL = {100: 400_000, 1_000_000: 400_000}
 """The number of increments before each crash, by the number of keys."""
@@ -36,7 +36,7 @@ def _measure_store(figures: Figures, path: Path, keys: int, increments: int, cra
         with Child("store", "restart_child", arguments, log) as child:
             started = child.call(Command("start", replay_seconds), float, PATIENCE_SECONDS)
             worked = child.call(work, float, PATIENCE_SECONDS)
-            child.kill()
+            child.end()
         return started, worked
 
     run(Command("fill", count=keys))

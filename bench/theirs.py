@@ -10,9 +10,9 @@ from pathlib import Path
 import msgspec
 
 from bench.figures import Figures, add_idle_cpu
-from bench.network import free_ports
 from bench.processes import BenchError, Child, Command
 from bench.workload import KEYS, Load
+from tests.harness.ports import free_ports
 
 NOTE = (
     "PySyncObj writes its journal through a memory map and never syncs it (no fsync, no msync "

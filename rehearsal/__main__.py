@@ -15,6 +15,7 @@ from pathlib import Path
 from rehearsal.commands import StepError
 from rehearsal.life import Life
 from rehearsal.plan import SHORT, Plan
+from tests.harness.waiting import WaitError
 from tests.hosts.hosts import NEEDED, NEEDED_FOR_DELAYS, missing
 from tests.namespaces import has_namespaces
 
@@ -60,7 +61,7 @@ def rehearse(plan: Plan, minutes: int, *, keep: bool) -> int:
             life.run()
             if minutes:
                 life.endure(minutes)
-        except StepError as error:
+        except (StepError, WaitError) as error:
             violations.append(str(error))
     for violation in violations:
         print(f"FAILED {violation}", file=sys.stderr)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-import time
 from collections.abc import Callable
 from typing import Any
 
 from rehearsal.plan import PATIENCE_SECONDS
+from tests.harness.waiting import until
 
 
 class StepError(Exception):
@@ -38,12 +38,4 @@ def output_of(done: subprocess.CompletedProcess[str]) -> str:
 
 def wait_until(what: str, condition: Callable[[], object]) -> None:
     """Poll a condition. While it raises ``StepError``, it counts as false."""
-    deadline, reason = time.monotonic() + PATIENCE_SECONDS, ""
-    while time.monotonic() < deadline:
-        try:
-            if condition():
-                return
-        except StepError as error:
-            reason = f": {error}"
-        time.sleep(0.1)
-    raise StepError(f"waited {PATIENCE_SECONDS:g} s until {what}{reason}")
+    until(condition, what, seconds=PATIENCE_SECONDS, pause=0.1, ignoring=StepError)

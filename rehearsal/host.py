@@ -12,6 +12,7 @@ from pathlib import Path
 from rehearsal.commands import StepError, attempt, output_of, wait_until
 from rehearsal.installation import Installation
 from rehearsal.plan import PATIENCE_SECONDS
+from tests.harness.processes import Process, send
 from tests.hosts.hosts import Hosts
 
 WEB_PORT = 8000
@@ -40,7 +41,7 @@ class Host:
         self.data = base / name / "data"
         self._logs = base / name
         self._installation = installation
-        self._services: dict[str, subprocess.Popen[bytes]] = {}
+        self._services: dict[str, Process] = {}
         self._namespace = os.readlink(f"/proc/{network.holder(name)}/ns/net")
         self.etc.mkdir(parents=True)
         self.environment = settings | {
@@ -127,22 +128,17 @@ class Host:
     def kill_till(self) -> None:
         """Send the member of the ``Machine`` SIGKILL, and wait for its end."""
         self.check()
-        process = self._services.pop("till")
-        process.kill()
-        process.wait()
+        self._services.pop("till").end()
 
     def start_service(self, service: str, command: str) -> None:
         """Start a program, with a log of its own."""
-        with (self._logs / f"{service}.log").open("ab") as log:
-            self._services[service] = subprocess.Popen(
-                [*self.network.inside(self.name), *command.split()],
-                env=self.environment,
-                cwd=self._installation.application.parent,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+        self._services[service] = Process(
+            [*self.network.inside(self.name), *command.split()],
+            self._logs / f"{service}.log",
+            is_group=True,
+            env=self.environment,
+            cwd=self._installation.application.parent,
+        )
 
     def check(self) -> None:
         """Raise ``StepError`` if a service has exited by itself."""
@@ -174,8 +170,7 @@ class Host:
     def _end_processes(self, number: signal.Signals) -> None:
         def have_ended() -> bool:
             for pid in (left := self.processes()):
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, number)
+                send(pid, number)
             return not left
 
         wait_until(f"the processes of {self.name} have ended", have_ended)

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from rehearsal.commands import StepError, run
+from tests.harness.processes import ROOT
 
-ROOT = Path(__file__).parent.parent
 FIRST_RELEASE = "1c0359d"  # 0.5.0
 FIRST_LEVEL = 5
 

@@ -21,7 +21,8 @@ import pytest
 import clusterconsensus
 from clusterconsensus import ConsensusError, Settings, errors, store, sync
 from clusterconsensus.cli.main import build_parser
-from tests.documents import DOCS, FENCE, PAGES, ROOT, TEXTS, free_ports, read
+from tests.documents import DOCS, FENCE, PAGES, ROOT, TEXTS, read
+from tests.harness.ports import free_ports
 from tests.patience import PATIENCE
 
 SIZES = (("GiB", 1024**3), ("MiB", 1024**2), ("KiB", 1024))

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench import etcd
-from bench.network import free_ports
 from bench.processes import BenchError, Child, Command
+from tests.harness.ports import free_ports
 
 VARIANTS = {"etcd": "etcd", "port": "etcd port", "client": "StoreClient", "embedded": "embedded"}
 """The column heading of each variant."""
@@ -48,7 +48,7 @@ def deploy(variant: str, directory: Path) -> Iterator[Deployment]:
         applications = []
         for name, each in zip("abc", arguments, strict=True):
             child = Child(f"application {name}", "store.child", each, directory / f"{name}.log")
-            stack.callback(child.kill)
+            stack.callback(child.end)
             applications.append(child)
         yield Deployment(applications, get_command)
 

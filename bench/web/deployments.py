@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import os
-import select
 import shutil
 import signal
-import socket
-import struct
-import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
-from time import monotonic, sleep
 from typing import TypeVar, cast
 
-from bench.network import free_ports
-from bench.processes import BenchError, Child, Command, environment
+from bench.processes import Child, Command, await_start, environment
 from clusterconsensus import sync
 from clusterconsensus.store.shared.endpoint import Endpoint
+from tests.harness.members import member_pid, stop_member
+from tests.harness.ports import free_ports, is_listening
+from tests.harness.processes import Process
 
 ResultT = TypeVar("ResultT")
 
@@ -67,14 +64,15 @@ class Deployment:
         """The processes that hold the data, by host."""
         self._directory = directory
         self._stack = stack
-        self._started: dict[int, subprocess.Popen[bytes]] = {}
+        self._started: dict[int, Process] = {}
         free = [f"127.0.0.1:{port}" for port in free_ports(6)]
         peers, self._addresses = free[:3], free[3:]
         if variant == "shared":
             places = [[name, str(directory / name), *peers] for name in HOSTS]
             self._endpoints = [Endpoint(str(directory / name)) for name in HOSTS]
             self._addresses = [endpoint.address for endpoint in self._endpoints]
-            stack.callback(self._kill_shared_members)  # after the workers, which would restart them
+            for name in HOSTS:  # after the workers, which would restart them
+                stack.callback(stop_member, directory / name)
         elif variant == "client":
             places = [[address] for address in self._addresses]
             self._start_members(peers)
@@ -89,7 +87,7 @@ class Deployment:
         if variant == "shared":
             for endpoint in self._endpoints:
                 endpoint.prepare()
-            self.servers = [*map(_listener_pid, self._addresses)]
+            self.servers = self._shared_members()
 
     @property
     def hosts(self) -> list[list[Child]]:
@@ -143,16 +141,16 @@ class Deployment:
             process = self._started.pop(pid)
             process.wait()
             self.servers[index] = self._start_server(cast("list[str]", process.args))
-            _await_port(int(self._addresses[index].partition(":")[2]))
+            _await_port(self._addresses[index])
         ask_all(self.workers, Command("get"), object)
         if self.variant == "shared":
-            self.servers = [*map(_listener_pid, self._addresses)]
+            self.servers = self._shared_members()
 
     def _start_workers(self, host: str) -> list[Child]:
         workers = []
         for _ in range(WORKERS_PER_HOST):
             workers.append(self.new_worker(host))
-            self._stack.callback(workers[-1].kill)
+            self._stack.callback(workers[-1].end)
         return workers
 
     def _start_members(self, peers: list[str]) -> None:
@@ -183,35 +181,16 @@ class Deployment:
             if port != ports[0]:
                 flags += ["--replicaof", "127.0.0.1", ports[0]]
             self.servers.append(self._start_server([str(redis_server()), *flags]))
-        _await_port(int(ports[0]))
+        _await_port(self._addresses[0])
 
     def _start_server(self, command: list[str]) -> int:
-        with (self._directory / "servers.log").open("ab") as log:
-            process = subprocess.Popen(command, stdout=log, stderr=log, env=environment())
-        self._stack.callback(process.wait)
-        self._stack.callback(process.kill)
-        self._started[process.pid] = process
+        process = Process(command, self._directory / "servers.log", env=environment())
+        self._started[process.pid] = self._stack.enter_context(process)
         return process.pid
 
-    def _kill_shared_members(self) -> None:
-        """End the members at once. They are not children, and would outlive their directories."""
-        for address in self._addresses:
-            with suppress(OSError), open(os.pidfd_open(_listener_pid(address)), "rb") as member:
-                signal.pidfd_send_signal(member.fileno(), signal.SIGKILL)
-                select.select([member], [], [], PATIENCE_SECONDS)
+    def _shared_members(self) -> list[int]:
+        return [member_pid(self._directory / name) for name in HOSTS]
 
 
-def _listener_pid(address: str) -> int:
-    """Return the process that listens on a Unix socket."""
-    with socket.socket(socket.AF_UNIX) as sock:
-        sock.connect(address.removeprefix("unix:"))
-        return struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
-
-
-def _await_port(port: int) -> None:
-    deadline = monotonic() + PATIENCE_SECONDS
-    while monotonic() < deadline:
-        with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
-            return
-        sleep(0.01)
-    raise BenchError(f"a server did not start within {PATIENCE_SECONDS:g} s")
+def _await_port(address: str) -> None:
+    await_start(f"a server listens at {address}", lambda: is_listening(address), PATIENCE_SECONDS)

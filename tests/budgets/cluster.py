@@ -3,19 +3,18 @@
 import contextlib
 import json
 import os
-import select
 import shlex
-import signal
-import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
 
 from tests.budgets import probe
-from tests.participant.helpers import Ports
+from tests.harness.members import stop_member
+from tests.harness.ports import Ports
+from tests.harness.processes import PIPES, ROOT, Process
+from tests.harness.waiting import WaitError
 from tests.patience import PATIENCE
-from tests.processes.children import ROOT
 
 NAMES = "abc"
 POLL_SECONDS = 0.004
@@ -33,10 +32,10 @@ class Cluster:
     def __init__(self, stack):
         self._stack = stack
         self._base = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        self._log = stack.enter_context((self._base / "log").open("a"))
-        ports = stack.enter_context(contextlib.closing(Ports()))
+        ports = stack.enter_context(Ports())
         self._addresses = {name: ports.take() for name in NAMES}
-        stack.callback(self._kill_members)  # after the workers, which would restart them
+        for name in NAMES:  # after the workers, which would restart them
+            stack.callback(stop_member, self._base / name)
         self._hosts = [self._spawn(name, None) for name in NAMES]
         for host in self._hosts:
             self.ask(host, "prepare")
@@ -62,13 +61,11 @@ class Cluster:
 
     def ask(self, worker, command):
         """Send a command to a worker, and return its answer."""
-        with contextlib.suppress(BrokenPipeError):
-            worker.stdin.write(f"{command}\n".encode())
-        is_ready = select.select([worker.stdout], [], [], 2 * PATIENCE)[0]
-        if not (line := is_ready and worker.stdout.readline()):
-            log = (self._base / "log").read_text()[-3000:]
-            raise MeasurementError(f"a worker did not answer {command!r}:\n{log}")
-        return json.loads(line)
+        worker.write_line(command.encode())
+        try:
+            return json.loads(worker.read_line(2 * PATIENCE))
+        except WaitError as error:
+            raise MeasurementError(f"a worker did not answer {command!r}: {error}") from None
 
     def wait_until_idle(self):
         """Wait until all counted processes sleep, and have made no call for a while."""
@@ -85,18 +82,10 @@ class Cluster:
         directory = str(self._base / member)
         options = {"member": member, "members": self._addresses, "directory": directory}
         arguments = json.dumps([options, counters, self._counting_interpreter(member)])
-        worker = subprocess.Popen(
-            [sys.executable, "-m", "tests.budgets.worker", arguments],
-            bufsize=0,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=self._log,
-            cwd=ROOT,
-            env={**os.environ, "PYTHONHASHSEED": "0"},
-        )
-        self._stack.enter_context(worker)
-        self._stack.callback(worker.kill)
-        return worker
+        command = [sys.executable, "-m", "tests.budgets.worker", arguments]
+        variables = os.environ | {"PYTHONHASHSEED": "0"}
+        worker = Process(command, self._base / "log", cwd=ROOT, env=variables, **PIPES)
+        return self._stack.enter_context(worker)
 
     def _counting_interpreter(self, member):
         path = self._base / f"python-{member}"
@@ -105,14 +94,6 @@ class Cluster:
             path.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
             path.chmod(0o700)
         return str(path)
-
-    def _kill_members(self):
-        for name in NAMES:
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError, ValueError):
-                pid = int((self._base / f"{name}.calls.pid").read_text())
-                os.kill(pid, signal.SIGKILL)
-                while _states(pid) - {"Z"}:  # it is not our child, so there is no ``wait``
-                    time.sleep(POLL_SECONDS)
 
 
 def _states(pid):

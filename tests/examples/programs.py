@@ -9,20 +9,17 @@ import os
 import signal
 import subprocess
 import sys
-from pathlib import Path
-from types import TracebackType
-from typing import Any, Self
+from typing import Any
 
+from tests.harness.processes import ROOT, Process
 from tests.patience import PATIENCE
-
-ROOT = Path(__file__).resolve().parents[2]
 
 
 class Program:
     """One running example. It is known by its own process object; nothing else is signalled."""
 
     def __init__(self, name: str, arguments: tuple[str, ...]) -> None:
-        self.process = subprocess.Popen(
+        self.process = Process(
             [sys.executable, str(ROOT / "examples" / name), *arguments],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -51,9 +48,7 @@ class Program:
 
     def kill(self) -> None:
         """Kill it, whatever it does."""
-        with contextlib.suppress(ProcessLookupError):
-            self.process.kill()
-        self.process.communicate()
+        self.process.end()
 
     def end(self) -> int:
         """Wait for its end; returns its exit status."""
@@ -62,30 +57,17 @@ class Program:
         return self.process.returncode
 
 
-class Programs:
+class Programs(contextlib.ExitStack):
     """The processes of a test, all of one example."""
 
     def __init__(self, name: str) -> None:
+        super().__init__()
         self._name = name
-        self._started: list[Program] = []
 
     def start(self, *arguments: str) -> Program:
         program = Program(self._name, arguments)
-        self._started.append(program)
+        self.enter_context(program.process)
         return program
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        for program in self._started:
-            if program.process.stdout is not None and not program.process.stdout.closed:
-                program.kill()
 
 
 class Client:

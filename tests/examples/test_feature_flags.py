@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.documents import free_ports
 from tests.examples.programs import Client, Programs
+from tests.harness.ports import free_ports
 
 
 @pytest.mark.slow

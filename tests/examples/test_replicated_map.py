@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus import transports
-from tests.documents import free_ports
 from tests.examples.programs import Program, Programs
+from tests.harness.ports import free_ports
 
 
 @pytest.mark.slow

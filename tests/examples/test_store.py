@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from tests.documents import free_ports
+from tests.harness.ports import free_ports
 from tests.patience import PATIENCE
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -1,35 +1,31 @@
 """``examples/web_shop.py`` on three hosts with four gunicorn workers each."""
 
 import contextlib
+import functools
 import http.client
 import itertools
 import json
 import os
 import re
 import signal
-import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from tests.participant.helpers import Ports
+from tests.harness import waiting
+from tests.harness.members import member_pid, stop_member
+from tests.harness.ports import Ports
+from tests.harness.processes import Process, at_home
 from tests.patience import BUSY, PATIENCE
-from tests.workers.helpers import member_pid, stop_member
 
 HERE = Path(__file__).parent
 WORKERS = 4
 
 
-def until(condition):
-    deadline = time.monotonic() + 2 * PATIENCE
-    while not (result := condition()):
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.05)
-    return result
+until = functools.partial(waiting.until, seconds=2 * PATIENCE, pause=0.05)
 
 
 class Host:
@@ -37,7 +33,7 @@ class Host:
         self.name, self.address, self.home, self.workers = name, address, home, workers
         self.log = home / f"{name}.log"
         self.orders = []
-        self.environment = os.environ | dict.fromkeys(("HOME", "XDG_RUNTIME_DIR"), str(home))
+        self.environment = at_home(home)
         self.directory = home / "var" / name
         self.environment |= {
             "CLUSTERCONSENSUS_NAME": name,
@@ -50,15 +46,10 @@ class Host:
         command = [sys.executable, "-m", "gunicorn", "-w", str(self.workers), "-b", self.address]
         command += ["--pythonpath", f"{HERE},{HERE.parents[1] / 'examples'}", "--timeout", "0"]
         command += ["--max-requests", "30", "--max-requests-jitter", "30", "observed_shop:app"]
-        with self.log.open("a") as log:
-            self.server = subprocess.Popen(
-                command, cwd=self.home, env=self.environment, stderr=log, start_new_session=True
-            )
+        self.server = Process(command, self.log, is_group=True, cwd=self.home, env=self.environment)
 
     def kill(self):
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.server.pid, signal.SIGKILL)
-        self.server.wait()
+        self.server.end()
         stop_member(self.directory)
 
     def kill_worker(self, pids):
@@ -103,7 +94,7 @@ class Host:
 @contextlib.contextmanager
 def shop(home, names, workers):
     with contextlib.ExitStack() as stack:
-        ports = stack.enter_context(contextlib.closing(Ports()))
+        ports = stack.enter_context(Ports())
         members = ",".join(f"{name}={ports.take()}" for name in names)
         hosts = [Host(name, ports.take(), members, home, workers) for name in names]
         for host in hosts:

@@ -15,14 +15,14 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import cache
 from itertools import permutations
 from pathlib import Path
 
-from tests.patience import PATIENCE
+from tests.harness.processes import ENDING_WITH_PARENT, PIPES, Process
+from tests.harness.waiting import until
 
 NEEDED = ("ip", "nft", "nsenter", "setpriv", "unshare")
 NEEDED_FOR_DELAYS = ("vde_switch", "wirefilter")
@@ -89,14 +89,8 @@ class Hosts:
 
     def _hold_space(self) -> int:
         """A new namespace, and the process that holds it."""
-        process = subprocess.Popen(
-            ["unshare", "--net", "sh", "-c", "echo; exec cat"],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-        )
-        self._stack.enter_context(process)  # closes its input, and waits for its end
-        assert process.stdout is not None
+        command = ["unshare", "--net", "sh", "-c", "echo; exec cat"]
+        process = self._stack.enter_context(Process(command, os.devnull, **PIPES))
         if process.stdout.read(1) != b"\n":
             raise OSError("unshare --net is refused")
         return process.pid
@@ -183,24 +177,14 @@ class Hosts:
         directory = Path(self._stack.enter_context(tempfile.TemporaryDirectory()))
         hub = directory / "hub"
         self._keep_running("vde_switch", "--hub", "--tap", near, "--sock", str(hub))
-        deadline = time.monotonic() + PATIENCE
-        while not (hub / "ctl").exists():
-            if time.monotonic() > deadline:
-                raise TimeoutError("vde_switch does not start")
-            time.sleep(0.002)
+        until((hub / "ctl").exists, "vde_switch has started")
         wait = f"{1000 * seconds:g}+{1000 * jitter_seconds:g}"
         self._keep_running("wirefilter", "-v", f"{hub}:tap://{far}", "-d", wait)
 
     def _keep_running(self, *command: str) -> None:
         """Run a command in the switch's namespace until the hosts close or this process exits."""
-        process = subprocess.Popen(
-            [*self.inside(""), "setpriv", "--pdeathsig", "KILL", *command],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-        )
-        self._stack.enter_context(process)
-        self._stack.callback(process.kill)
+        words = [*self.inside(""), *ENDING_WITH_PARENT, *command]
+        self._stack.enter_context(Process(words, os.devnull, stdin=subprocess.PIPE))
 
     # -- inside
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import random
 import shutil
 import signal
@@ -22,12 +21,15 @@ import tempfile
 import time
 from collections import Counter
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
+from tests.harness.processes import ENDING_WITH_PARENT, Process
+from tests.harness.waiting import until
 from tests.hosts.hosts import NEEDED, PORT, Hosts, missing
 from tests.hosts.store_history import TTL_SECONDS, Outage, Record, check
 from tests.patience import PATIENCE
-from tests.processes.children import ROOT, SOURCE
+from tests.processes.children import with_source
 from tests.processes.soak import Deck
 
 MEMBERS, CLIENTS = "abc", "xyz"
@@ -58,7 +60,7 @@ class Soak:
         self.rng = random.Random(seed)
         self.stack = stack
         self.hosts = stack.enter_context(Hosts(MEMBERS + CLIENTS))
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.processes: dict[str, Process] = {}
         self.starts = 0
         self.outputs = {}
         self.records: list[Record] = []
@@ -80,31 +82,17 @@ class Soak:
             addresses = [hosts.address(each, CLIENT_PORT) for each in self.rng.sample(MEMBERS, 3)]
             command = ["tests.hosts.store_worker", name, *addresses]
         path = self.base / f"{name}.out"
-        with path.open("wb") as output, (self.base / f"{host}.log").open("ab") as log:
-            process = self.processes[host] = subprocess.Popen(
-                [
-                    *hosts.inside(host),
-                    "setpriv",
-                    "--pdeathsig",
-                    "KILL",
-                    sys.executable,
-                    "-m",
-                    *command,
-                ],
-                env={**os.environ, "PYTHONPATH": f"{SOURCE}:{ROOT}"},
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=log,
-            )
-        self.stack.enter_context(process)
-        self.stack.callback(process.kill)
+        command = [*hosts.inside(host), *ENDING_WITH_PARENT, sys.executable, "-m", *command]
+        with path.open("wb") as output:
+            process = Process(command, self.base / f"{host}.log", env=with_source(), stdout=output)
+        self.processes[host] = self.stack.enter_context(process)
         if host in CLIENTS:
             self.outputs[self.stack.enter_context(path.open("rb"))] = b""
 
     def collect(self) -> None:
         """Read the new records of all clients."""
-        for file, partial in self.outputs.items():
-            *lines, self.outputs[file] = (partial + file.read()).split(b"\n")
+        for file, unread in self.outputs.items():
+            *lines, self.outputs[file] = (unread + file.read()).split(b"\n")
             for line in lines:
                 record = Record(*json.loads(line))
                 self.records.append(record)
@@ -124,9 +112,7 @@ class Soak:
         if action == "freeze":
             self.processes[host].send_signal(signal.SIGSTOP)
         elif action == "kill":
-            process = self.processes.pop(host)
-            process.kill()
-            process.wait()
+            self.processes.pop(host).end()
         else:
             others = {"cut from peers": MEMBERS, "cut from clients": CLIENTS}
             cut = self.hosts.cut_one_way if action == "drop outbound" else self.hosts.cut
@@ -169,10 +155,9 @@ class Soak:
         url = f"http://{self.hosts.address(member, CLIENT_PORT)}/readyz"
         fetch = f"import urllib.request as u; u.build_opener(u.ProxyHandler({{}})).open({url!r})"
         command = [*self.hosts.inside(member), sys.executable, "-c", fetch]
-        deadline = time.monotonic() + LIMIT_SECONDS
-        while subprocess.run(command, capture_output=True, timeout=LIMIT_SECONDS).returncode:
-            assert time.monotonic() < deadline, f"{member} did not become ready"
-            time.sleep(0.2)
+        attempt = partial(subprocess.run, command, capture_output=True, timeout=LIMIT_SECONDS)
+        what = f"{member} is ready"
+        until(lambda: not attempt().returncode, what, seconds=LIMIT_SECONDS, pause=0.2)
 
     def run(self, seconds: float) -> None:
         for host in MEMBERS:

@@ -1,11 +1,9 @@
 """Worker processes for tests."""
 
 import contextlib
-import os
-import subprocess
 import sys
 
-from tests.patience import PATIENCE
+from tests.harness.processes import Process, at_home, read_text
 
 
 class Site(contextlib.ExitStack):
@@ -14,7 +12,7 @@ class Site(contextlib.ExitStack):
     def __init__(self, directory):
         super().__init__()
         self.directory = directory
-        self.environment = os.environ | dict.fromkeys(("HOME", "XDG_RUNTIME_DIR"), str(directory))
+        self.environment = at_home(directory)
         self.callback(lambda: print("\n".join(self.lines("log"))[-4000:]))
 
     def write(self, path, text):
@@ -22,20 +20,15 @@ class Site(contextlib.ExitStack):
         (self.directory / path).write_text(text)
 
     def lines(self, path):
-        file = self.directory / path
-        return file.read_text().splitlines() if file.exists() else []
+        return read_text(self.directory / path).splitlines()
 
     def logged(self, text):
         return sum(text in line for line in self.lines("log"))
 
     def python(self, *arguments):
-        with (self.directory / "log").open("a") as log:
-            process = subprocess.Popen(
-                [sys.executable, *arguments], cwd=self.directory, env=self.environment, stderr=log
-            )
-        self.callback(process.wait, PATIENCE)
-        self.callback(process.kill)
-        return process
+        options = {"cwd": self.directory, "env": self.environment, "stdout": None}
+        process = Process([sys.executable, *arguments], self.directory / "log", **options)
+        return self.enter_context(process)
 
     def worker(self, *arguments):
         return self.python("-m", "clusterconsensus", "worker", *arguments)

@@ -1,7 +1,6 @@
 """The long-running programs of the manual close their member on SIGTERM, without a traceback."""
 
 import contextlib
-import os
 import re
 import signal
 import subprocess
@@ -13,6 +12,7 @@ import pytest
 from clusterconsensus.sync import Client
 from clusterconsensus.transport.grpc import clients_pb2, clients_pb2_grpc
 from tests.documents import FENCE, ROOT, TEXTS, read
+from tests.harness.processes import Process, at_home
 from tests.manual.pages import Page
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
@@ -68,21 +68,11 @@ def page(path):
         yield Page(path, ports)
 
 
-@contextlib.contextmanager
 def started(source, arguments, folder):
     (folder / "program.py").write_text(source)
-    with subprocess.Popen(
-        [sys.executable, "program.py", *arguments.split()],
-        cwd=folder,
-        env=os.environ | {"HOME": str(folder)},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-    ) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    command = [sys.executable, "program.py", *arguments.split()]
+    return Process(command, cwd=folder, env=at_home(folder), **output)
 
 
 def assert_stops_cleanly(process, folder):

@@ -10,7 +10,6 @@ import asyncio
 import errno
 import gc
 import shutil
-import socket
 import threading
 from collections.abc import AsyncIterator, Awaitable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -35,6 +34,7 @@ from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.settings import KIB
 from clusterconsensus.state import Readable
 from clusterconsensus.storage.files import Files, RealFiles, WritableFile
+from tests.harness.ports import Ports
 from tests.patience import PATIENCE, until
 
 T = TypeVar("T")
@@ -85,25 +85,6 @@ async def error_of(call: Awaitable[object]) -> BaseException:
     except Exception as error:
         return error
     raise AssertionError(f"no error but {result!r}")
-
-
-class Ports:
-    """Local ports that are reserved for the duration of the test."""
-
-    def __init__(self) -> None:
-        self._sockets: list[socket.socket] = []
-
-    def take(self) -> str:
-        """The address of a port. It stays bound, without listening, until ``close``."""
-        held = socket.socket()
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        held.bind(("127.0.0.1", 0))
-        self._sockets.append(held)
-        return f"127.0.0.1:{held.getsockname()[1]}"
-
-    def close(self) -> None:
-        for held in self._sockets:
-            held.close()
 
 
 class Book:

@@ -10,7 +10,6 @@ import asyncio
 import os
 import random
 import signal
-import socket
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -22,13 +21,19 @@ import clusterconsensus
 from clusterconsensus.simulation.checkers.history import Operation
 from clusterconsensus.simulation.checkers.linearizability import check as linearizable
 from clusterconsensus.simulation.checkers.models import MapModel
+from tests.harness.ports import Ports
+from tests.harness.processes import ROOT
 from tests.patience import PATIENCE, until
 from tests.processes.member import Order
 from tests.processes.operations import gathered, outcomes, placed
 from tests.searches import IS_FULL
 
-ROOT = Path(__file__).resolve().parents[2]
 SOURCE = Path(clusterconsensus.__path__[0]).parent
+
+
+def with_source(source: Path = SOURCE) -> dict[str, str]:
+    """Return the variables of a process that imports the tests, and the library from a folder."""
+    return os.environ | {"PYTHONPATH": f"{source}:{ROOT}"}
 
 
 Changes = list[tuple[Any, ...]]
@@ -183,18 +188,14 @@ class Group:
         self.acknowledged: list[tuple[str, int, int]] = []
         self.running: dict[str, Child] = {}
         self._lives: dict[str, int] = dict.fromkeys(names, 0)
-        self._sockets: list[socket.socket] = []
+        self._ports = Ports()
         self.addresses = {name: self.take_address(name) for name in names}
         self.transport = transport
         self.options = options or {}
 
     def take_address(self, name: str) -> str:
         """Reserve an address for a member by keeping its port bound without listening."""
-        held = socket.socket()
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        held.bind(("127.0.0.1", 0))
-        self._sockets.append(held)
-        return f"127.0.0.1:{held.getsockname()[1]}"
+        return self._ports.take()
 
     def directory(self, name: str) -> Path:
         """Return a member's data directory."""
@@ -222,18 +223,22 @@ class Group:
             transport=self.transport,
             options=dict(self.options.get(name, {})),
         )
+        return await self.spawn(name, "tests.processes.member", order)
+
+    async def spawn(self, name: str, module: str, order: object, source: Path = SOURCE) -> Child:
+        """Run a module as a member, and wait until it has started."""
         with self._log(name) as log:
             process = await asyncio.create_subprocess_exec(
                 *self.launcher(name),
                 sys.executable,
                 "-m",
-                "tests.processes.member",
+                module,
                 msgspec.json.encode(order).decode(),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=log,
                 cwd=ROOT,
-                env={**os.environ, "PYTHONPATH": f"{SOURCE}:{ROOT}"},
+                env=with_source(source),
                 limit=2**26,  # a response is one line, and may hold a whole state
             )
         child = self.running[name] = Child(self, name, process)
@@ -322,8 +327,7 @@ class Group:
     async def close(self) -> None:
         """End what still runs."""
         await self.kill(*self.running)
-        for held in self._sockets:
-            held.close()
+        self._ports.close()
 
 
 def read_history(path: Path) -> Changes:

@@ -11,9 +11,7 @@ It exits when its standard input closes, and the kernel kills it when its parent
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import os
-import signal
 import sys
 from pathlib import Path
 from typing import Any
@@ -36,9 +34,8 @@ from clusterconsensus import (
 from clusterconsensus.settings import KIB
 from clusterconsensus.state import Readable
 from clusterconsensus.transport.tls import Tls
+from tests.harness.processes import die_with_parent
 from tests.processes.clients import Clients, Map
-
-PR_SET_PDEATHSIG = 1  # <linux/prctl.h>
 
 SETTINGS = Settings(
     heartbeat_seconds=0.04,
@@ -124,14 +121,6 @@ class History:
 def say(**content: object) -> None:
     """Print a line immediately, in one write."""
     os.write(1, msgspec.json.encode(content) + b"\n")
-
-
-def end_with_parent(parent: int) -> None:
-    """Make sure that this process does not outlive its parent, even while it is stopped."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != parent:
-            os._exit(1)
 
 
 class Writer:
@@ -279,5 +268,5 @@ async def obey(
 
 if __name__ == "__main__":
     given = msgspec.json.decode(sys.argv[1], type=Order)
-    end_with_parent(given.parent)
+    die_with_parent(given.parent)
     asyncio.run(main(given))

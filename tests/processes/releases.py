@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from clusterconsensus.levels import FEATURE_LEVEL
@@ -66,22 +65,7 @@ class Mixed(Group):
             "parent": os.getpid(),
             **self.arguments,
         }
-        with self._log(name) as log:
-            process = await asyncio.create_subprocess_exec(
-                sys.executable,
-                "-m",
-                self.program,
-                msgspec.json.encode(order).decode(),
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=log,
-                cwd=ROOT,
-                env={**os.environ, "PYTHONPATH": f"{self.sources[name]}:{ROOT}"},
-                limit=2**26,  # a response is one line, and may hold a whole state
-            )
-        child = self.running[name] = Child(self, name, process)
-        await child.begin()
-        return child
+        return await self.spawn(name, self.program, order, self.sources[name])
 
     async def upgrade(self, name: str) -> None:
         """Stop a member cleanly and restart it with this version."""

@@ -20,7 +20,8 @@ from unittest.mock import patch
 
 from clusterconsensus.cli import main
 from clusterconsensus.cli.cluster_view import ClusterView
-from tests.participant.helpers import Ports
+from tests.harness.ports import Ports
+from tests.harness.processes import Process
 from tests.patience import PATIENCE
 
 PROGRAM = [sys.executable, "-m", "clusterconsensus"]
@@ -58,7 +59,7 @@ class Served:
         directories: Mapping[str, Path] | None = None,
     ) -> None:
         self.names = names
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.processes: dict[str, Process] = {}
         self.ports = Ports()
         self.addresses = {name: self.ports.take() for name in names}
         self.clients = {name: self.ports.take() for name in names}
@@ -110,7 +111,7 @@ class Served:
 
     def _launch(
         self, name: str, options: Mapping[str, object], environment: Mapping[str, str]
-    ) -> subprocess.Popen[bytes]:
+    ) -> Process:
         words = {
             "name": name,
             "members": ",".join(map("=".join, self.addresses.items())),
@@ -120,7 +121,7 @@ class Served:
             **self._options.get(name, {}),
             **options,
         }
-        return subprocess.Popen(
+        return Process(
             [*PROGRAM, "serve", *(f"--{option}={value}" for option, value in words.items())],
             env=self.environment | environment,
         )
@@ -139,7 +140,7 @@ class Served:
         for process in ending:
             process.kill()
         for process in ending:
-            process.wait()
+            process.end()
 
     # -- what they tell
 

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from tests.patience import PATIENCE
-from tests.processes.children import ROOT, SOURCE
+from tests.processes.children import ROOT, with_source
 from tests.searches import IS_FULL, how_many
 
 SEED = how_many(1, random.randrange(1, 1_000_000), "CLUSTERCONSENSUS_SOAK_SEED")
@@ -25,7 +25,7 @@ def test_cluster_under_continuous_faults_loses_no_writes() -> None:
     found = subprocess.run(
         [sys.executable, "-m", "tests.processes.soak", "--minutes", MINUTES, "--seed", str(SEED)],
         cwd=ROOT,
-        env={**os.environ, "PYTHONPATH": f"{SOURCE}:{ROOT}"},
+        env=with_source(),
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

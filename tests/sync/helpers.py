@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 
 from clusterconsensus import TcpTransport
 from clusterconsensus.sync import Participant, Store, beside
+from tests.harness.waiting import until as until
 from tests.participant.helpers import STEADY, Book, Ports
 from tests.patience import PATIENCE
 
@@ -56,14 +56,6 @@ def served(base: Path) -> Iterator[tuple[Store, str]]:
         store = Store("a", members={"a": ports.take()}, directory=base / "a")
         with store, beside(store, lambda member: Admin(member, address=address)):
             yield store, address
-
-
-def until(condition: Callable[[], object]) -> None:
-    """Wait for a condition that has no event of its own."""
-    deadline = time.monotonic() + PATIENCE
-    while not condition():
-        assert time.monotonic() < deadline, "the condition never came true"
-        time.sleep(0.002)
 
 
 class Background(threading.Thread):

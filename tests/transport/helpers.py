@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import socket
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -16,6 +15,7 @@ from clusterconsensus.settings import KIB, Settings
 from clusterconsensus.transport.frames import Hello, Open, encode_control, encode_frame, preamble
 from clusterconsensus.transport.tcp import TcpTransport
 from clusterconsensus.transport.tls import Tls
+from tests.harness.ports import free_ports
 
 T = TypeVar("T")
 
@@ -62,10 +62,7 @@ def run(main: Coroutine[None, None, T]) -> T:
 
 def free_port() -> int:
     """Return a port that is currently free."""
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        port: int = sock.getsockname()[1]
-        return port
+    return free_ports(1)[0]
 
 
 def member(name: str) -> Member:

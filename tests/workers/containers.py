@@ -11,6 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.harness.processes import Process, read_text
 from tests.hosts.hosts import NETWORK
 from tests.patience import PATIENCE
 from tests.sync.helpers import until
@@ -61,19 +62,9 @@ class Site:
     def start(self, name, *command, is_container=True, **variables):
         """Start a command in a network; by default as process 1, whose exit ends the others."""
         container = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
-        with (self.home / f"{name}.log").open("a") as log:
-            process = subprocess.Popen(
-                [*self.hosts.inside(name), *(container if is_container else []), *command],
-                cwd=self.home,
-                env=self._environment(variables),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-        self._stack.callback(process.wait)
-        self._stack.callback(process.kill)
-        return process
+        words = [*self.hosts.inside(name), *(container if is_container else []), *command]
+        options = {"cwd": self.home, "env": self._environment(variables), "is_group": True}
+        return self._stack.enter_context(Process(words, self.home / f"{name}.log", **options))
 
     def hold(self, name, prologue="", **options):
         """Start a process that keeps the store open."""
@@ -104,15 +95,11 @@ class Site:
         until(lambda: not subprocess.call(["clusterconsensus", *command], env=environment))
 
     def log(self, name):
-        with contextlib.suppress(FileNotFoundError):
-            return (self.home / f"{name}.log").read_text()
-        return ""
+        return read_text(self.home / f"{name}.log")
 
     def member(self):
         """Return the process id and the namespace of the member that is running."""
-        with contextlib.suppress(FileNotFoundError):
-            return (self.directory / "lock").read_text()
-        return ""
+        return read_text(self.directory / "lock")
 
     def runs_in(self, container):
         with contextlib.suppress(FileNotFoundError):  # the container is starting

@@ -2,11 +2,9 @@
 
 import contextlib
 import http.client
-import os
-import signal
-import subprocess
 import textwrap
 
+from tests.harness.processes import Process, at_home
 from tests.patience import PATIENCE
 
 
@@ -15,23 +13,12 @@ def running(command, home, **modules):
     """Yield a process that runs in ``home`` and writes to the file ``log`` there."""
     for name, source in modules.items():
         (home / f"{name}.py").write_text(textwrap.dedent(source))
-    with (home / "log").open("w") as log:
-        process = subprocess.Popen(
-            command,
-            cwd=home,
-            env=os.environ | dict.fromkeys(("HOME", "XDG_RUNTIME_DIR"), str(home)),
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            start_new_session=True,
-        )
+    (log := home / "log").write_text("")
     try:
-        yield process
+        with Process(command, log, is_group=True, cwd=home, env=at_home(home)) as process:
+            yield process
     finally:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
-        print((home / "log").read_text())
+        print(log.read_text())
 
 
 def get(address, path="/"):

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus.store.shared.process.roster import LINGER_SECONDS, OFFER_SECONDS
+from tests.harness.processes import PIPES, Process
 from tests.patience import PATIENCE
 from tests.processes.releases import unpacked
 from tests.sync.helpers import until
@@ -47,16 +48,9 @@ class Host:
         return site
 
     def start(self, name=None, **variables):
-        with (self.home / "log").open("a") as log:
-            worker = subprocess.Popen(
-                [self.home / name / "bin/python" if name else sys.executable, "-c", WORKER],
-                cwd=self.home,
-                env=self._variables | variables,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                text=True,
-            )
+        command = [self.home / name / "bin/python" if name else sys.executable, "-c", WORKER]
+        options = {"cwd": self.home, "env": self._variables | variables, "text": True, **PIPES}
+        worker = Process(command, self.home / "log", **options)
         self._stack.enter_context(worker)
         assert worker.stdout.readline()
         return worker

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.processes import Process
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.searches import combined
@@ -57,25 +58,14 @@ def test_workers_exclude_each_other_across_restarts(name, mode, tmp_path):
             send = "from applications import count; [count.delay() for _ in range(12)]"
             subprocess.run([sys.executable, "-c", send], check=True, timeout=PATIENCE, **options)
         arguments = SERVERS[name].format(address=address, port=address.split(":")[1]).split()
-        server = subprocess.Popen(
-            [sys.executable, *arguments],
-            stdout=stack.enter_context(log.open("w")),
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
-            **options,
-        )
-        try:
+        stack.callback(lambda: print(log.read_text()))
+        with Process([sys.executable, *arguments], log, is_group=True, **options) as server:
             if name == "celery":
                 results = run_tasks(tmp_path)
             else:
                 results = load(name, mode, server, address, log)
             server.terminate()
             server.wait(PATIENCE)
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(server.pid, signal.SIGKILL)
-            server.wait()
-            print(log.read_text())
     counts = [each["count"] for each in results]
     assert len(set(counts)) == len(counts)
     assert len({each["pid"] for each in results}) > 1
