@@ -2,7 +2,7 @@
 
 import msgspec
 
-from clusterconsensus.store.model.operations import Announce, CheckpointLeases, GrantLease
+from clusterconsensus.store.model.operations import Announce, CheckpointLeases
 from tests.samples import sample
 
 OF_MEMBERS = (Announce, CheckpointLeases)
@@ -16,6 +16,6 @@ def valid(kind):
     full = sample(kind)
     required = [field.name for field in msgspec.structs.fields(kind) if field.required]
     values = {name: _VALUES.get(name, getattr(full, name)) for name in required}
-    if "ttl" in values:  # it grants a lease
-        values["id" if kind is GrantLease else "lease"] = 7
+    if "ttl" in values:  # it grants a new lease
+        values |= dict.fromkeys(values.keys() & {"id", "lease"}, 7)
     return kind(**values)

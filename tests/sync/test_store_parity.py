@@ -139,9 +139,14 @@ def test_shared_store_takes_the_arguments_of_a_store():
 
 def delegations(function):
     """Yield the name, the arguments and the keywords of each ``self._async.name(...)``, as text."""
-    for node in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(function)))):
+    nodes = [*ast.walk(ast.parse(textwrap.dedent(inspect.getsource(function))))]
+    assigned = {ast.unparse(n.targets[0]): n.value for n in nodes if isinstance(n, ast.Assign)}
+    for node in nodes:
         if isinstance(node, ast.Call) and ast.unparse(node.func).startswith("self._async."):
             keywords = {each.arg: ast.unparse(each.value) for each in node.keywords}
+            if spread := assigned.get(keywords.pop(None, None)):  # ``**name`` of a local dict
+                keys = map(ast.literal_eval, spread.keys)
+                keywords.update(zip(keys, map(ast.unparse, spread.values), strict=True))
             yield node.func.attr, [*map(ast.unparse, node.args)], keywords
 
 

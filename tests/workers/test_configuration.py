@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import inspect
 import itertools
 import json
 import os
@@ -14,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from clusterconsensus import Participant, Settings, Tls, admin
-from clusterconsensus.store import HistoryRetention, SharedStore, Store, embedded, shared
+from clusterconsensus.store import HistoryRetention, SharedStore, Store, shared
 from clusterconsensus.store.shared import config as config_module
 from clusterconsensus.store.shared.config import MemberConfig
 from clusterconsensus.store.shared.process import bootstrap, messages
@@ -62,7 +63,8 @@ KINDS = (messages.Hello, messages.Offer, *typing.get_args(messages.Notice))
 def parts(monkeypatch):
     """Replace what a configuration creates."""
     parts = Mock()
-    monkeypatch.setattr(config_module, "Store", parts.store)
+    [member] = (name for name, found in vars(config_module).items() if found in Store.__mro__)
+    monkeypatch.setattr(config_module, member, parts.store)
     monkeypatch.setattr(config_module, "TcpTransport", parts.transport)
     monkeypatch.setattr(config_module, "check_protection", parts.check_protection)
     monkeypatch.setattr(admin, "Admin", parts.admin)
@@ -150,9 +152,10 @@ def test_admin_listener_gets_every_argument(unset, parts):
 
 def test_store_gives_every_argument_to_its_participant_and_its_housekeeping(monkeypatch):
     participant, housekeeping = MagicMock(), Mock()
-    monkeypatch.setattr(embedded, "Participant", participant)
-    monkeypatch.setattr(embedded, "Housekeeping", housekeeping)
-    monkeypatch.setattr(embedded, "StoreService", Mock())
+    module = inspect.getmodule(Store.__init__)
+    monkeypatch.setattr(module, "Participant", participant)
+    monkeypatch.setattr(module, "Housekeeping", housekeeping)
+    monkeypatch.setattr(module, "StoreService", Mock())
     given = markers(Store, without=("tls", "shared", "window", "quota_bytes"))
     Store(**given, window=CONFIG.window, quota_bytes=5000)
     assert received(participant, Participant).items() >= given.items()
