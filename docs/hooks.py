@@ -7,6 +7,7 @@ from typing import Any
 MOVED = {
     "comparison": "alternatives.html",
     "divergence": "protocol.html",
+    "examples": "index.html",
     "testing-your-parts": "extending.html",
     "transports": "extending.html",
 }

@@ -15,6 +15,7 @@ from tests.patience import PATIENCE
 
 ROOT = Path(__file__).resolve().parent.parent
 TUTORIAL = (ROOT / "docs/simulation.md").read_text(encoding="utf-8")
+REFERENCE = (ROOT / "docs/exact-machine.md").read_text(encoding="utf-8")
 
 WRONG, IN_A_TEST, BY_HAND = re.findall(r"^```python\n(.*?)^```", TUTORIAL, re.M | re.S)
 SAID = re.findall(r"^```text\n(.*?)^```", TUTORIAL, re.M | re.S)
@@ -61,7 +62,9 @@ def test_buggy_tutorial_example_fails_with_documented_output(tmp_path: Path) -> 
     (tmp_path / "shop.py").write_text(WRONG, encoding="utf-8")
     ended = simulate(tmp_path)
     assert ended.returncode == 1, ended.stderr
-    assert ended.stdout == SAID[0]
+    omitted = r"(?:(?!  error ).*\n)+"
+    shown = omitted.join(map(re.escape, SAID[0].split("    …\n")))
+    assert re.fullmatch(shown, ended.stdout), ended.stdout
 
 
 @pytest.mark.slow
@@ -98,8 +101,8 @@ def test_cluster_simulation_also_catches_buggy_tutorial_example(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("name", simulation.__all__)
-def test_every_public_name_is_in_the_tutorial(name: str) -> None:
-    assert f"`{name}`" in TUTORIAL
+def test_every_public_name_is_in_the_reference(name: str) -> None:
+    assert f"`{name}`" in REFERENCE.partition("### Names in clusterconsensus.simulation")[2]
 
 
 def test_every_public_name_has_a_docstring() -> None:

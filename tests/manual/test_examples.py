@@ -7,7 +7,6 @@ import functools
 import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -164,7 +163,9 @@ def test_introduction_prints_the_next_number_in_each_run(page, capsys):
     source = page.take("main")
     page.execute(source)
     page.execute(source)
-    assert capsys.readouterr().out == "sold apple number 1\nsold apple number 2\n"
+    output = capsys.readouterr().out
+    assert output == "sold apple number 1\nsold apple number 2\n"
+    assert f"```text\n{output}```" in page.text
 
 
 @examples_of("examples/bank_accounts.py")
@@ -206,11 +207,12 @@ async def test_store_opens_and_gets_the_sum_from_a_retry(page):
 
 
 @examples_of("docs/store-client.md")
-async def test_store_client_writes_a_key(page):
+async def test_store_client_writes_and_reads_a_key(page, capsys):
     store = Store(**one_member(page))
     async with store, Admin(store, address=page.localize("10.0.0.1:7200")):
         await page.arun("StoreClient")
         assert await store.get("color") == b"red"
+    assert capsys.readouterr().out == "b'red'\n"
 
 
 @examples_of("docs/machine.md")
@@ -253,7 +255,6 @@ async def test_custom_state_starts_submits_reads_and_closes(page, tls):
         await page.arun("submit_all")
         assert (page["left"], page["results"], await page["sell"]("apple")) == (5, [4, 2], 3)
     second = participant()
-    page.names |= {"asyncio": asyncio, "contextlib": contextlib, "signal": signal}
     closing = asyncio.create_task(page.arun("wait_closed", participant=second))
     await asyncio.to_thread(until, lambda: second.is_master)
     await page.arun("participant.read")
@@ -275,16 +276,14 @@ def test_blocking_store_participant_and_admin_listener_work(page, capsys):
     )
     assert b"shop" in page["status"]
 
-    async def run_cell_twice():
-        first, second = (
-            Participant(cluster="shop", state=stock(), **one_member(page)) for _ in "12"
-        )
-        await first.start()
-        await page.arun("globals()", participant=first)
-        async with second:
-            return await second.submit(["pear", 1])
 
-    assert asyncio.run(run_cell_twice()) == 1
+@examples_of("docs/exact-workers.md")
+async def test_notebook_cell_frees_the_directory_for_its_second_run(page):
+    first, second = (Participant(cluster="shop", state=stock(), **one_member(page)) for _ in "12")
+    await first.start()
+    await page.arun("globals()", participant=first)
+    async with second:
+        assert await second.submit(["pear", 1]) == 1
 
 
 @examples_of("docs/workers.md")
@@ -296,7 +295,7 @@ def test_worker_setups_start_and_stop_their_member(page, monkeypatch):
     stop_member("var/shop/a")
 
     async def lifespan():
-        page.run("lifespan", contextlib=contextlib, store=Store(**options, shared=True))
+        page.run("lifespan", store=Store(**options, shared=True))
         async with page["lifespan"](None):
             return await page["store"].get("color")
 
@@ -319,7 +318,8 @@ def test_worker_setups_start_and_stop_their_member(page, monkeypatch):
 
     page.execute(create)
     with contextlib.ExitStack() as at_exit:
-        page.run("# wsgi.py", get_wsgi_application=Mock(), atexit=Mock(register=at_exit.callback))
+        with patch("atexit.register", at_exit.callback):
+            page.run("# wsgi.py", get_wsgi_application=Mock())
         assert page["participant"].submit(["apple", 1]) == 2
 
 

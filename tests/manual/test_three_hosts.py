@@ -20,6 +20,7 @@ from tests.sync.helpers import until
 
 HOSTS = {"a": 1, "b": 2, "c": 3, "d": 4, "laptop": 5}
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+ORDER = re.compile(r"^order \d+$", re.MULTILINE)
 SCP = """scp() {
     for target; do :; done
     while [ $# -gt 1 ]; do cp "$1" "$HOME/../${target%%:*}/${target#*:}"; shift; done
@@ -56,13 +57,20 @@ class Site:
             **options,
         )
 
-    def run(self):
-        """Run the next block on the host that it names, and check the orders in its comments."""
+    def run(self, shows_output=True):
+        """Run the next block on the host that it names, and compare the output that follows it.
+
+        The page shows only some lines, with ``…`` for what varies.
+        """
         script = self.blocks.pop(0)
+        shown = self.blocks.pop(0) if shows_output else ""
         with self.shell(script.split()[1], script, stdout=subprocess.PIPE) as process:
             output, _ = process.communicate(timeout=PATIENCE)
         assert process.returncode == 0, script + output
-        assert re.findall(r"^order \d+$", output, re.M) == re.findall(r"# (order \d+)", script)
+        for line in self.localize(shown, script.split()[1]).splitlines():
+            pattern = ".+".join(map(re.escape, line.split("…")))
+            assert re.search(f"^{pattern}$", output, re.M), f"{line} is not in {output}"
+        assert ORDER.findall(output) == ORDER.findall(shown)
         return output
 
     def start(self, script, *hosts):
@@ -126,7 +134,7 @@ def test_data_moves_from_a_laptop_to_three_hosts_and_survives_a_failover(site):
     site.start(server, "a")
     site.run()
 
-    site.run()
+    site.run(shows_output=False)
     site.write("d", "etc/shop/env", site.blocks.pop(0))
     site.start(server, "d")
     site.run()

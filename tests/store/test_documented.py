@@ -6,7 +6,7 @@ import re
 import sys
 import textwrap
 from asyncio.subprocess import PIPE
-from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
@@ -92,12 +92,8 @@ async def test_examples_of_the_topic_pages_run(cluster, page, expected):
         function()
 
     for source in re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL):
-        names = {"asyncio": SimpleNamespace(to_thread=call)} | {
-            "store": cluster.process(),
-            "name": "a",
-            "work": work,
-            "send": work,
-        }
+        names = {"store": cluster.process(), "name": "a", "work": work, "send": work}
         exec(f"async def example():\n{textwrap.indent(source, '    ')}", names)
-        await names["example"]()
+        with patch("asyncio.to_thread", call):
+            await names["example"]()
     assert calls == expected

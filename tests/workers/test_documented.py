@@ -46,7 +46,7 @@ def threads_end_with(store):
 @pytest.fixture
 def worker(tmp_path, monkeypatch):
     """Return a function that creates the store of a worker on a laptop."""
-    variable = re.search(r"a laptop \| `(\w+)=(.*)`", (DOCS / "web.md").read_text())
+    variable = re.search(r"a laptop needs only\s`(\w+)=(.*)`", (DOCS / "web.md").read_text())
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv(*variable.groups())
     yield lambda: run(example("One store for all workers", 3))["store"]
