@@ -131,7 +131,7 @@ class Operator:
         return PLANNED
 
     def replace_the_host(self) -> Limits:
-        """operations.md, "A lost disk"."""
+        """runbook.md, "A host is down"."""
         shutil.rmtree(self._a.data)
         self._a.network.heal()
         self._join(self._a, "replace", by=self._b)
@@ -167,14 +167,14 @@ class Operator:
         return PLANNED
 
     def back_up(self) -> Limits:
-        """operations.md, "Backups". It is the first backup that these members serve."""
+        """backups.md, "Make a backup". It is the first backup that these members serve."""
         self._backed_up_at = time.time()
         for cluster, backup in self._backups.items():
             self._b.operate(cluster, "snapshot", "save", backup)
         return PLANNED
 
     def restore(self) -> Limits:
-        """operations.md, "Backups". It loses the writes since the backup, and no others."""
+        """runbook.md, "Restore a backup". It loses the writes since the backup, and no others."""
         for host in self._hosts:
             self._balancer.drain(host.address(WEB_PORT))
         for host in self._hosts:

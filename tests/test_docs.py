@@ -26,18 +26,23 @@ from tests.patience import PATIENCE
 
 SIZES = (("GiB", 1024**3), ("MiB", 1024**2), ("KiB", 1024))
 RULE = re.compile(r"\b([DERSLXIMWKTV]\d{1,2}[a-g]?|[IC]-\d{1,2})\b")
+COMMIT = re.compile(r"\b(?=[a-f]*\d)(?=\d*[a-f])(?:[\da-f]{7,12}|[\da-f]{40})\b")
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 SOLD = re.compile(r"^([abc]) sold apple number (\d+)$")
 
 
-def rows(page: str) -> dict[str, list[str]]:
-    """The table rows of a page whose first cell is one name in backticks, by that name."""
-    found: dict[str, list[str]] = {}
-    for line in read(DOCS / page).splitlines():
-        cells = [cell.strip() for cell in line.strip("|").split("|")]
-        if line.startswith("| `") and re.fullmatch(r"`\w+`", cells[0]):
-            assert cells[0] not in found, f"{page} has two rows for {cells[0]}"
-            found[cells[0].strip("`")] = cells[1:]
+def items(text: str) -> list[str]:
+    """Return the items of a text's lists, each as one line."""
+    return [" ".join(item.split()) for item in re.findall(r"^- (.*(?:\n  .*)*)", text, re.M)]
+
+
+def entries(text: str) -> dict[str, tuple[str, str]]:
+    """Return the list items of the form ```name` (detail): text``, by name."""
+    found: dict[str, tuple[str, str]] = {}
+    for item in items(text):
+        if match := re.fullmatch(r"`(\w+)` \((.+?)\):(.*)", item):
+            assert match[1] not in found, f"{match[1]} is listed twice"
+            found[match[1]] = match[2], match[3]
     return found
 
 
@@ -53,7 +58,7 @@ def written(name: str, default: object) -> str:
 
 
 def test_every_setting_is_documented_with_its_default() -> None:
-    documented = rows("settings.md")
+    documented = entries(read(DOCS / "settings.md"))
     fields = {field.name: field for field in msgspec.structs.fields(Settings)}
     assert documented.keys() == fields.keys()
     for name, (default, meaning) in documented.items():
@@ -70,15 +75,17 @@ def error_classes(module: object = errors) -> dict[str, type[ConsensusError]]:
 
 
 def test_every_error_is_documented_with_its_attributes() -> None:
-    documented = rows("errors.md")
+    page = read(DOCS / "errors.md")
     classes = error_classes() | error_classes(store.errors)
-    assert documented.keys() == classes.keys()
-    for name, (code, retryable, outcome, advice) in documented.items():
-        found = classes[name]
-        assert code == f"`{found.code}`", name
-        assert retryable == ("yes" if found.retryable else "no"), name
-        assert outcome == found.outcome.value, name
-        assert advice, name
+    assert entries(page).keys() == classes.keys()
+    for section in page.split("\n#"):
+        heading = section.partition("\n")[0].strip("# ").lower()
+        for name, (code, advice) in entries(section).items():
+            found = classes[name]
+            retryable = "retryable" if found.retryable else "not retryable"
+            assert code == f"`{found.code}`", name
+            assert heading == f"{found.outcome.value}, {retryable}", name
+            assert advice, name
 
 
 def test_documented_error_hierarchy_matches_classes() -> None:
@@ -140,10 +147,9 @@ def texts(node: ast.AST) -> Iterator[str]:
 
 def test_troubleshooting_messages_exist_in_source() -> None:
     page = read(DOCS / "troubleshooting.md")
-    cells = re.findall(r"^\| (.*?) \| ", page, re.MULTILINE)
-    messages = [
-        text for cell in cells for text in re.findall(r"`([^`]*…[^`]*|\w+ \w+ [^`]+)`", cell)
-    ]
+    symptoms = [item.split("**")[1] for item in items(page)]
+    quoted = [text for symptom in symptoms for text in re.findall(r"`([^`]+)`", symptom)]
+    messages = [text for text in quoted if "…" in text or text.count(" ") > 1]
     assert len(messages) > 20
     printed = "\n".join(
         text
@@ -160,11 +166,7 @@ def test_troubleshooting_messages_exist_in_source() -> None:
 
 
 def defined_rules() -> set[str]:
-    text = read(DOCS / "protocol.md")
-    bold = re.findall(r"\*\*([DERSLXIMWKTV]\d{1,2}[a-g]?)\b", text)
-    cells = re.findall(r"^\| ([DERSLXIMWKTV]\d{1,2}|I-\d{1,2}) \|", text, re.MULTILINE)
-    prevented = re.findall(r"^\| (C-\d{1,2}) \|", text, re.MULTILINE)
-    return {*bold, *cells, *prevented}
+    return set(re.findall(rf"\*\*{RULE.pattern}", read(DOCS / "protocol.md")))
 
 
 def sources() -> Iterator[Path]:
@@ -248,7 +250,13 @@ def test_every_relative_link_resolves(path: Path) -> None:
 
 def test_feature_levels_are_explained_only_for_upgrades_and_in_the_protocol() -> None:
     mentions = {path.name for path in TEXTS if re.search(r"\blevel\s+\d", read(path))}
-    assert mentions == {"upgrading.md", "protocol.md"}
+    assert mentions == {"CHANGELOG.md", "compatibility.md", "protocol.md", "upgrading.md"}
+
+
+@pytest.mark.parametrize("path", TEXTS, ids=lambda path: str(path.name))
+def test_no_page_names_a_commit(path: Path) -> None:
+    """Users cannot see which commit they run, so pages name versions."""
+    assert COMMIT.findall(read(path)) == []
 
 
 def test_the_readme_links_to_every_page_that_needs_no_build() -> None:

@@ -3,6 +3,7 @@
 import ast
 import inspect
 import re
+import textwrap
 from pathlib import Path
 
 from tests.documents import FENCE, ROOT, read
@@ -16,7 +17,7 @@ class Page:
 
     def __init__(self, path, ports):
         self.text = read(ROOT / path)
-        self.remaining = [source for _, source in FENCE.findall(self.text)]
+        self.remaining = [textwrap.dedent(source) for _, source in FENCE.findall(self.text)]
         self.names = {"__name__": __name__}
         self._ports = ports
         self._addresses = {}

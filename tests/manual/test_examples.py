@@ -10,6 +10,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock, patch
@@ -80,7 +81,7 @@ def page(request, tmp_path, monkeypatch):
 def tls(page, capsys):
     """Run the commands of the security page, and copy their files as it describes."""
     text = read(ROOT / "docs/security.md")
-    for command in re.findall(r"^clusterconsensus (certs .*)$", text, re.MULTILINE):
+    for command in re.findall(r"^ *clusterconsensus (certs .*)$", text, re.MULTILINE):
         assert main(command.split()) == 0
     for name in ("member-a.pem", "member-a.key", "authority.pem"):
         os.link(f"certs/{name}", name)
@@ -124,7 +125,7 @@ def test_listeners_on_network_addresses_have_tls_or_allow_plain_text():
         text
         for path in TEXTS
         for _, source in FENCE.findall(read(path))
-        for node in ast.walk(ast.parse(source))
+        for node in ast.walk(ast.parse(textwrap.dedent(source)))
         if isinstance(node, ast.Call)
         and re.match(r"(\w+Transport|Admin|EtcdFront)\(", text := ast.unparse(node))
         and (address := ADDRESS.search(text))
@@ -385,17 +386,22 @@ def test_example_settings_are_valid(page):
 
 
 @examples_of("docs/monitoring.md")
-async def test_admin_listener_and_collector_report_the_member(page, monkeypatch):
+async def test_admin_listener_reports_the_member(page):
     first, second = (Participant(cluster="shop", state=stock(), **one_member(page)) for _ in "12")
     fetch = functools.partial(asyncio.to_thread, get, page, "http://127.0.0.1:7200/status")
     await page.arun("import Admin", "got = await fetch()", participant=first, fetch=fetch)
     assert b"shop" in page["got"]
+    async with second:
+        await page.arun("app.mount", participant=second, app=FastAPI())
+
+
+@examples_of("docs/metrics.md")
+async def test_collector_reports_the_member(page, monkeypatch):
     registry = prometheus_client.CollectorRegistry()
     monkeypatch.setattr(prometheus_client, "REGISTRY", registry)
     monkeypatch.setattr(prometheus_client, "start_http_server", Mock())  # its port is fixed
-    async with second:
-        await page.arun("app.mount", participant=second, app=FastAPI())
-        page.run("REGISTRY")
+    async with Participant(cluster="shop", state=stock(), **one_member(page)) as participant:
+        page.run("REGISTRY", participant=participant)
         metrics = await asyncio.to_thread(prometheus_client.generate_latest, registry)
     assert b'clusterconsensus_server_running{cluster="shop",member="a"} 1' in metrics
 
@@ -417,10 +423,10 @@ def test_files_suite_passes_for_real_files(page):
 @examples_of("docs/deployment.md")
 def test_shell_commands_reach_the_tls_server(page, tls):
     text = page.localize(re.sub(r",[bc]=[\d.:]+|\\\n", "", page.text))
-    serve = re.search(r"^clusterconsensus serve .*", text, re.MULTILINE)[0]
+    serve = re.search(r"^ *clusterconsensus serve .*", text, re.MULTILINE)[0]
     Path("import.sh").write_text('#!/bin/sh\necho "$CLUSTERCONSENSUS_TOKEN" > token\n')
     Path("import.sh").chmod(0o700)
-    commands = re.search(r"```sh\n(.*?)```", text, re.DOTALL)[1]
+    commands = re.search(r"\n```sh\n(.*?)```", text, re.DOTALL)[1]
     script = f'clusterconsensus() {{ {shlex.quote(sys.executable)} -m clusterconsensus "$@"; }}\n'
     port = int(page.localize("10.0.0.1:7200").rpartition(":")[2])
     with running(Path.cwd(), port, "-m", *serve.split()):

@@ -19,7 +19,7 @@ from tests.participant.helpers import cluster, run
 from tests.patience import until
 from tests.sync.helpers import founded
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "monitoring.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "metrics.md"
 
 
 def samples(text: str) -> dict[str, float]:
@@ -111,9 +111,10 @@ def test_a_registry_refuses_the_same_metrics_twice(tmp_path: Path) -> None:
 
 def test_every_alert_is_documented_and_uses_existing_metrics() -> None:
     rules = (PAGE.parent / "alerts.yml").read_text("utf-8")
-    section = PAGE.read_text("utf-8").partition("\n### Alerts")[2].partition("\n#")[0]
-    table = re.findall(r"^\| (`.+?) \|", section, re.MULTILINE)
-    assert sorted(re.findall(r"`(\w+)`", str(table))) == sorted(re.findall(r"alert: (\w+)", rules))
+    section = PAGE.read_text("utf-8").partition("\n## Alerts")[2].partition("\n#")[0]
+    listed = re.findall(r"^- (`.+?`):", section, re.MULTILINE)
+    documented = re.findall(r"`(\w+)`", str(listed))
+    assert sorted(documented) == sorted(re.findall(r"alert: (\w+)", rules))
     names = {
         f"clusterconsensus_{metric.name}"
         for metric in (*METRICS, *QUEUE_METRICS, *SCHEDULE_METRICS)
@@ -126,12 +127,12 @@ def test_every_alert_is_documented_and_uses_existing_metrics() -> None:
 
 
 def test_every_metric_is_documented() -> None:
-    section = PAGE.read_text("utf-8").partition("\n## Metrics")[2]
-    rows = re.findall(r"^\| `(\w+_\w+)` \| (.+?)( Histogram\.)? \|$", section, re.MULTILINE)
-    assert rows == [
+    section = PAGE.read_text("utf-8").partition("\n## Alerts")[0]
+    rows = re.findall(r"^- `(\w+_\w+)`: (.+?)( Histogram\.)?$", section, re.MULTILINE)
+    assert sorted(rows) == sorted(
         (metric.name, metric.meaning, " Histogram." if metric.kind == "histogram" else "")
         for metric in (*METRICS, *QUEUE_METRICS, *SCHEDULE_METRICS)
-    ]
+    )
     for metric in (*METRICS, *QUEUE_METRICS, *SCHEDULE_METRICS):
         assert metric.name.endswith("_total") == (metric.kind == "counter"), metric.name
         assert not metric.label or f"`{metric.label}`" in metric.meaning, metric.name

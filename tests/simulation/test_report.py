@@ -259,7 +259,7 @@ def test_zero_recorder_limit_is_rejected(limits: dict[str, int]) -> None:
 
 
 def test_every_invariant_of_the_protocol_is_explained() -> None:
-    named = re.findall(r"^\| I-(\d+) \|", PROTOCOL.read_text("utf-8"), re.MULTILINE)
+    named = re.findall(r"^- \*\*I-(\d+)\*\*", PROTOCOL.read_text("utf-8"), re.MULTILINE)
     assert len(named) >= 22
     assert sorted(INVARIANTS) == [int(number) for number in named]
 

@@ -1,4 +1,4 @@
-"""The security page documents the actual limits."""
+"""The page of limits documents the actual limits of the listeners."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from clusterconsensus.transport.grpc import incoming as grpc_incoming
 from clusterconsensus.transport.http import bodies
 from clusterconsensus.transport.tcp import incoming
 
-PAGE = Path(__file__).parents[2] / "docs" / "security.md"
+PAGE = Path(__file__).parents[2] / "docs" / "store-limits.md"
 PARTS = {4: "a quarter"}
 TIMES = {3: "three times"}
 KIB, MIB = 1024, 1024 * 1024
