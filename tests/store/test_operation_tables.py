@@ -75,9 +75,19 @@ OPERATIONS = {
     "QueuePut": Row("queue_put queue value priority delay", "submit", 4, "Applied"),
     "Append": Row("append queue value priority delay", "submit", 5, "Appended"),
     "Claim": Row(f"claim {CLAIM}", "read submit", 4, "ClaimResult"),
-    "Take": Row(f"take {CLAIM} owner done done_lease", "read submit", 5, "TakeResult"),
+    "Take": Row(f"take {CLAIM} owner done done_lease isolates", "read submit", 5, "TakeResult"),
     "Settle": Row("settle queue name lease verdict delay", "submit", 4, "Applied"),
     "Reject": Row("reject queue name lease error owner", "submit", 5, "Applied"),
+    "PutIf": Row("put_if key value lease ttl revision", "submit", 6, "Applied"),
+    "CacheWrite": Row(
+        "cache_write cache action entries ttl max_entries max_bytes cull",
+        "read submit",
+        6,
+        "CacheResult",
+    ),
+    "AppendWith": Row(
+        "append_with queue value priority delay puts id_key", "submit", 6, "Appended"
+    ),
     "RenewLeases": Row("renew_leases ids", "submit", 4, "RenewResult"),
 }
 
@@ -96,6 +106,7 @@ RESULTS = {
     "Position": "position revision token blockers horizon time created",
     "ClaimResult": f"claim {CLAIMED}",
     "TakeResult": f"take {CLAIMED} dead acknowledged",
+    "CacheResult": "cache_write revision found digits",
     "RenewResult": "renew_leases revision missing",
 }
 
