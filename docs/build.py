@@ -7,16 +7,16 @@ page for each class and function of the API. Zensical then renders that copy.
 of its own, and a link takes its place. A directive that names a module stands for its classes.
 """
 
-import inspect
-import pkgutil
 import re
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import griffe
 import yaml
 
 from clusterconsensus import __version__
@@ -39,6 +39,16 @@ RULES = re.compile(r" \([A-Z]-?\d+[a-z]?(?:(?:, | to )[A-Z]-?\d+[a-z]?)*\)")
 """Citations of protocol rules, which are meant for maintainers and hidden in the API's pages."""
 
 
+@cache
+def _package() -> Any:
+    return griffe.load("clusterconsensus", search_paths=[ROOT / "src"])
+
+
+def find(path: str) -> Any:
+    """Return the description of an object. It is read from the source, which needs no extras."""
+    return _package()[path.partition(".")[2]]
+
+
 class Documented(NamedTuple):
     """An object of the API, and the options of its directive."""
 
@@ -58,18 +68,19 @@ class Documented(NamedTuple):
     @property
     def link(self) -> str:
         """A list item with the first paragraph of the docstring."""
-        summary = (inspect.getdoc(pkgutil.resolve_name(self.path)) or "").partition("\n\n")[0]
+        docstring = find(self.path).docstring
+        summary = docstring.value.partition("\n\n")[0] if docstring else ""
         return f"- [`{self.title}`]({self.page}): {' '.join(summary.split())}\n"
 
 
 def objects_in(text: str) -> Iterator[Documented]:
     """Yield the objects that the directives of a text stand for."""
     for path, options in DIRECTIVE.findall(text):
-        if not inspect.ismodule(found := pkgutil.resolve_name(path)):
+        if not (found := find(path)).is_module:
             yield Documented(path, options)
             continue
-        for name, each in vars(found).items():
-            if inspect.isclass(each) and each.__module__ == path and not name.startswith("_"):
+        for name, each in found.members.items():
+            if not each.is_alias and each.is_class and not name.startswith("_"):
                 yield Documented(f"{path}.{name}", options)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import asyncio
 import contextlib
+import hashlib
 import inspect
 import os
 import re
@@ -269,7 +270,21 @@ def test_the_readme_links_to_every_page_that_needs_no_build() -> None:
 def test_the_navigation_lists_every_page() -> None:
     navigation = read(ROOT / "mkdocs.yml").partition("\nnav:")[2]
     listed = re.findall(r": (\S+\.md)$", navigation, re.MULTILINE)
-    assert sorted(listed) == [str(page.relative_to(DOCS)) for page in PAGES]
+    assert sorted(listed) == sorted(["changelog.md", *(page.name for page in PAGES)])
+
+
+def test_the_manual_stays_within_its_words() -> None:
+    first_parts = read(ROOT / "mkdocs.yml").partition("\nnav:")[2].partition("- Reference:")[0]
+    words = {page.name: len(read(page).split()) for page in PAGES}
+    assert sum(words[name] for name in re.findall(r"(\S+\.md)", first_parts)) <= 24_000
+    assert sum(words.values()) <= 53_000
+
+
+@pytest.mark.parametrize("source", sorted(DOCS.glob("diagrams/*.d2")), ids=lambda path: path.name)
+def test_diagram_is_shown_and_was_drawn_from_its_current_source(source: Path) -> None:
+    picture, digest = source.with_suffix(".svg"), hashlib.sha256(source.read_bytes()).hexdigest()
+    assert f"<!-- source: {digest[:16]} -->" in read(picture), "run `make diagrams`"
+    assert any(f"(diagrams/{picture.name})" in read(page) for page in PAGES)
 
 
 @pytest.mark.parametrize("path", TEXTS, ids=lambda path: str(path.name))

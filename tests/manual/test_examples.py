@@ -26,7 +26,6 @@ from clusterconsensus.admin import Admin
 from clusterconsensus.cli import main
 from clusterconsensus.client import Client
 from clusterconsensus.store import Store
-from clusterconsensus.testing import TemporaryStore
 from clusterconsensus.transport.grpc import GrpcTransport, clients_pb2, clients_pb2_grpc
 from tests.documents import FENCE, PAGES, ROOT, TEXTS, read
 from tests.http.helpers import running
@@ -138,28 +137,22 @@ def test_listeners_on_network_addresses_have_tls_or_allow_plain_text():
 
 
 @examples_of("README.md")
-def test_readme_limits_orders_and_shares_locks_and_a_class(page, tls):
+def test_readme_programs_run_as_typed(page, monkeypatch, capsys):
     page.take("sold apple")  # tests/test_docs.py runs it in three processes
-    page.run("Flask", HOST="a", MEMBERS=one_member(page)["members"], TLS=tls, send_mail=Mock())
+    page.run("class Till")
+    assert re.fullmatch(r"importing .* \d+\nleading\nsold 2\n", capsys.readouterr().out)
+
+    monkeypatch.setenv(*re.search(r"^export (\w+)=(.*)$", page.text, re.MULTILINE).groups())
+    page.run("Flask")
     with page["store"] as store:
         store.map("settings", int).set("limit", 2)
         browser = page["app"].test_client()
         assert [browser.post("/orders/ada").status_code for _ in range(3)] == [201, 201, 429]
         assert page["confirm"].queue.size() == 2
-        page["confirm"].put("bob")
         with page["jobs"]:
-            until(lambda: page["send_mail"].called)
-    stop_member("var/shop")
-    page["send_mail"].assert_called_once_with("bob")
-
-    async def rest():
-        async with TemporaryStore() as store:
-            await page.arun("lock(", store=store, name="a", rows=[], upload=work, run_jobs=work)
-        await page.arun("class Till")
-
-    work = AsyncMock()
-    asyncio.run(rest())
-    assert (work.await_count, page["sold"]) == (2, 2)
+            until(lambda: page["confirm"].queue.size() == 0)
+    stop_member(Path("~/app-data").expanduser())
+    assert capsys.readouterr().out == "sending a mail to ada\n" * 2
 
 
 @examples_of("docs/index.md")

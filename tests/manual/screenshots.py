@@ -1,0 +1,94 @@
+"""Take the manual's screenshots: ``python -m tests.manual.screenshots``. It needs Chromium.
+
+``demo.png`` is the page of ``make demo``, and ``dashboard.png`` that of a store with a member down.
+"""
+
+import asyncio
+import contextlib
+import re
+import sys
+import tempfile
+from pathlib import Path
+
+from clusterconsensus.admin import Admin
+from clusterconsensus.store import Store
+from tests.admin.browser import browser, until_shown
+from tests.documents import DOCS, free_ports
+
+WIDTH, HEIGHT = 1280, 800
+HISTORY_SECONDS = 40
+
+
+async def demo(page):
+    command = ["-m", "clusterconsensus", "demo", "--dashboard", "--seconds", "120", "--seed", "1"]
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, *command, stdout=asyncio.subprocess.PIPE
+    )
+    try:
+        failovers = 0
+        async for line in process.stdout:
+            if url := re.search(r"admin page of c: (\S+)", line.decode()):
+                await page.open(url[1])
+                await until_shown(page, "body", "has been master")
+            if (failovers := failovers + (b"acknowledges a transfer again" in line)) == 7:
+                break
+        await until_shown(page, "body", "has been master")
+        return await page.picture(WIDTH, HEIGHT)
+    finally:
+        process.terminate()
+        await process.communicate()
+
+
+async def work(store):
+    """Hold a lock, lead, run a schedule, and keep a queue busy."""
+    mails = store.queue("mails", max_tries=1)
+    schedule = store.schedule("cleanup", every=20)
+    ticks = asyncio.create_task(schedule.run(lambda tick: None))
+    try:
+        async with store.lock("import", value="customers.csv"), store.election("scheduler").lead():
+            for number in range(10**6):
+                await mails.put("welcome", delay=600 * (number % 50 == 49))
+                with contextlib.suppress(ValueError):
+                    async with mails.take(timeout=1):
+                        if number == 7:
+                            raise ValueError("no such mailbox")
+                await store.counter(f"rate/{number % 500}", ttl=60).add()
+                await asyncio.sleep(0.02)
+    finally:
+        ticks.cancel()
+
+
+async def dashboard(page, folder):
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(6)]
+    members = dict(zip("abc", addresses[:3], strict=True))
+    admins = dict(zip("abc", addresses[3:], strict=True))
+    stores = {name: Store(name, members=members, directory=folder / name) for name in members}
+    async with contextlib.AsyncExitStack() as stack:
+        hosts = {
+            name: await stack.enter_async_context(contextlib.AsyncExitStack()) for name in "abc"
+        }
+        for name, store in stores.items():
+            await hosts[name].enter_async_context(store)
+            admin = Admin(store.participant, address=admins[name], others=admins)
+            await hosts[name].enter_async_context(admin)
+        load = asyncio.create_task(work(stores["a"]))
+        await asyncio.sleep(HISTORY_SECONDS)
+        await hosts["c"].aclose()
+        await asyncio.sleep(HISTORY_SECONDS / 2)
+        await page.open(f"http://{admins['a']}/")
+        await until_shown(page, "body", "unreachable", "mails")
+        picture = await page.picture(WIDTH, HEIGHT)
+        load.cancel()
+        await asyncio.wait([load])
+        return picture
+
+
+async def main():
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        async with browser(Path(folder, "profile")) as page:
+            (DOCS / "dashboard.png").write_bytes(await dashboard(page, Path(folder)))
+            (DOCS / "demo.png").write_bytes(await demo(page))
+
+
+if __name__ == "__main__":
+    asyncio.run(main())
