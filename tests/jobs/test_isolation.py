@@ -163,7 +163,7 @@ async def test_suspect_waits_for_a_long_job_only_until_its_patience_ends(cluster
         await hold(queue.take(timeout=1))
     async with queue.take() as entry:
         assert entry.tries == 3
-        assert now() - began == pytest.approx(1 + PATIENCE_SECONDS, abs=0.5)
+        assert now() - began == pytest.approx(PATIENCE_SECONDS, abs=0.5)
     await stop(long)
 
 
@@ -245,6 +245,20 @@ async def test_cancelled_wait_of_a_suspect_lets_other_work_start(cluster):
         await hold(other.take(timeout=1), 0)
     async with queue.take(timeout=0) as entry:
         assert entry.tries == 3
+
+
+@pytest.mark.parametrize("timeout", [0, 1])
+@at_levels(6)
+async def test_suspect_does_not_block_a_queue_that_ticks_poll(cluster, timeout):
+    queue, seen = await suspect(cluster), []
+    await queue.put("behind")
+    for _ in range(3):
+        async with cluster.processes[0].schedule("y", every=PATIENCE_SECONDS).claim():
+            with contextlib.suppress(WaitTimeoutError):
+                while True:
+                    async with queue.take(timeout=timeout) as entry:
+                        seen.append(entry.value)
+    assert seen == [b"suspect", b"behind"]
 
 
 @at_levels(6)
