@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import contextlib
+import itertools
 
 import pytest
 
@@ -259,6 +260,33 @@ async def test_suspect_does_not_block_a_queue_that_ticks_poll(cluster, timeout):
                     async with queue.take(timeout=timeout) as entry:
                         seen.append(entry.value)
     assert seen == [b"suspect", b"behind"]
+
+
+@pytest.mark.parametrize("kind", ["queue", "schedule"])
+@at_levels(6)
+async def test_other_work_starts_between_suspects(cluster, kind):
+    async def other(work):
+        starts.append(now())
+        await asyncio.sleep(2)
+
+    store, leases = cluster.process(), range(7, 13)
+    queue, store.response_seconds = store.queue("x"), 0.002
+    for _ in leases:
+        await queue.put("suspect")
+    for _ in range(2):
+        for lease in leases:
+            await cluster.apply(Take(b"x", 5, lease, 5, isolates=True))
+        for lease in leases:
+            await cluster.apply(RevokeLease(lease))
+    for _ in range(20):
+        await store.queue("y").put("other")
+    source, starts = store.queue("y") if kind == "queue" else store.schedule("y", every=5), [now()]
+    loops = [asyncio.create_task(queue.run(lambda _: asyncio.sleep(20))) for _ in range(3)]
+    loops.append(asyncio.create_task(source.run(other)))
+    await asyncio.sleep(150)
+    await stop(*loops)
+    assert not await queue.size()
+    assert max(b - a for a, b in itertools.pairwise(starts)) < PATIENCE_SECONDS
 
 
 @at_levels(6)
