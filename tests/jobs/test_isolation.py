@@ -290,6 +290,17 @@ async def test_other_work_starts_between_suspects(cluster, kind):
 
 
 @at_levels(6)
+async def test_suspect_that_loses_its_lease_stops_waiting(cluster):
+    queue, store = await suspect(cluster, ttl=3), cluster.processes[0]
+    await store.queue("y").put("other")
+    running, began = await started(hold(store.queue("y").take(), 10)), now()
+    waiting = await started(hold(queue.take(), 0))
+    await cluster.apply(RevokeLease(store.internals.singleton(Isolation).suspect.id))
+    await asyncio.gather(running, waiting)
+    assert now() - began == pytest.approx(10, abs=0.5)
+
+
+@at_levels(6)
 async def test_culprit_is_buried_in_a_full_store(cluster):
     workers = Workers(cluster)
     await workers.store.queue("a").put("1!")
