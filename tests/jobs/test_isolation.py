@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import contextlib
+import itertools
 
 import pytest
 
@@ -163,7 +164,7 @@ async def test_suspect_waits_for_a_long_job_only_until_its_patience_ends(cluster
         await hold(queue.take(timeout=1))
     async with queue.take() as entry:
         assert entry.tries == 3
-        assert now() - began == pytest.approx(1 + PATIENCE_SECONDS, abs=0.5)
+        assert now() - began == pytest.approx(PATIENCE_SECONDS, abs=0.5)
     await stop(long)
 
 
@@ -245,6 +246,58 @@ async def test_cancelled_wait_of_a_suspect_lets_other_work_start(cluster):
         await hold(other.take(timeout=1), 0)
     async with queue.take(timeout=0) as entry:
         assert entry.tries == 3
+
+
+@pytest.mark.parametrize("timeout", [0, 1])
+@at_levels(6)
+async def test_suspect_does_not_block_a_queue_that_ticks_poll(cluster, timeout):
+    queue, seen = await suspect(cluster), []
+    await queue.put("behind")
+    for _ in range(3):
+        async with cluster.processes[0].schedule("y", every=PATIENCE_SECONDS).claim():
+            with contextlib.suppress(WaitTimeoutError):
+                while True:
+                    async with queue.take(timeout=timeout) as entry:
+                        seen.append(entry.value)
+    assert seen == [b"suspect", b"behind"]
+
+
+@pytest.mark.parametrize("kind", ["queue", "schedule"])
+@at_levels(6)
+async def test_other_work_starts_between_suspects(cluster, kind):
+    async def other(work):
+        starts.append(now())
+        await asyncio.sleep(2)
+
+    store, leases = cluster.process(), range(7, 13)
+    queue, store.response_seconds = store.queue("x"), 0.002
+    for _ in leases:
+        await queue.put("suspect")
+    for _ in range(2):
+        for lease in leases:
+            await cluster.apply(Take(b"x", 5, lease, 5, isolates=True))
+        for lease in leases:
+            await cluster.apply(RevokeLease(lease))
+    for _ in range(20):
+        await store.queue("y").put("other")
+    source, starts = store.queue("y") if kind == "queue" else store.schedule("y", every=5), [now()]
+    loops = [asyncio.create_task(queue.run(lambda _: asyncio.sleep(20))) for _ in range(3)]
+    loops.append(asyncio.create_task(source.run(other)))
+    await asyncio.sleep(150)
+    await stop(*loops)
+    assert not await queue.size()
+    assert max(b - a for a, b in itertools.pairwise(starts)) < PATIENCE_SECONDS
+
+
+@at_levels(6)
+async def test_suspect_that_loses_its_lease_stops_waiting(cluster):
+    queue, store = await suspect(cluster, ttl=3), cluster.processes[0]
+    await store.queue("y").put("other")
+    running, began = await started(hold(store.queue("y").take(), 10)), now()
+    waiting = await started(hold(queue.take(), 0))
+    await cluster.apply(RevokeLease(store.internals.singleton(Isolation).suspect.id))
+    await asyncio.gather(running, waiting)
+    assert now() - began == pytest.approx(10, abs=0.5)
 
 
 @at_levels(6)
