@@ -8,9 +8,11 @@ import pytest
 from django.core.cache import CacheKeyWarning
 from django.core.exceptions import ImproperlyConfigured
 
+from clusterconsensus import BlockingCallError
 from clusterconsensus.django.cache import Cache
 from clusterconsensus.store import QuotaExceededError
 from clusterconsensus.testing import BlockingTemporaryStore
+from tests.sync.helpers import until
 
 STORE = None
 
@@ -129,3 +131,29 @@ def test_async_increments_are_atomic_and_keep_the_expiry(store):
     asyncio.run(main())
     store.advance(11)
     assert "n" not in cache
+
+
+def test_blocking_methods_work_in_an_async_view():
+    async def view():
+        cache.set("n", 1)
+        assert (cache.add("n", 5), cache.incr("n"), cache.touch("n")) == (False, 2, True)
+        assert (cache.get("n"), cache.get_many(["n"])) == (2, {"n": 2})
+        with pytest.raises(ValueError, match="not found"):
+            cache.incr("missing")
+        assert cache.delete("n")
+        cache.clear()
+
+    cache = backend()
+    asyncio.run(view())
+
+
+def test_blocking_method_raises_in_the_loop_of_the_store_instead_of_stopping_it(store):
+    def on_lost():
+        with pytest.raises(BlockingCallError) as raised:
+            backend().get("k")
+        errors.append(raised.value)
+
+    errors = []
+    store.lease(ttl=600).start().on_lost(on_lost)
+    store.expire_leases()
+    until(lambda: errors)

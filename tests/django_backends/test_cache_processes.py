@@ -32,7 +32,7 @@ def count(request):
     return HttpResponse(cache.incr("hits"))
 
 async def count_async(request):
-    await cache.aadd("hits", 0)
+    cache.add("hits", 0)
     return HttpResponse(await cache.aincr("hits"))
 
 urlpatterns = [path("", count), path("async", count_async)]
