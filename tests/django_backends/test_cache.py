@@ -12,6 +12,7 @@ from clusterconsensus import BlockingCallError
 from clusterconsensus.django.cache import Cache
 from clusterconsensus.store import QuotaExceededError
 from clusterconsensus.testing import BlockingTemporaryStore
+from tests.documents import DOCS, FENCE, read
 from tests.sync.helpers import until
 
 STORE = None
@@ -157,3 +158,19 @@ def test_blocking_method_raises_in_the_loop_of_the_store_instead_of_stopping_it(
     store.lease(ttl=600).start().on_lost(on_lost)
     store.expire_leases()
     until(lambda: errors)
+
+
+def test_with_the_documented_settings_no_flood_resets_a_limit_or_ends_a_session():
+    settings = {"MIDDLEWARE": []}
+    exec(FENCE.findall(read(DOCS / "django-cache.md"))[0][1], settings)
+    counters, sessions = (
+        backend(settings["CACHES"][alias].get("LOCATION", ""), {"MAX_BYTES": 9000})
+        for alias in ("default", settings.get("SESSION_CACHE_ALIAS", "default"))
+    )
+    counters.add("logins", 5, 60)
+    for number in range(20):
+        sessions.add(number, "session", 3600)
+    assert counters.get("logins") == 5
+    for number in range(20):
+        counters.add(f"daily{number}", 1, 86400)
+    assert sessions.get(19) == "session"
