@@ -125,6 +125,19 @@ def test_signal_drains_all_threads_of_all_queues_and_failures_are_logged(site):
 
 
 @pytest.mark.slow
+def test_second_signal_interrupts_the_task_of_a_queue_that_was_found_later(site):
+    configure(site, queues=[])
+    process = worker(site, "--grace", "1h")
+    run(site, "hold_async.using(queue_name='other').enqueue()")
+    until(lambda: site.lines("began"))
+    process.send_signal(signal.SIGTERM)
+    until(lambda: site.logged("for the running jobs"))
+    process.send_signal(signal.SIGTERM)
+    assert process.wait(PATIENCE) == 0
+    assert site.logged("a stop interrupted")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("task", ["hold", "hold_async"])
 def test_task_that_outlasts_the_grace_period_runs_again_without_losing_a_try(site, task):
     configure(site, CLAIM_TTL=2 * BUSY, MAX_TRIES=1)
