@@ -64,6 +64,14 @@ def test_timeouts(store):
     assert list(cache.get_many(keys)) == ["forever", "kept"]
 
 
+@pytest.mark.parametrize("timeout", [9_999_999_999, "600", Decimal(600)])
+def test_timeouts_that_the_redis_backend_accepts(store, timeout):
+    cache = backend()
+    cache.set("k", 1, timeout)
+    store.advance(500)
+    assert cache.get("k") == 1
+
+
 @pytest.mark.parametrize("timeout", [0, -1, -0.5])
 def test_timeout_in_the_past_stores_nothing(store, timeout):
     cache = backend()
