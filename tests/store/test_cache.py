@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from clusterconsensus import ConsensusError
 from clusterconsensus.state import Context
 from clusterconsensus.store import (
     InvalidOperationError,
@@ -185,6 +186,23 @@ async def test_older_cluster_refuses_writes_with_the_remedy(cluster):
         await cache.add("k", "v")
     assert await cache.get(["k"]) == {}
     assert not cluster.changes
+
+
+def test_each_call_ends_at_its_timeout():
+    async def main(rig):
+        await rig.cluster("abc")
+        client = await rig.client("abc", timeout=600)
+        cache, clock = cache_of(client), asyncio.get_running_loop().time
+        await cache.set({"k": "1"})
+        client.disturb(lambda exchange: "unanswered")
+        calls = {"get": [["k"]], "set": [{"k": "1"}], "add": ["k", "1"], "clear": []}
+        for name, arguments in {**calls, "touch": ["k"], "increment": ["k"]}.items():
+            began = clock()
+            with pytest.raises(ConsensusError):
+                await getattr(cache, name)(*arguments, timeout=2)
+            assert clock() - began < 3, name
+
+    simulate(main)
 
 
 def test_increments_count_once_across_lost_responses_and_a_failover():
