@@ -8,9 +8,12 @@ import pytest
 from django.core.cache import CacheKeyWarning
 from django.core.exceptions import ImproperlyConfigured
 
+from clusterconsensus import BlockingCallError
 from clusterconsensus.django.cache import Cache
 from clusterconsensus.store import QuotaExceededError
 from clusterconsensus.testing import BlockingTemporaryStore
+from tests.documents import DOCS, FENCE, read
+from tests.sync.helpers import until
 
 STORE = None
 
@@ -59,6 +62,14 @@ def test_timeouts(store):
     assert cache.incr("default") == 2
     store.advance(50)
     assert list(cache.get_many(keys)) == ["forever", "kept"]
+
+
+@pytest.mark.parametrize("timeout", [9_999_999_999, "600", Decimal(600)])
+def test_timeouts_that_the_redis_backend_accepts(store, timeout):
+    cache = backend()
+    cache.set("k", 1, timeout)
+    store.advance(500)
+    assert cache.get("k") == 1
 
 
 @pytest.mark.parametrize("timeout", [0, -1, -0.5])
@@ -129,3 +140,45 @@ def test_async_increments_are_atomic_and_keep_the_expiry(store):
     asyncio.run(main())
     store.advance(11)
     assert "n" not in cache
+
+
+def test_blocking_methods_work_in_an_async_view():
+    async def view():
+        cache.set("n", 1)
+        assert (cache.add("n", 5), cache.incr("n"), cache.touch("n")) == (False, 2, True)
+        assert (cache.get("n"), cache.get_many(["n"])) == (2, {"n": 2})
+        with pytest.raises(ValueError, match="not found"):
+            cache.incr("missing")
+        assert cache.delete("n")
+        cache.clear()
+
+    cache = backend()
+    asyncio.run(view())
+
+
+def test_blocking_method_raises_in_the_loop_of_the_store_instead_of_stopping_it(store):
+    def on_lost():
+        with pytest.raises(BlockingCallError) as raised:
+            backend().get("k")
+        errors.append(raised.value)
+
+    errors = []
+    store.lease(ttl=600).start().on_lost(on_lost)
+    store.expire_leases()
+    until(lambda: errors)
+
+
+def test_with_the_documented_settings_no_flood_resets_a_limit_or_ends_a_session():
+    settings = {"MIDDLEWARE": []}
+    exec(FENCE.findall(read(DOCS / "django-cache.md"))[0][1], settings)
+    counters, sessions = (
+        backend(settings["CACHES"][alias].get("LOCATION", ""), {"MAX_BYTES": 9000})
+        for alias in ("default", settings.get("SESSION_CACHE_ALIAS", "default"))
+    )
+    counters.add("logins", 5, 60)
+    for number in range(20):
+        sessions.add(number, "session", 3600)
+    assert counters.get("logins") == 5
+    for number in range(20):
+        counters.add(f"daily{number}", 1, 86400)
+    assert sessions.get(19) == "session"
