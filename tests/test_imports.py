@@ -1,6 +1,7 @@
 """Clients and commands load only the modules that they need, and tests do not import tests."""
 
 import ast
+import pickle
 import re
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from clusterconsensus.runtime.histograms import Distribution
 from clusterconsensus.store.released_paths import MOVED
 from tests.processes.served import Served
 
@@ -85,6 +87,12 @@ def test_released_paths_work_as_the_first_import_and_in_pickles():
         "assert pickle.loads(b'cclusterconsensus.store.operations\\nPut\\n.') is store.Put"
     )
     assert "clusterconsensus.store.model.layout" in modules_after(program)
+
+
+def test_measures_of_a_pickled_status_of_the_previous_release_load():
+    kind = b"cclusterconsensus.runtime.monitors.histograms\nDistribution\n"
+    pickled = kind + b"((F1.0\nt(I2\nI0\ntF0.5\ntR."
+    assert pickle.loads(pickled) == Distribution((1.0,), (2, 0), 0.5)
 
 
 def test_no_import_contract_has_an_exemption():
