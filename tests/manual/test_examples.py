@@ -38,6 +38,7 @@ from tests.sync.helpers import until
 from tests.workers.helpers import stop_member
 
 RUN_ELSEWHERE = {
+    "django.md": "django_backends/test_without_redis.py",
     "django-cache.md": "django_backends/test_cache_processes.py",
     "django-tasks.md": "django_backends/test_task_worker.py",
     "jobs.md": "jobs/test_documented.py",
