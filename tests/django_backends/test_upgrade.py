@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.django_backends.hosts import LIMIT, three_hosts
+from tests.django_backends.hosts import LIMIT, SERVICES, three_hosts
 from tests.harness.waiting import until
 from tests.patience import PATIENCE
 from tests.processes.releases import RELEASES, unpacked
@@ -40,7 +40,10 @@ assert cache.get("k", "absent") == "absent"
 def test_tasks_and_put_if_work_during_an_upgrade_and_the_cache_after_it(tmp_path, tmp_path_factory):
     released = unpacked(RELEASES[5], tmp_path_factory)
     with three_hosts(tmp_path) as (web, new, old):
-        web.start_services()
+        server, worker = SERVICES
+        # Each process notices the upgrade by itself, and the test can wait for only one.
+        web.start(server.replace("0.0.0.0:8000", web.address) + " --workers 1")
+        web.start(worker)
         new.start(SERVE)
         old_member = old.start(SERVE, PYTHONPATH=str(released))
         web.wait_until_serving()
