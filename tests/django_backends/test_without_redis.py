@@ -1,4 +1,4 @@
-"""The page "Django without Redis": its project on a laptop, and on three hosts with a kill."""
+"""The project of django.md: on a laptop, and on three hosts of which one is killed."""
 
 import pytest
 

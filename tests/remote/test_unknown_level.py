@@ -166,3 +166,21 @@ def test_client_confirms_an_old_level_only_once(monkeypatch):
         assert client.sent["read"] == 1
 
     simulate(main)
+
+
+def test_client_whose_writes_were_refused_notices_the_upgrade(monkeypatch):
+    async def main(rig):
+        monkeypatch.setattr(REPORTED, 5)
+        await rig.cluster("abc")
+        cache = (await rig.client("a")).cache("sessions", max_entries=10, max_bytes=2**20)
+        with pytest.raises(UnsupportedOperationError, match="upgrade all members"):
+            await cache.add(b"k", b"v", ttl=60)
+        monkeypatch.setattr(REPORTED, FEATURE_LEVEL)
+        for name in "abc":
+            await rig.stop(name)
+        await rig.start("abc", "abc")
+        await asyncio.sleep(10)
+        assert rig.stores["a"].participant.feature_level == FEATURE_LEVEL
+        assert await cache.add(b"k", b"v", ttl=60)
+
+    simulate(main)
