@@ -154,5 +154,6 @@ def test_modules_use_no_private_names_of_other_modules():
         if "_pb2" not in path.name  # generated
         and (names := private_names_of_other_modules(path.read_text()) - OF_THE_STANDARD_LIBRARY)
     }
+    assert found.pop("sync/job_loops.py") == {"_register_atexit"}  # guarded by a fallback
     assert {path: names for path, names in found.items() if path not in INSPECTING} == {}
     assert found.keys() == INSPECTING

@@ -35,5 +35,7 @@ def test_backends_use_only_the_public_interface():
     assert internal_names("from clusterconsensus.sync.bridge import Bridge")
     assert internal_names("store.internals")
     for path in Path(clusterconsensus.django.__path__[0]).rglob("*.py"):
+        if path.name == "testing.py":  # not a backend, but part of the test stores
+            continue
         shared = WORKER_PROCESS if path.name == "clusterconsensus_worker.py" else set()
         assert internal_names(path.read_text()) == shared, path

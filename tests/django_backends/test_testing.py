@@ -124,8 +124,11 @@ COMMANDS = {
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("has_variable", [True, False])
 @pytest.mark.parametrize("runner", COMMANDS)
-def test_documented_line_gives_each_test_an_empty_store_and_starts_no_member(tmp_path, runner):
+def test_documented_line_gives_each_test_an_empty_store_and_starts_no_member(
+    tmp_path, runner, has_variable
+):
     files = {name: textwrap.dedent(text) for name, text in PROJECT.items()}
     files["test_shop.py"] += re.search(r"```py\n(.*?)```", PAGE, re.DOTALL)[1]
     if runner == "pytest":
@@ -142,6 +145,8 @@ def test_documented_line_gives_each_test_an_empty_store_and_starts_no_member(tmp
         "PYTEST_ADDOPTS": "",
         "TMPDIR": str(temporary),
     }
+    if not has_variable:
+        del variables["CLUSTERCONSENSUS_DIRECTORY"]
     done = subprocess.run(
         [sys.executable, "-m", *COMMANDS[runner]],
         cwd=tmp_path,

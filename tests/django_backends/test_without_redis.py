@@ -119,7 +119,8 @@ def test_killed_host_loses_no_session_or_task_and_exceeds_no_limit(tmp_path):
 
 @pytest.mark.slow
 def test_checks_fail_with_a_cache_that_the_hosts_do_not_share(tmp_path):
-    local = "CACHES['default']['BACKEND'] = 'django.core.cache.backends.locmem.LocMemCache'"
+    backend = "django.core.cache.backends.locmem.LocMemCache"
+    local = f"for each in CACHES.values(): each['BACKEND'] = {backend!r}"
     with three_hosts(tmp_path) as hosts:
         for host in hosts:
             (host.home / "shop/settings.py").write_text(FILES["shop/settings.py"] + local)

@@ -59,8 +59,9 @@ MODULES = (
 )
 """The modules that the documentation imports from, and those of returned objects."""
 
-DOCUMENTED = re.compile(r"^::: ([\w.]+)", re.MULTILINE)
-"""Finds the entries of the API reference, which also names classes of other modules."""
+DOCUMENTED = re.compile(r"^::: (?!clusterconsensus.django.tasks)([\w.]+)", re.MULTILINE)
+"""Finds the entries of the API reference, which also names classes of other modules. The task
+backend can be imported only with Django's settings; its own tests use its documented names."""
 
 INTERNAL = re.compile(
     r"\.recipes\..*\.(Holding|Taking|Presence|\w+T|all_of_it|alone|end|holder|is_held_by"

@@ -2,6 +2,7 @@
 
 ``stores`` finds the store of a backend, and ``cache`` is the cache backend.
 ``tasks`` is the task backend, and ``management`` has its worker command.
+``testing`` gives each test of a project an empty store.
 """
 
 from clusterconsensus.django.stores import start_member, store_of
