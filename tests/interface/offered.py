@@ -66,6 +66,8 @@ backend can be imported only with Django's settings; its own tests use its docum
 INTERNAL = re.compile(
     r"\.recipes\..*\.(Holding|Taking|Presence|\w+T|all_of_it|alone|end|holder|is_held_by"
     r"|line|place_of|token_of)\b|\.Verbs\.held$|\.internals$|\.state\.(Hooks|hooks_of|set_hooks)"
+    r"|\.(chosen_version|versions_of|installed_packages|event_loop)\b|\.testing\.Runner\."
+    r"|\.LoopThread\.(add_user|remove_user|keep_running)"
 )
 """Implementation details that have public-looking names."""
 
