@@ -47,12 +47,14 @@ async def work(store):
     try:
         async with store.lock("import", value="customers.csv"), store.election("scheduler").lead():
             for number in range(10**6):
-                await mails.put("welcome", delay=600 * (number % 50 == 49))
+                await mails.put("welcome")
+                if number % 50 == 0:
+                    await mails.put("reminder", delay=600)
                 with contextlib.suppress(ValueError):
                     async with mails.take(timeout=1):
                         if number == 7:
                             raise ValueError("no such mailbox")
-                await store.counter(f"rate/{number % 500}", ttl=60).add()
+                await store.counter(f"rate/{number % 500}").add()
                 await asyncio.sleep(0.02)
     finally:
         ticks.cancel()
@@ -79,7 +81,8 @@ async def dashboard(page, folder):
         await until_shown(page, "body", "unreachable", "mails")
         picture = await page.picture(WIDTH, HEIGHT)
         load.cancel()
-        await asyncio.wait([load])
+        with contextlib.suppress(asyncio.CancelledError):
+            await load
         return picture
 
 
