@@ -220,8 +220,14 @@ async def test_next_runner_names_the_tick_whose_process_died(cluster, caplog):
     dying, schedule = cluster.process(), cluster.process().schedule("y", every=0.05)
     await started(hold(dying.schedule("y", every=0.05).claim()))
     dying.is_partitioned = True
-    for _ in range(3):
-        await hold(schedule.claim(), 0)
+    ticks = []
+
+    async def job(tick):
+        ticks.append(tick)
+        if len(ticks) == 3:
+            await schedule.stop()
+
+    await schedule.run(job)
     assert caplog.text.count("did not finish: it was interrupted, or its process died") == 1
 
 

@@ -240,7 +240,11 @@ class ScheduleLoops(Loops):
     """The loops of a schedule, whose ``claim`` returns the block for the next tick."""
 
     def __init__(self, store: KeyStore, claimer: TickClaimer, claim: Callable[[], Claim]) -> None:
-        super().__init__(store, claimer.label, lambda goes_on: claim(), claimer.lease)
+        def claim_for_job(goes_on: Callable[[], bool]) -> Claim:
+            claimer.expects_outcomes = True
+            return claim()
+
+        super().__init__(store, claimer.label, claim_for_job, claimer.lease)
 
     def _report_failure(self, work: Tick) -> None:
         if self._lease(work).loss != CLOSED:
