@@ -59,6 +59,7 @@ def signature(function):
 @pytest.mark.parametrize(("blocking", "original"), PAIRS.items())
 def test_wrapper_has_every_call_and_passes_on_every_argument(blocking, original):
     here = {ASYNC_NAMES.get(name, name): found for name, found in public(blocking).items()}
+    here.pop("loop_thread", None)  # an async object runs in its caller's loop
     there = public(original)
     assert {*here} == {*there} - ASYNC_ONLY.get(blocking, set())
     for name, found in here.items():
@@ -78,6 +79,7 @@ def returned_classes(root):
         kind = pending.pop()
         members = public(kind) | {"__enter__": getattr(kind, "__enter__", None)}
         members.pop("internals", None)
+        members.pop("loop_thread", None)  # not a wrapper
         functions = (getattr(each, "fget", each) for each in members.values())
         hints = [
             typing.get_type_hints(each).get("return")

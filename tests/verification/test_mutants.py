@@ -142,7 +142,8 @@ def test_every_mutant_patch_is_fully_reverted() -> None:
     functions = [
         each
         for each in gc.get_objects()
-        if isinstance(each, FunctionType) and str(each.__module__).startswith("clusterconsensus.")
+        if type(each) is FunctionType  # ``isinstance`` would evaluate a lazy proxy
+        and str(each.__module__).startswith("clusterconsensus.")
     ]
     gc.freeze()
     code = attrgetter("__code__")

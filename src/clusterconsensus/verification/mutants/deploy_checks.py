@@ -13,7 +13,7 @@ from clusterconsensus.verification.deploys.scenarios import (
 )
 
 DEPLOY_CHECKS: dict[str, Callable[[], None]] = {
-    "compatible deploys": lambda: Deployment(8).run(compatible_deploys),
+    "compatible deploys": lambda: Deployment(9).run(compatible_deploys),
     "incompatible deploys": lambda: Deployment(1).run(incompatible_deploys),
     "changed method": lambda: Deployment(1).run(changed_method),
     "lost master": lambda: Deployment(2).run(lost_master),
