@@ -28,7 +28,9 @@ async def status(host: Host, port: int) -> dict[str, Any]:
         head, _, body = (await reader.read()).partition(b"\r\n\r\n")
     if head.split()[1:2] != [b"200"]:
         raise StepError(f"{host.address(port)}/status: {head[:12]!r} {body[:300]!r}")
-    [member] = json.loads(body)
+    if not (members := json.loads(body)):
+        raise StepError(f"{host.address(port)}/status: the member has not started yet")
+    [member] = members
     return member
 
 
