@@ -219,7 +219,7 @@ class Operator:
             findings.check_never_repaired(status)
 
     def _statuses(self, *hosts: Host) -> list[dict[str, Any]]:
-        """Return the own status of each member of some hosts."""
+        """Return the status that each member of some hosts reports."""
         ports = ADMIN_PORTS.values()
         return [self._balancer.run(probes.status(host, port)) for host in hosts for port in ports]
 

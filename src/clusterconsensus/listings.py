@@ -106,7 +106,7 @@ class Listing(msgspec.Struct, Generic[RowT], frozen=True):
 
 
 class Listings(Protocol):
-    """What a store shows to the admin listener and to the metrics of its member."""
+    """The listings that a store offers to the admin listener and to its member's metrics."""
 
     async def page(
         self, section: str, *, prefix: bytes, queue: bytes, cursor: str, limit: int

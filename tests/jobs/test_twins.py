@@ -1,4 +1,4 @@
-"""What must hold for each kind of loop: queue or schedule, on either store, async job or not."""
+"""The guarantees of each kind of loop: queue or schedule, on either store, async job or not."""
 
 import asyncio
 import contextlib
