@@ -1,0 +1,125 @@
+"""Each entry of ``CACHES`` means what it says, or the system check names it."""
+
+import contextlib
+import math
+from datetime import timedelta
+
+import pytest
+from django.core import checks
+from django.core.cache import caches
+from django.core.exceptions import ImproperlyConfigured
+
+from clusterconsensus.django.testing import temporary_store
+from tests.django_backends.project import BACKEND, project
+
+PASSWORD = "s3cret"
+URL = f"redis://:{PASSWORD}@127.0.0.1:6379/1"
+
+
+@contextlib.contextmanager
+def checked(**aliases):
+    """Yield the messages of the system check."""
+    with project(CACHES={name: {"BACKEND": BACKEND, **each} for name, each in aliases.items()}):
+        yield checks.run_checks(tags=[checks.Tags.caches])
+
+
+@pytest.fixture
+def store():
+    with temporary_store() as store:
+        yield store
+
+
+def kept(count):
+    """Return how many of some new entries the default cache keeps."""
+    for start in range(0, count, 100):
+        caches["default"].set_many(dict.fromkeys(range(start, start + 100), "ada"))
+    return len(caches["default"].get_many(range(count)))
+
+
+@pytest.mark.parametrize("key", ["MAX_ENTRIES", "MAX_BYTES"])
+@pytest.mark.parametrize("value", [None, math.inf, "500000", 5e5, 10**30])
+def test_large_limit_passes_the_check_and_keeps_the_entries(store, key, value):
+    with checked(default={"OPTIONS": {key: value}}) as messages:
+        assert (messages, kept(400)) == ([], 400)
+
+
+@pytest.mark.parametrize(
+    "entry", [{"OPTIONS": {"MAX_ENTRIES": "150", "CULL_FREQUENCY": None}}, {"max_entries": 100}]
+)
+def test_small_limit_passes_the_check_and_applies(store, entry):
+    with checked(default=entry) as messages:
+        assert (messages, kept(400)) == ([], entry.get("max_entries", 150))
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        *(("MAX_ENTRIES", value) for value in ("500,000", "", 0, -1, True, [5], math.nan)),
+        *(("MAX_BYTES", value) for value in ("256 MiB", 0)),
+        *(("CULL_FREQUENCY", value) for value in ("a third", -3, 1 / 3)),
+    ],
+)
+def test_unreadable_limit_is_a_warning_and_the_default_applies(store, key, value):
+    with checked(default={"OPTIONS": {key: value}}) as [message]:
+        assert not message.is_serious()
+        assert str(message).startswith(f"CACHES['default']: (clusterconsensus.W003) {key} must be")
+        assert kept(400) == 400
+
+
+@pytest.mark.parametrize(
+    ("value", "seconds", "warnings"),
+    [("600", 600, 0), (90.9, 90.9, 0), ("1h", 300, 1), (timedelta(hours=1), 300, 1)],
+)
+def test_timeout_applies_or_is_a_warning(store, value, seconds, warnings):
+    with checked(default={"TIMEOUT": value}) as messages:
+        assert ["TIMEOUT must be" in each.msg for each in messages] == [True] * warnings
+        assert caches["default"].default_timeout == seconds
+        caches["default"].set("k", 1)
+        store.advance(seconds - 60)
+        assert caches["default"].get("k") == 1
+        store.advance(60)
+        assert caches["default"].get("k") is None
+
+
+def test_limit_outside_the_options_is_a_warning():
+    with checked(default={"MAX_ENTRIES": 5}) as [message]:
+        assert "'MAX_ENTRIES' is ignored" in message.msg
+        assert not message.is_serious()
+
+
+def test_aliases_with_one_location_and_different_limits_are_a_warning():
+    large = {"OPTIONS": {"MAX_ENTRIES": 10**6}}
+    apart = {**large, "LOCATION": "apart"}
+    with checked(default={}, same={}, apart=apart, sessions=large) as [message]:
+        assert (message.obj, message.is_serious()) == ("CACHES['sessions']", False)
+        assert "LOCATION with CACHES['default']" in message.msg
+
+
+@pytest.mark.parametrize("location", [URL, f"unix://:{PASSWORD}@/run/redis", "127.0.0.1:11211"])
+def test_server_in_location_is_a_warning_and_its_entries_stay_readable(store, location, caplog):
+    store.cache(location, max_entries=1, max_bytes=1000).set({":1:k": b"7"})
+    with checked(default={"LOCATION": location}) as [message]:
+        assert (message.id, message.is_serious()) == ("clusterconsensus.W001", False)
+        assert caches["default"].get("k") == 7
+    assert PASSWORD not in f"{message} {message!r} {caplog.text}"
+
+
+@pytest.mark.parametrize("location", [[URL, URL], None])
+def test_location_that_is_not_a_name_is_an_error_without_the_password(store, location):
+    with checked(default={"LOCATION": location}) as [message]:
+        assert message.is_serious()
+        with pytest.raises(ImproperlyConfigured, match="LOCATION must be a name") as raised:
+            caches["default"].get("k")
+    assert PASSWORD not in f"{message} {raised.value}"
+
+
+def test_project_without_the_app_gets_each_warning_once_in_its_log(caplog):
+    with checked(default={"OPTIONS": {"MAX_ENTRIES": "only logged"}}):
+        caches.create_connection("default")
+    assert caplog.text.count("MAX_ENTRIES must be None or a number of at least 1") == 1
+
+
+def test_check_ignores_other_backends_and_does_not_import_the_store():
+    local = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "LOCATION": URL}
+    with checked(default={"OPTIONS": {"STORE": "no.such.store"}}, local=local) as messages:
+        assert messages == []
