@@ -1,7 +1,7 @@
 """Django backends, which need the extra ``django`` and use only the public interface.
 
-``stores`` finds the store of a backend, ``cache`` is the cache backend, and ``sessions`` the session
-engine. ``cache_settings`` reads ``CACHES``, and ``checks`` reports its problems.
+``stores`` finds the store of a backend, and ``cache`` is the cache backend.
+``cache_settings`` reads ``CACHES``, ``checks`` reports its problems, and ``sessions`` is an engine.
 ``tasks`` is the task backend, and ``management`` has its worker command.
 ``testing`` gives each test of a project an empty store.
 """

@@ -10,12 +10,12 @@ from __future__ import annotations
 import math
 import sys
 import threading
-import time
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any, TypeVar, cast
 
 from clusterconsensus.runtime.worker import check_threads
+from clusterconsensus.util.clock import steady_seconds
 
 MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 
@@ -87,10 +87,10 @@ class Latch:
     def _wait_in_greenlet(self, timeout: float) -> None:
         event = sys.modules["gevent.event"].Event()
         wake = partial(sys.modules["gevent"].get_hub().loop.run_callback_threadsafe, event.set)
-        deadline = time.monotonic() + timeout
+        deadline = steady_seconds() + timeout
         self._wakers.append(wake)
         try:
-            while not self.is_set and (left := deadline - time.monotonic()) > 0:
+            while not self.is_set and (left := deadline - steady_seconds()) > 0:
                 event.wait(min(left, 3600))  # without a timer, an idle hub reports a deadlock
         finally:
             self._wakers.remove(wake)
