@@ -7,7 +7,15 @@ from pathlib import Path
 import clusterconsensus.django
 
 PUBLIC = {f"clusterconsensus{name}" for name in ("", ".store", ".sync", ".jobs")}
-WORKER_PROCESS = {"clusterconsensus.cli.commands.worker", "clusterconsensus.cli.parsers"}
+SHARED = {
+    "clusterconsensus_worker.py": {"cli.commands.worker", "cli.parsers"},  # the worker process
+    "clusterconsensus_failed.py": {"util.printable"},
+    "records.py": {"store.model.layout"},  # to add a queue entry in a conditional transaction
+    "schedules.py": {
+        "store.model.schedule_record",  # to find a tick whose runner has died
+        "store.recipes.timetable",  # to check a cron rule without a store
+    },
+}
 
 
 def internal_names(source):
@@ -37,5 +45,5 @@ def test_backends_use_only_the_public_interface():
     for path in Path(clusterconsensus.django.__path__[0]).rglob("*.py"):
         if path.name == "testing.py":  # not a backend, but part of the test stores
             continue
-        shared = WORKER_PROCESS if path.name == "clusterconsensus_worker.py" else set()
+        shared = {f"clusterconsensus.{name}" for name in SHARED.get(path.name, ())}
         assert internal_names(path.read_text()) == shared, path

@@ -1,8 +1,9 @@
 """A backend for ``django.tasks``, and for its backport ``django_tasks``.
 
-``backend`` has the class, ``records`` keeps the state of each task in the store, ``results`` shows
-a record to Django, and ``execution`` runs a task. ``framework`` selects Django's or the backport's
-classes.
+``backend`` has the class and ``options`` its options. ``records`` keeps the state of each task in
+the store, ``results`` shows a record to Django, ``execution`` runs a task within its
+``time_limit``, and ``schedules`` enqueues periodic ones. ``framework`` selects Django's or the
+backport's classes.
 """
 
 from clusterconsensus.django.tasks.backend import TaskBackend

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import json
 import traceback
+import uuid
 from typing import Any
 
 from django.utils import timezone
@@ -19,6 +20,9 @@ MAX_JSON_BYTES = 512 * 1024
 
 MAX_TRACEBACK_CHARACTERS = 20_000
 
+MAX_ERRORS_BYTES = 256 * 1024
+"""The limit for the errors of all attempts, as JSON. The oldest ones make room."""
+
 
 class TaskAbandonedError(Exception):
     """The error of a task whose queue entry became a dead letter, or was removed."""
@@ -32,12 +36,31 @@ def as_json(what: str, value: object) -> Any:
     return json.loads(text)
 
 
+def new_record(task: Any, args: object, kwargs: object) -> Record:
+    """Return the record of a task that is enqueued now."""
+    stored_args, stored_kwargs = as_json("the task's arguments", [args, kwargs])
+    return Record(
+        id=uuid.uuid4().hex,
+        path=task.module_path,
+        queue_name=str(task.queue_name),
+        priority=int(task.priority),
+        run_after=task.run_after,
+        args=stored_args,
+        kwargs=stored_kwargs,
+        enqueued_at=timezone.now(),
+    )
+
+
+def import_task(path: str) -> Any:
+    """Import a task, or raise ``ImportError``."""
+    if not isinstance(task := import_string(path), base.Task):
+        raise ImportError(f"{path!r:.200} is not a Task")
+    return task
+
+
 def task_of(record: Record, alias: str) -> Any:
     """Import the task of a record, or raise ``ImportError``."""
-    task = import_string(record.path)
-    if not isinstance(task, base.Task):
-        raise ImportError(f"{record.path!r:.200} is not a Task")
-    return task.using(
+    return import_task(record.path).using(
         priority=record.priority,
         queue_name=record.queue_name,
         run_after=record.run_after,
@@ -76,4 +99,6 @@ def failed(record: Record, error: BaseException) -> Record:
         )
     path = f"{type(error).__module__}.{type(error).__qualname__}"
     errors = [*record.errors, {"exception_class_path": path, "traceback": text}]
+    while len(errors) > 1 and len(json.dumps(errors)) > MAX_ERRORS_BYTES:
+        del errors[0]
     return replace(record, status="FAILED", finished_at=timezone.now(), errors=errors)

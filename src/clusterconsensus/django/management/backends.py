@@ -1,0 +1,15 @@
+"""Finds the task backend that a command's option ``--backend`` names."""
+
+from __future__ import annotations
+
+from django.core.management.base import CommandError
+
+from clusterconsensus.django.tasks import TaskBackend, framework
+
+
+def backend_of(alias: str) -> TaskBackend:
+    """Return a backend, or raise ``CommandError``."""
+    backends = framework.package.task_backends
+    if alias not in backends or not isinstance(backend := backends[alias], TaskBackend):
+        raise CommandError(f"TASKS[{alias!r}] must use clusterconsensus.django.tasks.TaskBackend")
+    return backend
