@@ -8,12 +8,10 @@ from typing import Any, Self
 from clusterconsensus.store.caller import lease
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.sync.block import BaseBlock, Hold
-from clusterconsensus.sync.bridge import described_by
 from clusterconsensus.sync.call_queue import Call
 from clusterconsensus.sync.wrapper import AnyBridge, BlockingWrapper
 
 
-@described_by(lease.Lease)
 class Lease(BlockingWrapper[lease.Lease], BaseBlock[lease.Lease], lease.BaseLease):
     """A lease that is kept alive from ``start`` until ``end``, or for a ``with`` block.
 
@@ -27,6 +25,7 @@ class Lease(BlockingWrapper[lease.Lease], BaseBlock[lease.Lease], lease.BaseLeas
 
     @property
     def internals(self) -> Acquisition:
+        """The state of the lease. It is not part of the public interface."""
         return self._async.internals
 
     @property
@@ -34,15 +33,29 @@ class Lease(BlockingWrapper[lease.Lease], BaseBlock[lease.Lease], lease.BaseLeas
         return self.internals.is_stopped or self.internals.is_inherited
 
     def start(self, *, timeout: float | None = None) -> Self:
+        """Request the lease, and renew it from now on.
+
+        Raises:
+            LeaseLostError: the cluster took longer than the TTL to respond.
+        """
         self._bridge.current().wait_for(lambda: self._async.start(timeout=timeout))
         self._was_started = True
         return self
 
     def end(self, *, timeout: float | None = None) -> None:
+        """End the lease, which deletes its keys. Calling this again has no effect.
+
+        If no member can be reached, the lease expires after its TTL.
+        """
         if not (self._bridge.current().is_closing or self.internals.is_inherited):
             self._call(lambda: self._async.end(timeout=timeout))
 
     def on_lost(self, call: Callable[[], None]) -> None:
+        """Call a function when the lease is lost; at once if it is lost or ended already.
+
+        On a later loss the function runs in the loop thread, so it must not block.
+        """
+
         async def register() -> None:
             self._async.on_lost(call)
 

@@ -8,7 +8,6 @@ from typing import Any, Self, TypeVar
 
 from clusterconsensus.store.recipes import mirror
 from clusterconsensus.store.recipes.map_replica import MapReplica
-from clusterconsensus.sync.bridge import described_by
 from clusterconsensus.sync.call_queue import Call
 from clusterconsensus.sync.wrapper import AnyBridge, BlockingWrapper
 from clusterconsensus.util.affinity import is_in_event_loop
@@ -16,7 +15,6 @@ from clusterconsensus.util.affinity import is_in_event_loop
 ValueT = TypeVar("ValueT")
 
 
-@described_by(mirror.Mirror)
 class Mirror(BlockingWrapper[mirror.Mirror[ValueT]], mirror.BaseMirror[ValueT]):
     """A read-only mapping that follows a map; see ``clusterconsensus.store.Mirror``.
 
@@ -52,21 +50,32 @@ class Mirror(BlockingWrapper[mirror.Mirror[ValueT]], mirror.BaseMirror[ValueT]):
 
     @property
     def staleness_seconds(self) -> float:
+        """The mirror has every change that was acknowledged at least this long ago.
+
+        This is an upper bound: normally up to a second, and infinite before the first load.
+        """
         return self._async.staleness_seconds
 
     @property
     def revision(self) -> int:
+        """The revision of the store that the mirror shows; 0 before the first load."""
         return self._async.revision
 
     @property
     def invalid_keys(self) -> frozenset[str]:
+        """The keys whose stored value cannot be decoded. They keep their previous value, if any."""
         return self._async.invalid_keys
 
     def refresh(self, *, timeout: float | None = None) -> Self:
+        """Wait until the mirror has every change that was acknowledged before this call.
+
+        The first call starts the mirror. A call that fails or is interrupted can be repeated.
+        """
         self._bridge.current().wait_for(lambda: self._async.refresh(timeout=timeout))
         return self
 
     def close(self) -> None:
+        """Stop following the map. Later reads raise ``ParticipantClosedError``. Idempotent."""
         internals = self._async.internals
         internals.mark_closed()
         if internals.is_running:

@@ -12,12 +12,10 @@ from clusterconsensus.store.model.errors import LeaseLostError
 from clusterconsensus.store.recipes import schedule
 from clusterconsensus.store.recipes.tick_claimer import Tick
 from clusterconsensus.sync.block import Hold
-from clusterconsensus.sync.bridge import described_by
 from clusterconsensus.sync.job_loops import run_loop, stop_loops
 from clusterconsensus.sync.wrapper import BlockingWrapper
 
 
-@described_by(schedule.Schedule)
 class Schedule(BlockingWrapper[schedule.Schedule]):
     """A periodic job; see ``clusterconsensus.store.Schedule``.
 
@@ -64,6 +62,10 @@ class Schedule(BlockingWrapper[schedule.Schedule]):
         run_loop(self._bridge.current(), loops, job, "tick", time_limit, grace)
 
     def stop(self) -> None:
+        """End every ``run`` of this object, and wait for running jobs during their ``grace``.
+
+        A later ``run`` of this object returns at once. Called from a job, it does not wait.
+        """
         stop_loops(self._bridge.current(), schedule.loops_of(self._async).group)
 
     def claim(self, *, timeout: float | None = None) -> AbstractContextManager[Tick]:

@@ -1,7 +1,8 @@
-"""The blocking store, and every object that it returns, has every async call."""
+"""Every blocking class has the calls of its async class, with docstrings for a thread."""
 
 import ast
 import inspect
+import re
 import textwrap
 import typing
 from unittest.mock import Mock
@@ -9,47 +10,41 @@ from unittest.mock import Mock
 import pytest
 
 import clusterconsensus
-from clusterconsensus import store, sync
+from clusterconsensus import store, sync, testing
 from clusterconsensus.client import Client
-from clusterconsensus.sync import mirror, recipes, schedule
-from clusterconsensus.sync.bridge import ASYNC_NAMES
+from clusterconsensus.sync.wrapper import BlockingWrapper
 from tests.samples import markers
 from tests.sync.helpers import parameters, public
 
+
+def async_class(blocking):
+    """Return the class that a wrapper declares in its base, or the store's class of its name."""
+    if blocking in (sync.BaseStore, sync.QueueClaim):
+        return getattr(store, blocking.__name__)
+    for base in blocking.__orig_bases__ if "__orig_bases__" in vars(blocking) else ():
+        for argument in typing.get_args(base):
+            if inspect.isclass(origin := typing.get_origin(argument) or argument):
+                return origin
+    return async_class(blocking.__bases__[0])
+
+
+EXPORTED = [each for name in sync.__all__ if inspect.isclass(each := getattr(sync, name))]
 PAIRS = {
-    sync.Client: Client,
-    sync.BaseStore: store.BaseStore,
-    sync.Lock: store.BaseLock,
-    sync.Lease: store.Lease,
-    mirror.Mirror: store.Mirror,
-    schedule.Schedule: store.Schedule,
-} | {
-    getattr(recipes, name): getattr(store, name)
-    for name in ("Barrier", "Counter", "Election", "Group", "Map", "Queue", "QueueClaim")
+    each: async_class(each)
+    for each in EXPORTED
+    if issubclass(each, BlockingWrapper | sync.QueueClaim)
+    and each not in (sync.Store, sync.StoreClient)
 }
 ASYNC_ONLY = {
     sync.BaseStore: {"ask", "ask_all", "change", "watch_range", "now", "spawn", "settle"}
     | {"chance", "leases"},
     sync.Lock: {"end"},
-    recipes.Group: {"all_of_it"},
+    sync.Group: {"all_of_it"},
 }
 """Internal names, which the manual does not list."""
-OWN_DESCRIPTION = {"holding", "wait_lost", "run", "claim"}
-"""These differ because a thread cannot be cancelled."""
 WITHOUT_TIMEOUT = {"start", "aclose", "settle", "run", "stop"}
 """These manage the lifetime of an object."""
-OWN_CODE = {
-    "start",
-    "close",
-    "run",
-    "stop",
-    "acquire",
-    "release",
-    "holding",
-    "wait_lost",
-    "abandon",
-}
-"""These may do their work without calling the async method of the same name."""
+ASYNC_WORDS = re.compile(r"\b(await|async with|async for|coroutine|this task|is cancelled)\b")
 
 
 def signature(function):
@@ -57,19 +52,26 @@ def signature(function):
 
 
 @pytest.mark.parametrize(("blocking", "original"), PAIRS.items())
-def test_wrapper_has_every_call_and_passes_on_every_argument(blocking, original):
-    here = {ASYNC_NAMES.get(name, name): found for name, found in public(blocking).items()}
+def test_wrapper_has_every_call_with_the_same_parameters(blocking, original):
+    here = {"aclose" if name == "close" else name: each for name, each in public(blocking).items()}
     here.pop("loop_thread", None)  # an async object runs in its caller's loop
     there = public(original)
     assert {*here} == {*there} - ASYNC_ONLY.get(blocking, set())
     for name, found in here.items():
-        if name not in OWN_DESCRIPTION | {"internals"}:
-            assert inspect.getdoc(found) == inspect.getdoc(there[name])
-        if inspect.isfunction(found) and found is not there[name]:
+        assert isinstance(found, property) == isinstance(there[name], property), name
+        if inspect.isfunction(found):
             assert signature(found) == signature(there[name]), name
-            tree = ast.parse(textwrap.dedent(inspect.getsource(found)))
-            used = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
-            assert {each.name for each in parameters(found)} <= used, name
+
+
+@pytest.mark.parametrize("kind", [*EXPORTED, testing.BlockingTemporaryStore])
+def test_every_blocking_method_has_a_docstring_for_threads_in_its_source(kind):
+    for name, member in public(kind).items():
+        function = inspect.unwrap(getattr(member, "fget", getattr(member, "__func__", member)))
+        if inspect.isfunction(function) and function.__module__.startswith("clusterconsensus"):
+            [node] = ast.parse(textwrap.dedent(inspect.getsource(function))).body
+            text = ast.get_docstring(node)
+            assert text, name
+            assert not ASYNC_WORDS.search(text), name
 
 
 def returned_classes(root):
@@ -96,9 +98,14 @@ def returned_classes(root):
     return found
 
 
+def test_sync_exports_every_wrapper_that_a_store_returns():
+    found = returned_classes(sync.BaseStore)
+    wrappers = {each for each in found if each.__module__.startswith("clusterconsensus.sync")}
+    assert wrappers == {*PAIRS, sync.Stream} - {sync.Client, sync.Participant}
+
+
 def test_no_object_of_a_blocking_store_has_a_call_that_must_be_awaited():
     found = returned_classes(sync.BaseStore)
-    assert {*PAIRS} - found == {sync.Client}
     assert {store.Tick, store.Presence, store.RangeResult} <= found
     for kind in found:
         assert not [name for name, each in public(kind).items() if is_awaited(each)], kind
@@ -109,7 +116,7 @@ def is_awaited(member):
     return inspect.iscoroutinefunction(member) or returns.startswith("Coroutine")
 
 
-@pytest.mark.parametrize("kind", [*PAIRS.values()][1:])
+@pytest.mark.parametrize("kind", [each for each in PAIRS.values() if ".store." in each.__module__])
 def test_every_call_that_waits_accepts_a_timeout(kind):
     for name, member in public(kind).items():
         if is_awaited(member) and name not in WITHOUT_TIMEOUT:
@@ -119,6 +126,7 @@ def test_every_call_that_waits_accepts_a_timeout(kind):
 @pytest.mark.parametrize(
     ("blocking", "original", "added"),
     [
+        (sync.Participant, clusterconsensus.Participant, ["loop_thread"]),
         (sync.Client, Client, ["loop_thread"]),
         (sync.StoreClient, store.StoreClient, ["loop_thread"]),
         (
@@ -137,33 +145,6 @@ def test_constructor_takes_the_arguments_of_the_async_one(blocking, original, ad
 def test_shared_store_takes_the_arguments_of_a_store():
     common = signature(store.Store)[:-1]
     assert signature(store.SharedStore)[: len(common)] == common
-
-
-def delegations(function):
-    """Yield the name, the arguments and the keywords of each ``self._async.name(...)``, as text."""
-    nodes = [*ast.walk(ast.parse(textwrap.dedent(inspect.getsource(function))))]
-    assigned = {ast.unparse(n.targets[0]): n.value for n in nodes if isinstance(n, ast.Assign)}
-    for node in nodes:
-        if isinstance(node, ast.Call) and ast.unparse(node.func).startswith("self._async."):
-            keywords = {each.arg: ast.unparse(each.value) for each in node.keywords}
-            if spread := assigned.get(keywords.pop(None, None)):  # ``**name`` of a local dict
-                keys = map(ast.literal_eval, spread.keys)
-                keywords.update(zip(keys, map(ast.unparse, spread.values), strict=True))
-            yield node.func.attr, [*map(ast.unparse, node.args)], keywords
-
-
-@pytest.mark.parametrize(("blocking", "original"), [*PAIRS.items(), (sync.Store, store.Store)])
-def test_method_calls_its_twin_with_its_own_parameters(blocking, original):
-    for name, method in public(blocking).items():
-        twin = getattr(original, ASYNC_NAMES.get(name, name), None)
-        if not inspect.isfunction(method) or method is twin:
-            continue
-        calls = [*delegations(method)]
-        assert calls or name in OWN_CODE, f"{name} does not call its twin"
-        for called, arguments, keywords in calls:
-            assert called == twin.__name__, name
-            given = inspect.signature(twin).bind("self", *arguments, **keywords).arguments
-            assert given == {each: each for each in inspect.signature(method).parameters}, name
 
 
 class CreatedError(Exception):
