@@ -119,7 +119,7 @@ def generated(page: str) -> set[str]:
 
 
 def test_the_reference_has_every_public_name() -> None:
-    assert set(clusterconsensus.__all__) - generated("api.md") == {"__version__"}
+    assert set(clusterconsensus.__all__) - generated("api.md") == {"__version__", "Store"}
     assert set(store.__all__) - generated("api-store.md") == {"Verbs", "Window"}  # aliases
     pages = read(DOCS / "api.md") + read(DOCS / "api-store.md")
     assert [name for name in sync.__all__ if f"::: clusterconsensus.sync.{name}" not in pages] == []

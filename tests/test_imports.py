@@ -43,6 +43,10 @@ def test_importing_the_package_loads_only_its_errors():
     }
 
 
+def test_package_exports_the_async_store():
+    assert import_module("clusterconsensus").Store is import_module("clusterconsensus.store").Store
+
+
 def test_kv_commands_load_no_member_code_and_no_slow_package(tmp_path):
     program = (
         "from clusterconsensus.cli import main\n"
@@ -62,7 +66,9 @@ def test_submodules_are_attributes_without_an_explicit_import():
     assert {f"clusterconsensus.{name}" for name in names} <= loaded
 
 
-@pytest.mark.parametrize("name", ["clusterconsensus", "clusterconsensus.store"])
+@pytest.mark.parametrize(
+    "name", ["clusterconsensus", "clusterconsensus.store", "clusterconsensus.sync"]
+)
 def test_every_export_resolves_and_unknown_names_do_not(name):
     package = import_module(name)
     assert set(package.__all__) <= set(dir(package))

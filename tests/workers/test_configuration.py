@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from clusterconsensus import Participant, Settings, Tls, admin
 from clusterconsensus.store import HistoryRetention, SharedStore, Store, shared
 from clusterconsensus.store.shared import config as config_module
+from clusterconsensus.store.shared import endpoint
 from clusterconsensus.store.shared.config import MemberConfig
 from clusterconsensus.store.shared.process import bootstrap, messages
 from tests.patience import PATIENCE
@@ -176,6 +177,8 @@ def test_every_message_keeps_its_keys_and_values():
         assert messages.decode(line, kind) == replace(message, **absent)
     assert found == MESSAGES
     assert messages.encode(messages.Lost()) == bootstrap.LOST
+    for name in ("FOLDER", "ATTACH_SOCKET", "CLAIM"):
+        assert getattr(bootstrap, name) == getattr(endpoint, name)
     assert all(each.value == each.name.lower() for each in messages.Problem)
 
 

@@ -113,6 +113,10 @@ class StoreOnParticipant(BaseStore):
         self._client_addresses: tuple[str, ...] = ()
         self._addresses_changed = asyncio.Event()
 
+    def __repr__(self) -> str:
+        member, cluster = self.participant.member.id, self.participant.cluster
+        return f"<{type(self).__name__} {member!r} of cluster {cluster!r}>"
+
     async def start(self) -> None:
         """Start the background tasks that expire leases and compact the history."""
         self._affinity = LoopAffinity(

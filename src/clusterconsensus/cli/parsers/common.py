@@ -25,6 +25,7 @@ def add_command(
         name,
         allow_abbrev=False,
         help=summary,
+        summary=summary,
         description=description or f"{summary[0].upper()}{summary[1:]}.",
         epilog=epilog or None,
         **more,

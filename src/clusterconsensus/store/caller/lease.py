@@ -53,6 +53,9 @@ class BaseLease(ABC):
         if not self.alive:
             raise self.internals.error(f"lease {self.id:x}")
 
+    def __repr__(self) -> str:
+        return f"<Lease {self.id:x}, ttl={self.ttl}, alive={self.alive}>"
+
 
 class Lease(BaseLease):
     """A lease that is kept alive from ``start`` until ``end``, or for an ``async with`` block.

@@ -9,6 +9,7 @@ from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.model.keys import Text, encoded
 from clusterconsensus.store.model.layout import end_of_directory
 from clusterconsensus.store.recipes.lock import BaseLock
+from clusterconsensus.store.recipes.named import Named
 from clusterconsensus.store.recipes.resumable import Resumable
 from clusterconsensus.store.recipes.wait_queue import read_queue
 from clusterconsensus.store.recipes.waiting import next_change
@@ -23,7 +24,7 @@ class Term(BaseLock):
     _kind = "election"
 
 
-class Election:
+class Election(Named):
     """An election whose candidates lead one at a time, in the order of their arrival.
 
     ::
@@ -34,6 +35,7 @@ class Election:
 
     def __init__(self, verbs: KeyStore, name: Text, ttl: Duration = 10.0) -> None:
         self._store = verbs
+        self._title = name
         self._name = encoded(name)
         self._ttl = lease_ttl(ttl)
         self._prefix = b"election/" + self._name + b"/"

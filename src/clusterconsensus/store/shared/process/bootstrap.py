@@ -5,15 +5,15 @@ Several workers may start it at once, so it imports nothing of the package until
 
 from __future__ import annotations
 
+import fcntl
 import os
+import resource
 import signal
 import socket
 import sys
 
-FOLDER = "workers"
-ATTACH_SOCKET = "attach"
-CLAIM = "process"
-"""The file that the member's process keeps locked."""
+FOLDER, ATTACH_SOCKET, CLAIM = "workers", "attach", "process"
+"""The names that ``endpoint`` defines."""
 
 LOST = b'{"type": "lost"}\n'
 """The line of ``messages.Lost``."""
@@ -23,9 +23,6 @@ MAX_DESCRIPTORS = 1 << 20
 
 def main(directory: str) -> None:
     """Detach from the worker, claim the directory and run the member."""
-    import fcntl  # the constants above are also imported on Windows
-    import resource
-
     if os.fork():
         os._exit(0)  # the member is no child of the worker, which need not wait for it
     os.setsid()  # out of reach of the terminal's Ctrl-C and Ctrl-Z

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-import clusterconsensus
+from clusterconsensus import version
 from clusterconsensus.calls import Failure
 from clusterconsensus.errors import SettingsError
 from clusterconsensus.store.shared.config import MemberConfig
@@ -165,7 +165,7 @@ def network() -> str:
 def _library() -> str:
     """Identify the installation: its folders, the versions of the packages beside our dependencies,
     and our file sizes, which distinguish most builds that have the same version."""
-    package = os.path.realpath(clusterconsensus.__path__[0])
+    package = os.path.realpath(os.path.dirname(version.__file__))
     site = os.path.realpath(os.path.dirname(msgspec.__path__[0]))
     versions = sorted(glob.glob("*.dist-info", root_dir=site))
     checksum = zlib.crc32(json.dumps([package, site, versions]).encode())

@@ -12,9 +12,11 @@ import sysconfig
 
 import msgspec
 
-import clusterconsensus
+from clusterconsensus import version
 from clusterconsensus.errors import UnsupportedError
-from clusterconsensus.store.shared.process import bootstrap
+
+BOOTSTRAP = os.path.join(os.path.dirname(__file__), "bootstrap" + os.path.splitext(__file__)[1])
+"""The script's path. An installation without sources has it as bytecode."""
 
 REAP_SECONDS = 0.01
 
@@ -30,7 +32,7 @@ def find_python() -> str:
     programs = [os.path.join(prefix, "bin", name) for prefix in (sys.prefix, sys.base_prefix)]
     if os.path.basename(sys.executable or "").lower().startswith(("python", "pypy")):
         programs.insert(0, sys.executable)
-    files = [bootstrap.__file__, msgspec.__file__]  # these two can be in different folders
+    files = [BOOTSTRAP, msgspec.__file__]  # these two can be in different folders
     for program in programs:
         if os.access(program, os.X_OK) and all(map(os.path.isfile, files)):
             return program
@@ -53,7 +55,7 @@ def _environment() -> dict[str, str]:
     The standard library comes first, because the application's folder may shadow its modules.
     Links are resolved, so that a deploy that redirects one does not mix two releases in the child.
     """
-    home = os.path.dirname(clusterconsensus.__path__[0])
+    home = os.path.dirname(os.path.dirname(version.__file__))
     paths = [each for each in map(str, sys.path) if os.path.isabs(each)]
     standard = sysconfig.get_path("stdlib")
     extensions = [each for each in paths if os.path.basename(each) == "lib-dynload"]
@@ -72,7 +74,7 @@ async def spawn(directory: str, connection: socket.socket) -> None:
     python = find_python()
     pid = posix.posix_spawn(
         python,
-        [python, "-P", bootstrap.__file__, directory],
+        [python, "-P", BOOTSTRAP, directory],
         _environment(),
         file_actions=[
             (os.POSIX_SPAWN_DUP2, connection.fileno(), 0),

@@ -1,0 +1,57 @@
+"""Stores, recipes and entries show what they are, without a request."""
+
+import pytest
+
+from clusterconsensus import Store, sync
+from clusterconsensus.client import Client
+from clusterconsensus.store import StoreClient
+from clusterconsensus.testing import BlockingTemporaryStore
+
+RECIPES = {
+    "Lock": lambda store, name: store.lock(name),
+    "Semaphore": lambda store, name: store.semaphore(name, 2),
+    "ReadLock": lambda store, name: store.read_lock(name),
+    "WriteLock": lambda store, name: store.write_lock(name),
+    "Election": lambda store, name: store.election(name),
+    "Term": lambda store, name: store.election(name).lead(),
+    "Queue": lambda store, name: store.queue(name),
+    "Schedule": lambda store, name: store.schedule(name, every=60),
+    "Counter": lambda store, name: store.counter(name),
+    "Cache": lambda store, name: store.cache(name, max_entries=1, max_bytes=1000),
+    "Map": lambda store, name: store.map(name, int),
+    "Mirror": lambda store, name: store.map(name, int).mirror(),
+    "Group": lambda store, name: store.group(name),
+    "Barrier": lambda store, name: store.barrier(name),
+}
+
+
+@pytest.mark.parametrize("kind", RECIPES)
+def test_recipe_shows_its_class_and_its_escaped_name_without_a_cluster(kind):
+    name = "map/ré\n\x1b"
+    assert repr(RECIPES[kind](StoreClient("127.0.0.1:1"), name)) == f"<{kind} {name!r}>"
+    blocking = RECIPES[kind](sync.StoreClient("127.0.0.1:1"), name)
+    assert repr(blocking) == f"<blocking {kind} {name!r}>"
+
+
+def test_long_name_is_truncated():
+    assert len(repr(StoreClient("127.0.0.1:1").counter(b"\xff" * 5000))) < 220
+
+
+def test_stores_and_clients_show_their_cluster_before_they_start(tmp_path):
+    options = {"members": {"a": "127.0.0.1:1"}, "directory": tmp_path}
+    assert repr(Store("a", **options)) == "<Store 'a' of cluster 'store'>"
+    assert repr(Store("a", **options).participant) == "<Participant 'a' of cluster 'store'>"
+    assert repr(sync.Store("a", **options)) == "<blocking Store 'a' of cluster 'store'>"
+    assert repr(Store("a", **options, shared="process")) == f"<SharedStore in '{tmp_path}'>"
+    assert repr(StoreClient("h:1,h:2")) == "<StoreClient of cluster 'store' at ['h:1', 'h:2']>"
+    assert repr(Client("h:1", "shop")) == "<Client of cluster 'shop' at ['h:1']>"
+
+
+def test_entry_shows_its_delivery_but_not_its_value_and_a_lease_its_state():
+    with BlockingTemporaryStore() as store:
+        id = store.queue("mails").put("secret")
+        with store.queue("mails").take() as entry:
+            assert repr(entry) == f"Entry(id={id!r}, tries=1, token={entry.token})"
+        with store.lease(5) as lease:
+            assert repr(lease) == f"<blocking Lease {lease.id:x}, ttl=5, alive=True>"
+        assert repr(lease).endswith("alive=False>")
