@@ -48,6 +48,7 @@ RANGE = (
 )
 ENQUEUE = "prefix name value lease ttl limit shared nested owner"
 CLAIM = "queue max_tries lease ttl wait"
+TAKE = f"{CLAIM} owner done done_lease isolates"
 MEMBERS_ONLY = ""
 
 OPERATIONS = {
@@ -75,7 +76,13 @@ OPERATIONS = {
     "QueuePut": Row("queue_put queue value priority delay", "submit", 4, "Applied"),
     "Append": Row("append queue value priority delay", "submit", 5, "Appended"),
     "Claim": Row(f"claim {CLAIM}", "read submit", 4, "ClaimResult"),
-    "Take": Row(f"take {CLAIM} owner done done_lease isolates", "read submit", 5, "TakeResult"),
+    "Take": Row(f"take {TAKE}", "read submit", 5, "TakeResult"),
+    "Finish": Row(
+        f"finish {TAKE} key value revision key_lease key_ttl deletes",
+        "read submit",
+        7,
+        "TakeResult",
+    ),
     "Settle": Row("settle queue name lease verdict delay", "submit", 4, "Applied"),
     "Reject": Row("reject queue name lease error owner", "submit", 5, "Applied"),
     "PutIf": Row("put_if key value lease ttl revision", "submit", 6, "Applied"),

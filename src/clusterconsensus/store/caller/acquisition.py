@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextvars import copy_context
 from functools import partial
@@ -75,6 +76,8 @@ class Acquisition(LeaseState):
         """Returns the public ``Lease`` of this acquisition, while a program refers to it."""
         self.is_work = False
         """Whether the lease holds an entry or a tick, whose block a closing store lets finish."""
+        self.is_fulfilled = False
+        """Whether ``fulfil`` has succeeded."""
         self._store = store.internals.store  # a test store stays, also after its redirection
         self._in_flight: asyncio.Task[Any] | None = None
         """The latest request, unless it is known that the lease was never granted."""
@@ -203,6 +206,23 @@ class Acquisition(LeaseState):
         return [end for end, task in blocks if task is not ignored and not task.done()]
 
     # -- ending
+
+    async def fulfil(self, request: Awaitable[bool]) -> bool:
+        """Await a request that returns whether it has finished the work and revoked the lease.
+
+        The lease is renewed meanwhile, so a refusal costs nothing. After a success, the lease stays
+        alive locally until it is ended: the rest of the holder's block still counts as running.
+        """
+        was_expected, self.expects_revocation = self.expects_revocation, True
+        try:
+            succeeded = await request
+        except ConsensusError as error:
+            self.expects_revocation = was_expected or error.outcome is Outcome.UNKNOWN
+            raise
+        if succeeded:
+            self.is_fulfilled, self.undo, self.renewed_at = True, None, math.inf
+        self.expects_revocation = was_expected or self.is_fulfilled
+        return succeeded
 
     def end_soon(self) -> asyncio.Task[bool | ConsensusError]:
         """Stop relying on the lease, and clean up in a task, which returns what ``end`` does."""

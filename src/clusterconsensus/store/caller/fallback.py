@@ -5,7 +5,8 @@ no replicated clock to the store, so a delay is a claim on a lease that is never
 have no owner record.
 
 From level 4, later operations are replaced by their predecessors, or by a transaction. A cache has
-no substitute, because only the members can enforce its limits.
+no substitute, because only the members can enforce its limits. Nor has ``Finish``: in a full store,
+no transaction can set a key that expires.
 """
 
 from __future__ import annotations

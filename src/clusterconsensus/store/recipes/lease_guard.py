@@ -142,6 +142,6 @@ def monitor_key(store: KeyStore, lease: Acquisition, key: bytes, written: int) -
         except ConsensusError as error:  # for example without the permission to read
             logger.debug("failed to watch %r; only renewals will detect a loss: %s", key, error)
         else:
-            lease.lose(DELETED)
+            lease.on_revoked(DELETED)
 
     lease.while_alive(watch_delay(), monitor)
