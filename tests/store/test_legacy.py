@@ -10,7 +10,7 @@ from clusterconsensus.state import Context, hooks_of, whole
 from clusterconsensus.store import Delete, Put, Range, StoreState, Transaction
 from clusterconsensus.store.model.errors import InvalidOperationError, UnsupportedOperationError
 from clusterconsensus.store.model.operations import CheckpointLeases, GrantLease, SetQuota
-from tests.store.random_changes import legacy_digest, level_4_digest, level_5_digest
+from tests.store.random_changes import legacy_digest, level_4_digest, level_5_digest, level_6_digest
 from tests.store.states import reloaded
 
 OLD, NEW = Context(1, 0, 0.0, 1, level=3), Context(2, 0, 0.0, 1)
@@ -34,6 +34,11 @@ def test_random_changes_of_level_4_have_the_results_and_snapshots_of_the_release
 def test_random_changes_of_level_5_have_the_results_and_snapshots_of_the_release():
     printed_by_1c0359d = "748905d7552650952dc2316310bb8d10285ea19e5241e2ecbdfc472d097f4c0c"
     assert level_5_digest(20, reloaded) == printed_by_1c0359d
+
+
+def test_random_changes_of_level_6_have_the_results_and_snapshots_of_the_release():
+    printed_by_1d1296a3 = "6fad86d208399702aec1c5d5eb35e487ef73beb7024ed00e2ca43e4972d0aeef"
+    assert level_6_digest(20, reloaded) == printed_by_1d1296a3
 
 
 def test_entry_with_a_gigabyte_result_replays_without_building_it():
