@@ -1,0 +1,51 @@
+"""Cache entries in an order of eviction, at the price of one pointer each.
+
+A ``SortedMap`` would store a sort key for each entry. Here only each block has one.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
+from typing import Any
+
+from clusterconsensus.store.model.operations import KeyValue
+
+BLOCK = 128
+"""A block of twice as many entries is split into two."""
+
+Rank = Callable[[KeyValue], tuple[Any, ...]]
+"""Returns the sort key of an entry. No two entries have the same."""
+
+
+class Order:
+    """A sorted set of entries. Those in ``ordered`` must be sorted by ``rank``."""
+
+    def __init__(self, rank: Rank, ordered: Sequence[KeyValue]) -> None:
+        self._rank = rank
+        starts = range(0, len(ordered) or 1, BLOCK)
+        self._blocks = [list(ordered[start : start + BLOCK]) for start in starts]
+        self._bounds = [rank(block[0]) for block in self._blocks[1:]]
+        """The least rank that each block after the first may hold."""
+
+    def __iter__(self) -> Iterator[KeyValue]:
+        return chain.from_iterable(self._blocks)
+
+    def add(self, kv: KeyValue) -> None:
+        """Add an entry."""
+        position = bisect_right(self._bounds, self._rank(kv))
+        block = self._blocks[position]
+        insort(block, kv, key=self._rank)
+        if len(block) >= 2 * BLOCK:
+            self._blocks[position : position + 1] = block[:BLOCK], block[BLOCK:]
+            self._bounds.insert(position, self._rank(block[BLOCK]))
+
+    def remove(self, kv: KeyValue) -> None:
+        """Remove an entry, which must exist, and merge a small block with the one before it."""
+        position = bisect_right(self._bounds, rank := self._rank(kv))
+        block = self._blocks[position]
+        del block[bisect_left(block, rank, key=self._rank)]
+        if position and (not block or len(self._blocks[position - 1]) + len(block) <= BLOCK):
+            self._blocks[position - 1] += block
+            del self._blocks[position], self._bounds[position - 1]
