@@ -74,3 +74,8 @@ APPEND_WITH_LEVEL = 6
 
 ISOLATION_LEVEL = 6
 """A store records ``Deliveries``, and buries an entry for a death only if it ran alone."""
+
+# -- level 7
+
+EVICTION_LEVEL = 7
+"""A full cache evicts the oldest write, instead of the entry that expires soonest."""
