@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from clusterconsensus import ConsensusError
+from clusterconsensus.calls import Permission
 from clusterconsensus.state import Context
 from clusterconsensus.store import (
     InvalidOperationError,
@@ -14,6 +15,7 @@ from clusterconsensus.store import (
     StoreState,
     UnsupportedOperationError,
 )
+from clusterconsensus.store.member import evictions
 from clusterconsensus.store.model import operations as ops
 from clusterconsensus.store.model.atomic_operations import CacheAction, CacheWrite
 from clusterconsensus.store.model.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES, MIB
@@ -21,7 +23,7 @@ from tests.remote.rig import simulate
 from tests.searches import how_many
 from tests.store import contract
 from tests.store.states import contents, reloaded
-from tests.store.virtual import EPOCH, at_levels
+from tests.store.virtual import EPOCH, at_levels, stop
 
 
 def cache_of(store, name="c", max_entries=10_000, max_bytes=100 * MIB, cull=3):
@@ -49,7 +51,7 @@ async def test_cache_works_on_every_kind_of_store(setup):
     await cache.clear()
 
 
-@at_levels(6)
+@at_levels(6, 7)
 async def test_concurrent_adds_and_increments_are_atomic_and_take_one_request(cluster):
     caches = [cache_of(cluster.process()) for _ in range(4)] * 25
     assert sum(await asyncio.gather(*(each.add("n", "0", ttl=60) for each in caches))) == 1
@@ -59,7 +61,7 @@ async def test_concurrent_adds_and_increments_are_atomic_and_take_one_request(cl
 
 
 @pytest.mark.parametrize("skew", [0, 3600])
-@at_levels(6)
+@at_levels(6, 7)
 async def test_entry_expires_at_its_deadline_also_for_a_host_with_a_fast_clock(cluster, skew):
     store = cluster.process()
     store.internals.wall_clock = lambda: EPOCH + store.now() + skew
@@ -77,7 +79,7 @@ async def test_entry_expires_at_its_deadline_also_for_a_host_with_a_fast_clock(c
     assert (len(cluster.state.space.keys), len(cluster.state.leases)) == (1, 0)
 
 
-@at_levels(6)
+@at_levels(6, 7)
 async def test_entry_is_removed_although_the_replicated_clock_was_wrong(cluster):
     cluster.epoch += 10**8
     await cache_of(cluster.process()).set({"k": "v"}, ttl=5)
@@ -88,7 +90,7 @@ async def test_entry_is_removed_although_the_replicated_clock_was_wrong(cluster)
 
 @pytest.mark.parametrize("limit", [{"max_entries": 60}, {"max_bytes": 40_000}])
 @at_levels(6)
-async def test_flood_of_short_entries_evicts_no_long_one(cluster, limit):
+async def test_flood_of_short_entries_evicts_no_long_one_below_level_7(cluster, limit):
     cache, sessions = cache_of(cluster.process(), **limit), names(b"session", 55)
     await cache.set({"forever": "v"})
     await cache.set(dict.fromkeys(sessions[:50], "v"), ttl=10**6)
@@ -100,9 +102,102 @@ async def test_flood_of_short_entries_evicts_no_long_one(cluster, limit):
     assert len(cluster.state.space.keys) <= 64
 
 
+@pytest.mark.parametrize("ttl", [None, 10**8])
+@pytest.mark.parametrize("limit", ["max_entries", "max_bytes", "quota"])
+@at_levels(7)
+async def test_cache_full_of_long_entries_still_limits_rates_and_locks(cluster, limit, ttl):
+    store, old = cluster.process(), names(b"old", 100)
+    limits = {"max_entries": {limit: 30}, "max_bytes": {limit: 20_000}, "quota": {}}[limit]
+    await store.change(ops.SetQuota(10**9 if limits else 80_000))
+    cache = cache_of(store, **limits)
+    for key in old:
+        await cache_of(store, "c" if limits else "other", **limits).set({key: "v"}, ttl=ttl)
+    assert await cache.add("lock", "v", ttl=60)
+    for attempt in range(1, 6):
+        for client in ("ada", "bob"):
+            await cache.add(client, "0", ttl=300)
+            assert await cache.increment(client) == attempt
+    assert not await cache.add("lock", "v", ttl=60)
+
+
+@at_levels(7)
+async def test_set_touch_and_increment_make_an_entry_the_newest(cluster):
+    cache = cache_of(cluster.process(), max_entries=5, cull=0)
+    for key in "abcde":
+        await cache.set({key: "1"})
+    await cache.set({"a": "2"}, ttl=60)
+    await cache.touch("b", ttl=60)
+    await cache.increment("c")
+    assert await cache.get(["d"])
+    assert not await cache.add("d", "2")
+    await cache.set({"f": "1"})
+    assert b"".join(sorted(await cache.get(list("abcdef")))) == b"abcef"
+
+
+@at_levels(6, 7)
+async def test_evictions_are_counted_and_logged_once_per_cache(cluster, caplog, monkeypatch):
+    monkeypatch.setattr(evictions, "MAX_WARNINGS", 2)
+    caplog.clear()
+    store = cluster.process()
+    for name in ("a", "b\n", "c"):
+        for key in names(b"k", 5):
+            await cache_of(store, name, max_entries=2, cull=0).set({key: "v"})
+    assert cluster.state.usage()["cache_evictions"] == 9
+    assert [each.partition(" began to evict")[0] for each in caplog.messages] == [
+        "the cache 'a'",
+        "the cache 'b%0A'",
+    ]
+
+
+@at_levels(7)
+async def test_expiry_deletion_and_refused_write_are_not_evictions(cluster, monkeypatch):
+    def refuse(draft):
+        raise QuotaExceededError("full")
+
+    cache = cache_of(cluster.process(), max_entries=1)
+    await cache.set({"a": "v"}, ttl=0.1)
+    await asyncio.sleep(0.2)
+    assert len(cluster.state.space.keys) == 1
+    await cache.set({"b": "v"})
+    await cache.clear()
+    await cache.set({"c": "v"})
+    monkeypatch.setattr("clusterconsensus.store.replicated.draft.Draft.check_quota", refuse)
+    with pytest.raises(QuotaExceededError):
+        await cache.set({"d": "v"})
+    assert cluster.state.usage()["cache_evictions"] == 0
+
+
+def test_restart_does_not_report_replayed_evictions(caplog):
+    async def main(rig):
+        [store] = await rig.cluster("a")
+        for key in "abc":
+            await cache_of(store, max_entries=1).set({key: "v"})
+        assert store.participant.status().store["cache_evictions"] == 2
+        await asyncio.sleep(5)
+        await rig.stop("a")
+        [store] = await rig.cluster("a")
+        assert store.participant.status().store["cache_evictions"] == 0
+        assert caplog.text.count("began to evict") == 1
+
+    simulate(main)
+
+
+def test_reader_without_submit_misses_an_expired_entry_and_gets_the_others():
+    async def main(rig):
+        [store] = await rig.cluster("a")
+        client = await rig.client(permissions=frozenset({Permission.READ}))
+        await cache_of(store).set({"short": "v"}, ttl=60)
+        await cache_of(store).set({"long": "v"}, ttl=600)
+        client.internals.wall_clock = lambda: rig.wall_clock() + 100
+        for _ in range(2):
+            assert await cache_of(client).get(["short", "long"]) == {b"long": b"v"}
+
+    simulate(main)
+
+
 @pytest.mark.parametrize(("cull", "left"), [(0, 12), (1, 1), (4, 10)])
 @pytest.mark.parametrize("ttl", [None, 60])
-@at_levels(6)
+@at_levels(6, 7)
 async def test_full_cache_culls_its_oldest_entries(cluster, ttl, cull, left):
     cache, keys = cache_of(cluster.process(), max_entries=12, cull=cull), names(b"k", 13)
     for key in keys:
@@ -110,7 +205,7 @@ async def test_full_cache_culls_its_oldest_entries(cluster, ttl, cull, left):
     assert set(await cache.get(keys)) == set(keys[-left:])
 
 
-@at_levels(6)
+@at_levels(6, 7)
 async def test_caches_together_leave_most_of_a_small_quota_free(cluster):
     store = cluster.process()
     await store.change(ops.SetQuota(100_000))
@@ -127,7 +222,7 @@ async def test_caches_together_leave_most_of_a_small_quota_free(cluster):
         await cache_of(store).set({"large": bytes(10_000)})
 
 
-@at_levels(6)
+@at_levels(7)
 async def test_cache_leaves_half_of_the_history_to_other_data(cluster, monkeypatch):
     for module in ("draft", "cache_execution"):
         monkeypatch.setattr(
@@ -142,7 +237,7 @@ async def test_cache_leaves_half_of_the_history_to_other_data(cluster, monkeypat
     await cache_of(store).set({"k": "v"})
 
 
-@at_levels(6)
+@at_levels(6, 7)
 async def test_many_keys_take_few_requests_and_a_lowered_limit_applies_in_steps(cluster):
     store, keys = cluster.process(), names(b"k", 2500)
     await cache_of(store).set(dict.fromkeys(keys, "v"))
@@ -153,7 +248,7 @@ async def test_many_keys_take_few_requests_and_a_lowered_limit_applies_in_steps(
         assert len(cluster.state.space.keys) == expected
 
 
-@at_levels(6)
+@at_levels(6, 7)
 async def test_clear_spares_caches_with_similar_names(cluster):
     caches = [cache_of(cluster.process(), name) for name in ("a", "", "a/", "a/b", "a%2F", "ab")]
     for cache in caches:
@@ -162,7 +257,47 @@ async def test_clear_spares_caches_with_similar_names(cluster):
     assert [bool(await each.get(["b/k"])) for each in caches] == [False] + [True] * 5
 
 
-@at_levels(6)
+@at_levels(6, 7)
+async def test_clear_deletes_at_most_1000_entries_in_a_change(cluster):
+    cache = cache_of(cluster.process())
+    await cache.set(dict.fromkeys([b"", b"\xff" * 9, *names(b"k", 2100)], "v"), ttl=600)
+    before = len(cluster.state.space.history)
+    await asyncio.gather(cache.clear(), cache.clear())
+    deleted = [len(events) for _, events in list(cluster.state.space.history)[before:]]
+    assert (sorted(deleted), cluster.state.size_bytes) == ([102, 1000, 1000], 0)
+
+
+@at_levels(7)
+async def test_clear_ends_and_removes_all_earlier_entries_while_others_write(cluster):
+    async def write():
+        for batch in range(20):
+            await cache_of(writer, max_entries=10**6).set(
+                dict.fromkeys(names(b"k1-%02d-" % batch, 1000), "v")
+            )
+
+    writer, cache, old = cluster.process(), cache_of(cluster.process()), names(b"k", 2100)
+    await cache.set(dict.fromkeys(old, "v"))
+    writing = asyncio.create_task(write())
+    await cache.clear()
+    assert not writing.done()
+    await stop(writing)
+    assert await cache.get(old) == {}
+
+
+@at_levels(7)
+async def test_cancelled_clear_stops_and_can_be_repeated(cluster):
+    cache = cache_of(cluster.process())
+    await cache.set(dict.fromkeys(names(b"k", 3000), "v"))
+    clearing = asyncio.create_task(cache.clear())
+    await anext(cluster.state.watches.open(b"", None, cluster.state.space.revision + 1))
+    await stop(clearing)
+    await asyncio.sleep(1)
+    assert len(cluster.state.space.keys) == 2000
+    await cache.clear()
+    assert cluster.state.size_bytes == 0
+
+
+@at_levels(6, 7)
 async def test_bad_input_is_refused_with_its_limit(cluster):
     cache, largest = cache_of(cluster.process()), bytes(MAX_VALUE_BYTES - 12)
     await cache.set({"a": largest, "b": largest, "n": "9" * 600})
@@ -185,6 +320,7 @@ async def test_older_cluster_refuses_writes_with_the_remedy(cluster):
     with pytest.raises(UnsupportedOperationError, match="level 6; upgrade all members"):
         await cache.add("k", "v")
     assert await cache.get(["k"]) == {}
+    await cache.clear()
     assert not cluster.changes
 
 
@@ -240,7 +376,7 @@ def random_change(rng, state):
 def test_limits_hold_and_no_result_depends_on_the_index(seed):
     def outcome(state, sequence):
         try:
-            return state.apply(change, Context(sequence, 0, sequence / 10, 1))
+            return state.apply(change, Context(sequence, 0, sequence / 10, 1, level=level))
         except StoreError as error:
             return type(error)
 
@@ -248,6 +384,7 @@ def test_limits_hold_and_no_result_depends_on_the_index(seed):
     state.quota_bytes = 56_000
     for sequence in range(1, 300):
         change, revision = random_change(rng, state), state.space.revision
+        level = rng.choice([6, 7])
         if revision > state.space.compacted:
             state.space.compact(revision)
         restarted = reloaded(state)
