@@ -79,3 +79,6 @@ ISOLATION_LEVEL = 6
 
 FINISH_LEVEL = 7
 """A store also executes ``Finish``."""
+
+EVICTION_LEVEL = 7
+"""A full cache evicts the oldest write, instead of the entry that expires soonest."""
