@@ -21,8 +21,9 @@ from tests.harness.waiting import until
 from tests.patience import PATIENCE
 
 PAGE = read(DOCS / "django.md")
-SETTINGS, COPY_SESSIONS = (code for _, code in FENCE.findall(PAGE))
+SETTINGS, MIGRATE, COPY_SESSIONS = (code for _, code in FENCE.findall(PAGE))
 LAPTOP, SERVICES = (code.splitlines() for code in re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL))
+SHORT_TIMEOUT = re.search(r"`CLUSTERCONSENSUS_SET=(.*?)`", PAGE)[1]
 LIMIT = 5
 
 PROJECT = f"""
@@ -55,7 +56,7 @@ class Reply(NamedTuple):
 class Host(contextlib.ExitStack):
     """A directory with the project, and the processes that run in it."""
 
-    def __init__(self, home, address=None, **variables):
+    def __init__(self, home, address=None, files=FILES, **variables):
         super().__init__()
         self.name, self.home, self.data, self.address = home.name, home, home / "data", address
         self.processes, self.is_killed = [], False
@@ -65,8 +66,8 @@ class Host(contextlib.ExitStack):
             "SHOP_LIMIT": str(LIMIT),
             **{f"CLUSTERCONSENSUS_{name}": value for name, value in variables.items()},
         }
-        (home / "shop").mkdir(parents=True)
-        for name, text in FILES.items():
+        for name, text in files.items():
+            (home / name).parent.mkdir(parents=True, exist_ok=True)
             (home / name).write_text(text)
         self.callback(lambda: print(f"-- {self.name}\n{self.log()[-3000:]}"))
         self.callback(stop_member, self.data)
@@ -84,9 +85,9 @@ class Host(contextlib.ExitStack):
         self.processes.append(self.enter_context(process))
         return process
 
-    def start_services(self):
+    def start_services(self, **variables):
         for command in SERVICES:
-            self.start(command.replace("0.0.0.0:8000", self.address))
+            self.start(command.replace("0.0.0.0:8000", self.address), **variables)
 
     def run(self, command, *arguments):
         """Return the output of a command, which must succeed."""
@@ -146,7 +147,7 @@ def _arguments(command):
 
 
 @contextlib.contextmanager
-def three_hosts(base):
+def three_hosts(base, files=FILES):
     """Yield the hosts of one cluster, without processes."""
     with Ports() as ports, contextlib.ExitStack() as stack:
         shared = {
@@ -155,7 +156,7 @@ def three_hosts(base):
         }
         yield [
             stack.enter_context(
-                Host(base / name, ports.take(), NAME=name, CLIENT=ports.take(), **shared)
+                Host(base / name, ports.take(), files, NAME=name, CLIENT=ports.take(), **shared)
             )
             for name in "abc"
         ]

@@ -12,7 +12,7 @@ from clusterconsensus import BlockingCallError
 from clusterconsensus.django.cache import Cache
 from clusterconsensus.store import QuotaExceededError
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.documents import DOCS, FENCE, read
+from tests.django_backends.hosts import SETTINGS
 from tests.sync.helpers import until
 
 STORE = None
@@ -169,8 +169,8 @@ def test_blocking_method_raises_in_the_loop_of_the_store_instead_of_stopping_it(
 
 
 def test_with_the_documented_settings_no_flood_resets_a_limit_or_ends_a_session():
-    settings = {"MIDDLEWARE": []}
-    exec(FENCE.findall(read(DOCS / "django-cache.md"))[0][1], settings)
+    settings = {"INSTALLED_APPS": [], "MIDDLEWARE": []}
+    exec(SETTINGS, settings)
     counters, sessions = (
         backend(settings["CACHES"][alias].get("LOCATION", ""), {"MAX_BYTES": 9000})
         for alias in ("default", settings.get("SESSION_CACHE_ALIAS", "default"))

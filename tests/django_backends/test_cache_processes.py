@@ -5,8 +5,10 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
+import django
 import pytest
 
+from tests.django_backends.hosts import SETTINGS
 from tests.documents import DOCS, FENCE, free_ports, read
 from tests.patience import PATIENCE
 from tests.sync.helpers import until
@@ -15,11 +17,11 @@ from tests.workers.helpers import member_pid, stop_member
 
 pytestmark = pytest.mark.slow
 
-SETTINGS, EXAMPLE = (code for _, code in FENCE.findall(read(DOCS / "django-cache.md")))
+[(_, EXAMPLE)] = FENCE.findall(read(DOCS / "django-cache.md"))
 PROJECT = f"""
 SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "test", ["*"], "urls"
 DATABASES = {{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}}}
-MIDDLEWARE = []
+INSTALLED_APPS, MIDDLEWARE = {["django_tasks"] * (django.VERSION < (6,))}, []
 {SETTINGS}
 """
 URLS = """
@@ -36,6 +38,19 @@ async def count_async(request):
     return HttpResponse(await cache.aincr("hits"))
 
 urlpatterns = [path("", count), path("async", count_async)]
+"""
+OWN_STORE = "from clusterconsensus.sync import Store\nstore = Store.from_env()"
+OWN_STORE_OPTIONS = """
+for each in (*CACHES.values(), *TASKS.values()):
+    each.setdefault("OPTIONS", {})["STORE"] = "own.store"
+"""
+COMMANDS = """
+from django.core.management import call_command
+
+call_command("check", fail_level="WARNING")
+call_command("check", deploy=True)
+for name in ("migrate", "makemigrations", "showmigrations", "createcachetable"):
+    call_command(name, skip_checks=False)
 """
 
 
@@ -55,9 +70,12 @@ def manage(*arguments):
     return subprocess.check_output(command, text=True, timeout=PATIENCE)
 
 
-def test_check_and_migrate_start_no_member(data):
-    manage("check")
-    manage("migrate")
+@pytest.mark.parametrize("has_own_store", [False, True])
+def test_commands_that_need_no_store_start_no_member(data, has_own_store):
+    if has_own_store:
+        (data.parent / "own.py").write_text(OWN_STORE)
+        (data.parent / "project.py").write_text(PROJECT + OWN_STORE_OPTIONS)
+    manage("shell", "-c", COMMANDS)
     assert not data.exists()
 
 

@@ -54,8 +54,8 @@ class Redis:
 """
 
 
-def test_settings_have_at_most_15_lines_and_the_views_do_not_know_the_library():
-    assert len(SETTINGS.splitlines()) <= 15
+def test_settings_have_at_most_20_lines_and_the_views_do_not_know_the_library():
+    assert len(SETTINGS.splitlines()) <= 20
     assert "clusterconsensus" not in FILES["shop/views.py"]
 
 

@@ -150,6 +150,14 @@ async def test_evictions_are_counted_and_logged_once_per_cache(cluster, caplog, 
 
 
 @at_levels(7)
+async def test_eviction_warning_shows_only_the_scheme_of_a_url(cluster, caplog):
+    cache = cache_of(cluster.process(), "redis://:s3cret@127.0.0.1/1", max_entries=1)
+    for key in "ab":
+        await cache.set({key: "v"})
+    assert "the cache 'redis' began to evict" in caplog.text
+
+
+@at_levels(7)
 async def test_expiry_deletion_and_refused_write_are_not_evictions(cluster, monkeypatch):
     def refuse(draft):
         raise QuotaExceededError("full")

@@ -30,5 +30,5 @@ class Evictions:
                 logger.warning(
                     "the cache '%s' began to evict entries before they expire; to keep them, raise "
                     "its max_entries or max_bytes, or the store's quota",
-                    display(name),
+                    display(name.partition(b"%3A%2F%2F")[0]),  # a URL may hold a password
                 )
