@@ -46,9 +46,8 @@ def enqueue(request, name):
 
 def result(request, id):
     found = flaky.get_backend().get_result(id)
-    return HttpResponse(
-        " ".join([found.status, *(e.exception_class.__name__ for e in found.errors)])
-    )
+    errors = [error.exception_class.__name__ for error in found.errors]
+    return HttpResponse(" ".join([found.status, *errors]))
 
 
 def is_idle(request):
@@ -56,7 +55,7 @@ def is_idle(request):
 
 
 def flood(request, name):
-    """Write 1,000 entries that outlast the login limit, and return whether the very first remains."""
+    """Write 1,000 entries that outlast the login limit, and return whether the first remains."""
     cache.set_many({f"{name}:{number}": 1 for number in range(1000)}, 86400)
     return HttpResponse(str(cache.has_key("0:0")))
 

@@ -64,7 +64,10 @@ def add_users(apps, editor):
 
 
 class Migration(migrations.Migration):
-    dependencies = [("home", "0002_create_homepage"), ("auth", "0012_alter_user_first_name_max_length")]
+    dependencies = [
+        ("home", "0002_create_homepage"),
+        ("auth", "0012_alter_user_first_name_max_length"),
+    ]
     operations = [migrations.RunPython(add_users)]
 """
 """The migration of a later deploy."""

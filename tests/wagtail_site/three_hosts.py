@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.django_backends.hosts import MIGRATE, SETTINGS, SHORT_TIMEOUT, three_hosts
+from tests.harness.members import stop_member
 from tests.harness.processes import read_text
 from tests.harness.waiting import until
 from tests.patience import PATIENCE
@@ -130,6 +131,7 @@ class Site:
         """Follow the runbook for a host that has lost its disk."""
         for process in victim.processes:
             process.end()
+        stop_member(victim.data)
         shutil.rmtree(victim.data)
         victim.start_services(CLUSTERCONSENSUS_SET=SHORT_TIMEOUT)
         cookie = self.editor.cookies["sessionid"]
