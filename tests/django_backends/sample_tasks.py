@@ -33,6 +33,11 @@ def call_hook(context):
 
 
 @task
+def needs_argument(name):
+    calls.append(name)
+
+
+@task
 async def exit_async():
     sys.exit("no more")
 
