@@ -1,4 +1,4 @@
-"""The tasks of ``test_tasks``. Importing this module needs Django's settings."""
+"""The tasks of ``task_app``. Importing this module needs Django's settings."""
 
 import asyncio
 import sys

@@ -4,12 +4,14 @@ import json
 import re
 import signal
 from pathlib import Path
+from unittest import mock
 
 import django
 import pytest
 
 from tests.jobs.processes import Site
 from tests.patience import BUSY, PATIENCE
+from tests.processes.releases import RELEASES, unpacked
 from tests.sync.helpers import served, until
 
 IS_BACKPORT = django.VERSION < (6,)
@@ -203,6 +205,46 @@ def test_wrong_option_is_explained(site, arguments, options, message):
     assert worker(site, *arguments).wait(PATIENCE) != 0
     assert site.logged(message)
     assert not site.logged("Traceback")
+
+
+@pytest.mark.slow
+def test_reload_finishes_the_running_task_survives_an_error_and_loads_the_new_code(site):
+    def save_until(path, text, message):  # the watcher may not have seen the file yet
+        until(lambda: site.logged(message) or site.write(path, text))
+
+    process = worker(site, "--reload", "--grace", "1h")
+    settings = (site.directory / "settings.py").read_text()
+    run(site, "hold.enqueue()")
+    until(lambda: site.lines("began"))
+    save_until("settings.py", "syntax error", "`check` failed")
+    site.write("shop.py", TASKS.replace("no luck", "new code"))
+    site.write("settings.py", settings)
+    until(lambda: site.logged("for the running jobs"))
+    run(site, "fail.enqueue()")
+    site.write("release", "")
+    until(lambda: statuses(site) == ["FAILED", "SUCCESSFUL"])
+    assert (site.lines("began"), site.logged("ValueError: new code")) == (["1"], 1)
+    process.terminate()
+    assert process.wait(PATIENCE) == 0
+
+
+@pytest.mark.slow
+def test_worker_of_0_6_0_runs_scheduled_and_rerun_tasks(site, tmp_path_factory):
+    def old_worker():
+        with mock.patch.dict(site.environment, PYTHONPATH=str(released)):
+            return worker(site)
+
+    released = unpacked(RELEASES[6], tmp_path_factory)
+    configure(site, ["default", "idle"], SCHEDULES={"shop.fail": "* * * * * *"})
+    scheduler = worker(site, "--queue", "idle")
+    until(lambda: records(site))
+    scheduler.terminate()
+    assert scheduler.wait(PATIENCE) == 0
+    configure(site)
+    old_worker()
+    until(lambda: set(statuses(site)) == {"FAILED"})
+    assert site.python("-m", "django", "clusterconsensus_failed", "--retry-all").wait(PATIENCE) == 0
+    until(lambda: {len(each["errors"]) for each in records(site)} == {2})
 
 
 @pytest.mark.slow

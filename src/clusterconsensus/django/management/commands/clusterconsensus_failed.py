@@ -32,17 +32,15 @@ class Command(BaseCommand):
         try:
             records = records_of(backend)
             Execution(backend, records).sweep()  # a task that has lost its entry has failed too
-            if options["retry_all"]:
-                failed = sorted(
-                    (each.enqueued_at.timestamp(), each.id) for each in records.failed()
-                )
-                self._rerun(records, [id for _, id in failed])
-            elif options["retry"]:
+            if options["retry"]:
                 if refused := self._rerun(records, [*dict.fromkeys(options["retry"])]):
                     raise CommandError(f"no failed task has the id {printable(', '.join(refused))}")
+                return
+            failed = sorted(_summary(each, options["verbosity"] > 1) for each in records.failed())
+            if options["retry_all"]:
+                self._rerun(records, [id for _, id, _ in failed])
             else:
-                is_verbose = options["verbosity"] > 1
-                for text in sorted(_describe(each, is_verbose) for each in records.failed()):
+                for _, _, text in failed:
                     self.stdout.write(text)
         except ConsensusError as error:
             raise CommandError(error) from error
@@ -54,15 +52,16 @@ class Command(BaseCommand):
         return refused
 
 
-def _describe(record: Record, is_verbose: bool) -> str:
-    """Return a line with a task's last error, and optionally the traceback of each attempt."""
+def _summary(record: Record, is_verbose: bool) -> tuple[float, str, str]:
+    """Return when a task failed, its id, and a line with its last error or also its tracebacks."""
+    time = record.finished_at or record.enqueued_at
     text = record.errors[-1]["traceback"]
     name = record.errors[-1]["exception_class_path"].rpartition(".")[2]
-    summary = text[start:].strip() if (start := text.rfind(f"{name}: ")) >= 0 else name
-    fields = f"{record.finished_at:%Y-%m-%d %H:%M:%S%z}", record.id, record.path, summary
+    cause = text[start:].strip() if (start := text.rfind(f"{name}: ")) >= 0 else name
+    fields = f"{time:%Y-%m-%d %H:%M:%S%z}", record.id, record.path, cause
     lines = ["  ".join(map(printable, fields))]
     for error in record.errors if is_verbose else ():
         lines += [
             f"    {printable(line, LONGEST_ERROR)}" for line in error["traceback"].splitlines()
         ]
-    return "\n".join(lines)
+    return time.timestamp(), record.id, "\n".join(lines)

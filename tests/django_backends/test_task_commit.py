@@ -1,0 +1,22 @@
+"""``ON_COMMIT``, with Django's own test runner and real transactions."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.patience import PATIENCE
+
+
+def test_tasks_follow_their_transactions():
+    done = subprocess.run(
+        [sys.executable, "-m", "django", "test", f"{__package__}.committing_cases"],
+        cwd=Path(__file__).parents[2],
+        env=os.environ | {"DJANGO_SETTINGS_MODULE": f"{__package__}.committing"},
+        capture_output=True,
+        text=True,
+        timeout=2 * PATIENCE,
+    )
+    assert done.returncode == 0, done.stderr
+    assert "Ran 10 tests" in done.stderr
+    assert "interrupted" not in done.stderr

@@ -1,0 +1,321 @@
+"""Retries, time limits and schedules of tasks, and the command that reruns the failed ones."""
+
+import io
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timedelta
+from importlib import import_module
+from zoneinfo import ZoneInfo
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.test import override_settings
+
+from clusterconsensus import OutcomeUnknownError
+from clusterconsensus.store.model.operations import SetQuota
+from clusterconsensus.sync.wrapper import bridge_of, wrapped
+from tests.django_backends import task_app
+from tests.django_backends.task_app import MODULE, QUEUE, backend, configured, refreshed, work
+from tests.patience import BUSY, PATIENCE
+from tests.sync.helpers import until
+
+app, own_settings, signalled = task_app.app, task_app.own_settings, task_app.signalled
+
+TASKS = "clusterconsensus.django.tasks"
+DAILY = {f"{MODULE}.echo": "0 3 * * *"}
+
+
+def failing(app, attempts, message="no luck"):
+    """Enqueue a task whose first attempts raise."""
+
+    def hook(context):
+        if context.attempt <= attempts:
+            raise ValueError(f"{message} {context.attempt}")
+        return context.attempt
+
+    app.hook = hook
+    return app.call_hook.enqueue()
+
+
+def failed_command(*arguments):
+    module = import_module("clusterconsensus.django.management.commands.clusterconsensus_failed")
+    call_command(module.Command(), *arguments, stdout=(output := io.StringIO()))
+    return output.getvalue().splitlines()
+
+
+# -- MAX_ATTEMPTS
+
+
+@pytest.mark.parametrize(("failures", "status"), [(3, "SUCCESSFUL"), (4, "FAILED")])
+@pytest.mark.parametrize("max_tries", [1, 8])
+def test_task_gets_all_its_attempts_whatever_max_tries_is(
+    app, signalled, max_tries, failures, status
+):
+    with configured(MAX_ATTEMPTS=4, MAX_TRIES=max_tries):
+        result = failing(app, failures)
+        work(app)
+    assert (refreshed(result).status, result.attempts, len(result.errors)) == (status, 4, failures)
+    assert [each for _, each in signalled] == ["READY", *["RUNNING"] * 4, status]
+    assert not app.store.range("queue/").kvs
+
+
+def test_failed_attempt_shows_its_error_during_the_backoff(app, caplog):
+    with configured(MAX_ATTEMPTS=2), backend(app).jobs(["default"]):
+        result = failing(app, 1)
+        until(lambda: "no luck 1" in caplog.text)
+        assert "no luck 1" in refreshed(result).errors[0].traceback
+        assert result.status != "FAILED"
+        app.store.advance(2)
+        until(lambda: refreshed(result).status == "SUCCESSFUL")
+
+
+def test_tries_of_a_worker_that_lacks_the_task_use_up_no_attempt(app, monkeypatch):
+    def import_task(path):
+        if next(lacks, False):
+            raise ImportError(path)
+        return app.call_hook
+
+    with configured(MAX_ATTEMPTS=2, MAX_TRIES=3):
+        result, lacks = failing(app, 1), iter([True, True])
+        monkeypatch.setattr(f"{TASKS}.results.import_task", import_task)
+        work(app)
+    assert refreshed(result).return_value == 2
+
+
+def test_invalid_return_value_is_not_retried(app):
+    app.hook = lambda context: {1}
+    with configured(MAX_ATTEMPTS=3):
+        result = app.call_hook.enqueue()
+        work(app)
+    assert (refreshed(result).status, result.attempts) == ("FAILED", 1)
+
+
+def test_oldest_errors_make_room_in_the_record(app):
+    with configured(MAX_ATTEMPTS=8):
+        result = failing(app, 8, "😀" * 30_000)
+        work(app)
+    [error] = refreshed(result).errors
+    assert (result.attempts, error.traceback[-4:]) == (8, "😀 8\n")
+
+
+# -- TIME_LIMIT
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_hung_task_fails_each_attempt_frees_its_queue_and_changes_nothing_later(
+    app, signalled, caplog, attempts
+):
+    def call_supplier(context):
+        return woken.wait(PATIENCE)
+
+    app.hook, woken = call_supplier, threading.Event()
+    with configured(TIME_LIMIT=0.2 * BUSY, MAX_ATTEMPTS=attempts), backend(app).jobs(["default"]):
+        hung, later = app.call_hook.enqueue(), app.echo.enqueue()
+        until(lambda: refreshed(later).is_finished and refreshed(hung).is_finished)
+        until(lambda: caplog.text.count("its thread is still running") == attempts)
+        before = app.store.range("django-tasks:").kvs
+        woken.set()
+        until(lambda: caplog.text.count("a job ended after") == attempts)
+        assert app.store.range("django-tasks:").kvs == before
+    assert (hung.status, hung.attempts, later.status) == ("FAILED", attempts, "SUCCESSFUL")
+    assert [each.exception_class for each in hung.errors] == [TimeoutError] * attempts
+    assert "in call_supplier" in hung.errors[0].traceback
+    assert [each for _, each in signalled].count("FAILED") == 1
+    assert not app.store.range("queue/").kvs
+
+
+def test_async_task_is_cancelled_at_the_limit_of_each_attempt(app):
+    with configured(TIME_LIMIT=0.05, MAX_ATTEMPTS=2):
+        result = app.wait_for_ever.enqueue()
+        work(app)
+    until(lambda: app.calls == ["waiting", "cancelled"] * 2)
+    assert (refreshed(result).status, len(result.errors)) == ("FAILED", 2)
+    assert result.errors[1].traceback.endswith("exceeded its TIME_LIMIT of 0.05 s\n")
+
+
+def test_task_that_returns_just_after_its_limit_has_failed_that_attempt(app):
+    def hook(context):
+        until(lambda: refreshed(context.task_result).errors or context.attempt > 1)
+        return context.attempt
+
+    app.hook = hook
+    with configured(TIME_LIMIT=0.2 * BUSY, MAX_ATTEMPTS=2):
+        result = app.call_hook.enqueue()
+        work(app)
+    assert (refreshed(result).return_value, len(result.errors)) == (2, 1)
+
+
+def test_task_within_its_limit_leaves_no_timer(app):
+    with configured(TIME_LIMIT=3600):
+        result = app.echo.enqueue()
+        work(app)
+    assert refreshed(result).status == "SUCCESSFUL"
+    until(lambda: all(getattr(each, "interval", 0) != 3600 for each in threading.enumerate()))
+
+
+# -- SCHEDULES
+
+
+def next_night(app, zone):
+    now = app.store.advance(0).astimezone(ZoneInfo(zone))
+    return now.replace(hour=3, minute=0, second=0, microsecond=0) + timedelta(days=now.hour >= 3)
+
+
+def registered(app):
+    until(lambda: len(app.store.range(".schedules/").kvs) == 2)
+
+
+def test_each_tick_in_the_projects_time_zone_enqueues_once_with_two_workers(app, signalled):
+    queue = app.store.queue(QUEUE)
+    app.store.advance(next_night(app, "Asia/Kolkata") + timedelta(hours=1))
+    with (
+        override_settings(TIME_ZONE="Asia/Kolkata"),
+        configured(SCHEDULES=DAILY),
+        backend(app).jobs([]),
+        backend(app).jobs([]),
+    ):
+        registered(app)
+        for count in range(2):
+            app.store.advance(next_night(app, "Asia/Kolkata") - timedelta(minutes=10))
+            assert queue.size() == count
+            app.store.advance(1200)
+            assert queue.size() == count + 1
+    work(app)
+    assert app.calls == [[], []]
+    assert [each for _, each in signalled].count("READY") == 2
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+@pytest.mark.parametrize(("sweep_seconds", "wait", "count"), [(60, 120, 1), (10**9, 86400, 2)])
+def test_tick_whose_runner_failed_is_enqueued_once_by_the_next_sweep_or_tick(
+    app, monkeypatch, is_applied, sweep_seconds, wait, count
+):
+    def time_out(*arguments):
+        if is_applied:
+            write(*arguments)
+        requests.append(arguments)
+        raise OutcomeUnknownError("timed out")
+
+    write, requests = app.store.transaction, []
+    monkeypatch.setattr(f"{TASKS}.backend.SWEEP_SECONDS", sweep_seconds)
+    with configured(SCHEDULES=DAILY), backend(app).jobs([]):
+        registered(app)
+        monkeypatch.setattr(app.store, "transaction", time_out)
+        app.store.advance(86400)
+        monkeypatch.setattr(app.store, "transaction", write)
+        app.store.advance(wait)
+    assert not write(*requests[0]).succeeded  # a request that arrives late
+    assert app.store.queue(QUEUE).size() == count
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"ON_COMMIT": "yes"}, "ON_COMMIT"),
+        ({"TIME_LIMIT": 0}, "TIME_LIMIT"),
+        ({"TIME_LIMIT": float("nan")}, "TIME_LIMIT"),
+        ({"MAX_ATTEMPTS": 1001}, "1000"),
+        ({"SCHEDULES": ["a.b"]}, "SCHEDULES"),
+        ({"SCHEDULES": {"a.b": 60}}, "SCHEDULES"),
+        ({"SCHEDULES": {"missing.task": "@daily"}}, "No module named 'missing'"),
+        ({"SCHEDULES": {f"{MODULE}.plain": "@daily"}}, "is not a Task"),
+        ({"SCHEDULES": {f"{MODULE}.needs_argument": "@daily"}}, "required argument: 'name'"),
+        ({"SCHEDULES": {f"{MODULE}.echo": "61 * * * *"}}, "bad minute '61'"),
+        ({"STORE": "missing.module.store"}, "STORE"),
+    ],
+)
+def test_check_names_a_bad_option_without_a_store(app, monkeypatch, options, text):
+    monkeypatch.setattr("clusterconsensus.sync.Store.from_env", pytest.fail)
+    with configured(STORE=None, SCHEDULES={f"{MODULE}.call_hook": "CRON_TZ=UTC 0 3 * * *"}):
+        assert backend(app).check() == []
+    with configured(**{"STORE": None, **options}):
+        [error] = backend(app).check()
+    assert text in error.msg
+
+
+def test_check_does_not_import_the_module_of_the_store(app, monkeypatch, tmp_path):
+    (tmp_path / "starts_a_member.py").write_text("raise AssertionError")
+    monkeypatch.syspath_prepend(tmp_path)
+    with configured(STORE="starts_a_member.store"):
+        assert backend(app).check() == []
+
+
+# -- clusterconsensus_failed
+
+
+def test_failed_tasks_are_listed_oldest_first_with_escaped_errors(app, monkeypatch):
+    monkeypatch.setattr(f"{TASKS}.records.RECORDS_PAGE", 2)
+    results = [failing(app, 1, "a\x1b[2J\nb\u202e\ud800") for _ in range(5)]
+    app.echo.enqueue("FAILED")
+    work(app)
+    lines, verbose = failed_command(), failed_command("-v", "2")
+    assert [line.split("  ")[1:] for line in lines] == [
+        [each.id, f"{MODULE}.call_hook", r"ValueError: a\x1b[2J\nb\u202e\ud800 1"]
+        for each in results
+    ]
+    assert datetime.fromisoformat(lines[0].split("  ")[0]) <= refreshed(results[0]).finished_at
+    assert [line for line in verbose if not line.startswith("    ")] == lines
+    assert sum("in hook" in line for line in verbose) == 5
+    assert all(map(str.isprintable, verbose))
+
+
+def test_rerun_keeps_the_id_restores_the_attempts_and_does_not_expire(app):
+    with configured(MAX_ATTEMPTS=2, RESULT_TTL=600):
+        first, second, fine = failing(app, 3), failing(app, 3), app.echo.enqueue()
+        work(app)
+        with pytest.raises(CommandError, match=rf"has the id {fine.id}, \\udc80$"):
+            failed_command("--retry", first.id, fine.id, first.id, "\udc80")
+        assert (refreshed(first).status, refreshed(second).status) == ("READY", "FAILED")
+        assert failed_command("--retry-all") == ["Tasks enqueued again: 1"]
+        app.store.advance(1000)
+        work(app)
+        assert [refreshed(each).return_value for each in (first, second)] == [4, 4]
+        assert (len(first.errors), failed_command()) == (3, [])
+
+
+def test_concurrent_reruns_enqueue_once(app, monkeypatch):
+    def write_together(*arguments):
+        barrier.wait(PATIENCE)
+        return write(*arguments)
+
+    result, write, barrier = failing(app, 1), app.store.transaction, threading.Barrier(4)
+    work(app)
+    monkeypatch.setattr(app.store, "transaction", write_together)
+    with ThreadPoolExecutor(4) as threads:
+        assert sum(threads.map(backend(app)._records().rerun, [result.id] * 4)) == 1
+    assert app.store.queue(QUEUE).size() == 1
+
+
+def test_abandoned_task_is_listed_and_its_rerun_replaces_the_dead_letter(app, monkeypatch):
+    result = app.echo.enqueue()
+    with monkeypatch.context() as old_version:
+        old_version.setattr(app, "echo", app.plain)
+        work(app)
+        [line] = failed_command()
+    assert "TaskAbandonedError: its entry is a dead letter" in line
+    failed_command("--retry", result.id)
+    work(app)
+    assert (refreshed(result).status, app.store.queue(QUEUE).dead()) == ("SUCCESSFUL", [])
+
+
+def test_earlier_entry_of_a_rerun_task_does_not_run_it(app):
+    result = failing(app, 1)
+    task_app.deliver(app, result, token=1)  # its acknowledgement is lost
+    failed_command("--retry-all")
+    records = backend(app)._records()
+    with records.queue("default").take() as earlier:
+        assert earlier.id != records.entry_id("default", result.id)
+        import_module(f"{TASKS}.execution").Execution(backend(app), records).run(result, earlier)
+    assert refreshed(result).attempts == 1
+    work(app)
+    assert refreshed(result).return_value == 2
+
+
+def test_task_with_a_long_error_runs_again_in_a_full_store(app):
+    result = failing(app, 1, "x" * 5000)
+    work(app)
+    failed_command("--retry-all")
+    bridge_of(app.store).call(lambda: wrapped(app.store).change(SetQuota(1000)))
+    with backend(app).jobs(["default"], grace=0):
+        until(lambda: refreshed(result).status == "SUCCESSFUL")
