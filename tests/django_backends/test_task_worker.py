@@ -209,16 +209,18 @@ def test_wrong_option_is_explained(site, arguments, options, message):
 
 @pytest.mark.slow
 def test_reload_finishes_the_running_task_survives_an_error_and_loads_the_new_code(site):
-    def save_until(path, text, message):  # the watcher may not have seen the file yet
-        until(lambda: site.logged(message) or site.write(path, text))
+    def save(path, text):
+        site.write("draft", text)
+        (site.directory / "draft").replace(site.directory / path)
 
     process = worker(site, "--reload", "--grace", "1h")
     settings = (site.directory / "settings.py").read_text()
     run(site, "hold.enqueue()")
     until(lambda: site.lines("began"))
-    save_until("settings.py", "syntax error", "`check` failed")
-    site.write("shop.py", TASKS.replace("no luck", "new code"))
-    site.write("settings.py", settings)
+    # The watcher may not have seen the file yet.
+    until(lambda: site.logged("`check` failed") or save("settings.py", "syntax error"))
+    save("shop.py", TASKS.replace("no luck", "new code"))
+    save("settings.py", settings)
     until(lambda: site.logged("for the running jobs"))
     run(site, "fail.enqueue()")
     site.write("release", "")
