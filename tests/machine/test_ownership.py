@@ -583,7 +583,8 @@ def test_fingerprint_equals_that_of_the_release_without_guards(level, tmp_path_f
         command = [sys.executable, "-c", program]
         return subprocess.check_output(command, env={**os.environ, **environment}, text=True)
 
-    program = FINGERPRINTED.replace("runtime.versions.replay", "runtime.replay")
+    package = "runtime.replay" if level < 6 else "runtime.versions.replay"
+    program = FINGERPRINTED.replace("runtime.versions.replay", package)
     released = output(program, PYTHONPATH=str(unpacked(RELEASES[level], tmp_path_factory)))
     owned = (
         "from clusterconsensus.machine.ownership import Ownership\n"
