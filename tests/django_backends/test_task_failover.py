@@ -63,6 +63,7 @@ def test_each_claimed_tick_enqueues_once_although_workers_and_the_master_die(tmp
             (master.home / moment).touch()
             assert until(master.start(worker).poll, "the worker dies") == 9
             (master.home / moment).unlink()
+            master.processes.pop()
         master.start(worker)
         master.make_master(master.name)
         until(lambda: len(master.started_tasks()) > 3, "the schedule runs again")

@@ -6,18 +6,20 @@ Django keeps the callbacks, and drops those of a transaction or savepoint that i
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 from django.db import connections
 
 
+@dataclass(eq=False)
 class _Callback:
-    """Notes the commit of one database. The last callback in ``waiting`` runs the action."""
+    """The commit of one database. The last callback in ``waiting`` runs the action."""
 
-    def __init__(self, subject: Any, action: Callable[[], None], waiting: set[_Callback]) -> None:
-        self.subject = subject
-        self.action = action
-        self.waiting = waiting
+    key: object
+    subject: Any
+    action: Callable[[], None]
+    waiting: set[_Callback]
 
     def __call__(self) -> None:
         if self in self.waiting:  # a test can run a callback twice
@@ -26,21 +28,21 @@ class _Callback:
                 self.action()
 
 
-def after_commit(subject: object, action: Callable[[], None]) -> None:
+def after_commit(key: object, subject: object, action: Callable[[], None]) -> None:
     """Run an action after the commits, or now if there is no transaction."""
     waiting: set[_Callback] = set()
     for connection in connections.all(initialized_only=True):
         # Without autocommit, the end of the block is no commit and runs no callbacks.
         if connection.in_atomic_block and connection.commit_on_exit:
-            waiting.add(callback := _Callback(subject, action, waiting))
+            waiting.add(callback := _Callback(key, subject, action, waiting))
             connection.on_commit(callback)
     if not waiting:
         action()
 
 
-def pending_subjects() -> Iterator[Any]:
-    """Yield the subjects of the actions that wait for a transaction of this thread."""
-    return (callback.subject for callback in _callbacks() if callback in callback.waiting)
+def pending(key: object) -> Any:
+    """Return the subject of an action that waits for a transaction of this thread, or None."""
+    return next((each.subject for each in _callbacks() if each.key == key and each.waiting), None)
 
 
 def run_pending() -> None:
