@@ -258,13 +258,13 @@ async def test_clear_spares_caches_with_similar_names(cluster):
 
 
 @at_levels(6, 7)
-async def test_clear_deletes_at_most_1000_entries_in_a_change(cluster):
+async def test_clear_deletes_at_most_250_entries_in_a_change(cluster):
     cache = cache_of(cluster.process())
-    await cache.set(dict.fromkeys([b"", b"\xff" * 9, *names(b"k", 2100)], "v"), ttl=600)
+    await cache.set(dict.fromkeys([b"", b"\xff" * 9, *names(b"k", 600)], "v"), ttl=600)
     before = len(cluster.state.space.history)
     await asyncio.gather(cache.clear(), cache.clear())
     deleted = [len(events) for _, events in list(cluster.state.space.history)[before:]]
-    assert (sorted(deleted), cluster.state.size_bytes) == ([102, 1000, 1000], 0)
+    assert (sorted(deleted), cluster.state.size_bytes) == ([102, 250, 250], 0)
 
 
 @at_levels(7)
@@ -272,10 +272,10 @@ async def test_clear_ends_and_removes_all_earlier_entries_while_others_write(clu
     async def write():
         for batch in range(20):
             await cache_of(writer, max_entries=10**6).set(
-                dict.fromkeys(names(b"k1-%02d-" % batch, 1000), "v")
+                dict.fromkeys(names(b"k1-%02d-" % batch, 500), "v")
             )
 
-    writer, cache, old = cluster.process(), cache_of(cluster.process()), names(b"k", 2100)
+    writer, cache, old = cluster.process(), cache_of(cluster.process()), names(b"k", 600)
     await cache.set(dict.fromkeys(old, "v"))
     writing = asyncio.create_task(write())
     await cache.clear()
@@ -287,12 +287,12 @@ async def test_clear_ends_and_removes_all_earlier_entries_while_others_write(clu
 @at_levels(7)
 async def test_cancelled_clear_stops_and_can_be_repeated(cluster):
     cache = cache_of(cluster.process())
-    await cache.set(dict.fromkeys(names(b"k", 3000), "v"))
+    await cache.set(dict.fromkeys(names(b"k", 750), "v"))
     clearing = asyncio.create_task(cache.clear())
     await anext(cluster.state.watches.open(b"", None, cluster.state.space.revision + 1))
     await stop(clearing)
     await asyncio.sleep(1)
-    assert len(cluster.state.space.keys) == 2000
+    assert len(cluster.state.space.keys) == 500
     await cache.clear()
     assert cluster.state.size_bytes == 0
 
