@@ -49,8 +49,9 @@ from django.core.management import call_command
 
 call_command("check", fail_level="WARNING")
 call_command("check", deploy=True)
-for name in ("migrate", "makemigrations", "showmigrations", "createcachetable"):
+for name in ("migrate", "makemigrations", "showmigrations"):
     call_command(name, skip_checks=False)
+call_command("createcachetable")
 """
 
 
