@@ -17,6 +17,7 @@ from typing import NoReturn
 import msgspec
 
 from bench import etcd, expiry, growth, large, limits, many, ours, restart, theirs
+from bench.django import scenarios as django
 from bench.figures import Figures
 from bench.processes import BenchError
 from bench.report import build_report, console, print_table
@@ -32,6 +33,7 @@ OUTAGE_STAGES = ("failover", "silence")
 STAGES = (
     "store",
     "web",
+    "django",
     "limits",
     "pysyncobj",
     "etcd",
@@ -90,6 +92,8 @@ class Benchmark:
                 self._store(path / "store")
             if "web" in self._stages:
                 self._attempt("web", partial(self._web, path))
+            if "django" in self._stages:
+                self._attempt("django", partial(self._django, path))
             if "limits" in self._stages:
                 self._attempt("limits", partial(self._limits, path))
             if "pysyncobj" in self._stages:
@@ -120,6 +124,9 @@ class Benchmark:
 
     def _web(self, path: Path) -> None:
         web.measure(self.figures, path / "web", self._rows, self._plan.load_seconds / 12)
+
+    def _django(self, path: Path) -> None:
+        django.measure(self.figures, path / "django", self._plan.load_seconds / 12)
 
     def _limits(self, path: Path) -> None:
         limits.measure(self.figures, path / "limits", quick=self._plan.rounds == 1)

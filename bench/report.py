@@ -15,6 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from bench import theirs
+from bench.django import table as django
 from bench.figures import Figures, Summary, readable
 from bench.growth import GROWTH
 from bench.ours import ROLES, TRANSPORTS
@@ -194,6 +195,7 @@ def build_report(figures: Figures, directory: Path, *, quick: bool, seconds: flo
         figures.ratio(*ratio)
     add_ratios(figures)
     web.add_ratios(figures)
+    django.add_ratios(figures)
     summaries = figures.summaries()
     return Report(
         version=1,
@@ -235,13 +237,16 @@ def print_table(report: Report) -> None:
         table.add_column(heading, justify="right")
     table.add_column("unit")
     group = ""
-    store, workers = {}, {}
+    store, workers, sites = {}, {}, {}
     for summary in (*report.figures, *report.ratios):
         if summary.name.startswith(("store.", "ratio.store.")):
             store[summary.name] = summary
             continue
         if summary.name.startswith(("web.", "ratio.web.")):
             workers[summary.name] = summary
+            continue
+        if summary.name.startswith(("django.", "ratio.django.")):
+            sites[summary.name] = summary
             continue
         head = summary.name.partition(".")[0]
         if group and head != group:
@@ -258,5 +263,7 @@ def print_table(report: Report) -> None:
         console.print(comparison_table(store))
     if workers:
         console.print(web.comparison_table(workers))
+    if sites:
+        console.print(django.comparison_table(sites))
     for failure in report.failures:
         console.print(f"[red]failed: {failure}[/red]", highlight=False, markup=True)
