@@ -102,13 +102,15 @@ def test_oldest_errors_make_room_in_the_record(app):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("attempts", [1, 2])
+@pytest.mark.parametrize(("attempts", "has_old_member"), [(1, False), (2, False), (1, True)])
 def test_hung_task_fails_each_attempt_frees_its_queue_and_changes_nothing_later(
-    app, signalled, caplog, attempts
+    app, signalled, caplog, monkeypatch, attempts, has_old_member
 ):
     def call_supplier(context):
         return woken.wait(PATIENCE)
 
+    if has_old_member:
+        monkeypatch.setattr(f"{TASKS}.records.Records.acknowledge", lambda *arguments: False)
     app.hook, woken = call_supplier, threading.Event()
     with configured(TIME_LIMIT=0.2 * BUSY, MAX_ATTEMPTS=attempts), backend(app).jobs(["default"]):
         hung, later = app.call_hook.enqueue(), app.echo.enqueue()
@@ -118,11 +120,11 @@ def test_hung_task_fails_each_attempt_frees_its_queue_and_changes_nothing_later(
         woken.set()
         until(lambda: caplog.text.count("a job ended after") == attempts)
         assert app.store.range("django-tasks:").kvs == before
+        until(lambda: not app.store.range("queue/").kvs)
     assert (hung.status, hung.attempts, later.status) == ("FAILED", attempts, "SUCCESSFUL")
     assert [each.exception_class for each in hung.errors] == [TimeoutError] * attempts
     assert "in call_supplier" in hung.errors[0].traceback
     assert [each for _, each in signalled].count("FAILED") == 1
-    assert not app.store.range("queue/").kvs
 
 
 def test_async_task_is_cancelled_at_the_limit_of_each_attempt(app):

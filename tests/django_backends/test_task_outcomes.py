@@ -9,12 +9,12 @@ from clusterconsensus import OutcomeUnknownError
 from clusterconsensus.store.model.atomic_operations import Finish
 from clusterconsensus.store.model.operations import SetQuota
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
-from tests.django_backends import test_tasks
-from tests.django_backends.test_tasks import QUEUE, backend, keys, refreshed, work
+from tests.django_backends import task_app
+from tests.django_backends.task_app import QUEUE, backend, keys, refreshed, work
 from tests.patience import PATIENCE
 from tests.sync.helpers import Background, until
 
-app, own_settings, signalled = test_tasks.app, test_tasks.own_settings, test_tasks.signalled
+app, own_settings, signalled = task_app.app, task_app.own_settings, task_app.signalled
 
 
 @pytest.fixture(autouse=True)
