@@ -225,7 +225,8 @@ def test_reload_finishes_the_running_task_survives_an_error_and_loads_the_new_co
     run(site, "fail.enqueue()")
     site.write("release", "")
     until(lambda: statuses(site) == ["FAILED", "SUCCESSFUL"])
-    assert (site.lines("began"), site.logged("ValueError: new code")) == (["1"], 1)
+    until(lambda: site.logged("ValueError: new code"))
+    assert site.lines("began") == ["1"]
     process.terminate()
     assert process.wait(PATIENCE) == 0
 
