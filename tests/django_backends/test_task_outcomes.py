@@ -86,6 +86,8 @@ def test_outcome_of_a_lost_claim_is_saved_if_no_other_attempt_has_started(
 
     monkeypatch.setattr(app, "hook", lose_claim)
     result = app.call_hook.enqueue()
+    with backend(app).jobs(["default"]):
+        until(lambda: app.calls and len(keys(app)) == 1)
     work(app)
     assert (refreshed(result).status, app.calls, len(keys(app))) == ("SUCCESSFUL", [1], 1)
     assert statuses(signalled) == ["READY", "RUNNING", "SUCCESSFUL"]

@@ -182,8 +182,10 @@ class StoreClock:
 
     def _tokens(self) -> set[int]:
         """Return the tokens of the entries and ticks that are being processed."""
-        state, tokens = self._store.state, set()
-        for id in self._store.internals.keeper.granted.keys() & state.leases.keys():
+        state, granted = self._store.state, self._store.internals.keeper.granted
+        # A job goes on after ``Queue.finish`` has removed its claim. No revision is negative.
+        tokens = {-id for id, lease in granted.items() if lease.expects_revocation}
+        for id in granted.keys() & state.leases.keys():
             for kv in filter(None, map(state.space.keys.get, state.leases[id].keys)):
                 if kv.key.startswith(_QUEUES):
                     tokens.add(kv.mod_revision)
