@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import gc
 import logging
 import threading
@@ -104,6 +105,19 @@ def twin(request, form):
 
 def failures(caplog):
     return [each for each in caplog.records if each.exc_info and each.levelname == "ERROR"]
+
+
+def test_job_does_not_see_the_context_variables_of_the_previous_one(twin):
+    def body(work):
+        seen.append(language.get())
+        language.set("de")
+        if len(seen) == 2:
+            raise KeyError
+
+    language, seen = contextvars.ContextVar("language", default="en"), []
+    twin.start(body)
+    until(lambda: len(seen) >= 3)
+    assert seen[:3] == ["en"] * 3
 
 
 def test_stop_waits_for_the_job_acknowledges_it_and_claims_no_more(twin, caplog):
