@@ -74,3 +74,8 @@ APPEND_WITH_LEVEL = 6
 
 ISOLATION_LEVEL = 6
 """A store records ``Deliveries``, and buries an entry for a death only if it ran alone."""
+
+# -- level 7
+
+SINGLE_TRY_LEVEL = 7
+"""With ``max_tries=1`` every death makes a dead letter, also that of a consumer of 0.6.0."""

@@ -167,6 +167,17 @@ def test_task_that_keeps_killing_its_worker_fails_with_the_reason(site):
 
 
 @pytest.mark.slow
+def test_task_with_one_try_fails_instead_of_running_again_after_a_death(site):
+    configure(site, CLAIM_TTL=2 * BUSY, MAX_TRIES=1)
+    run(site, "crash.enqueue()")
+    assert worker(site).wait(PATIENCE) == 9
+    successor = worker(site)
+    until(site.store.queue("django-tasks:default:default").dead)
+    run(site, f"assert crash.get_result({records(site)[0]['id']!r}).status == 'FAILED'")
+    assert (successor.poll(), len(records(site)[0]["worker_ids"])) == (None, 1)
+
+
+@pytest.mark.slow
 def test_worker_serves_only_its_queues_and_transactions_delay_only_on_commit(site):
     configure(site, queues=["default", "mails"])
     site.write("release", "")

@@ -88,7 +88,7 @@ async def test_stop_at_any_moment_runs_a_claimed_tick(cluster):
     assert [each.previous for each in ticks[1:]] == [each.time for each in ticks[:-1]]
 
 
-@at_levels(3, 4, 5)
+@at_levels(3, 4, 5, 6, 7)
 async def test_job_beyond_its_grace_is_requeued_without_using_a_try(cluster, caplog):
     store = cluster.process()
     loop = await started((await filled(store, max_tries=1)).run(hang, grace=7))
@@ -340,7 +340,7 @@ async def test_store_that_waits_for_a_job_refuses_take_without_a_request(cluster
     await closing
 
 
-@at_levels(3, 4, 5)
+@at_levels(3, 4, 5, 6, 7)
 async def test_take_block_that_a_close_interrupts_keeps_its_try(cluster):
     store = cluster.process()
     block = await started(hold((await filled(store, max_tries=1)).take()))

@@ -8,6 +8,7 @@ import pytest
 from tests.documents import DOCS, FENCE, read
 from tests.jobs.processes import Site
 from tests.patience import PATIENCE
+from tests.processes.releases import RELEASES, unpacked
 from tests.sync.helpers import served, until
 
 pytestmark = pytest.mark.slow
@@ -47,7 +48,7 @@ def test_worker_buries_and_names_only_the_entry_that_crashes_it(site):
             time.sleep(0.2)
 
         for name in "ab":
-            jobs.queue(name, ttl=2, max_tries=1)(resize)
+            jobs.queue(name, ttl=2, max_tries=2)(resize)
     """)
     first, second = (site.store.queue(name, str) for name in "ab")
     id, workers = first.put("broken"), []
@@ -64,6 +65,26 @@ def test_worker_buries_and_names_only_the_entry_that_crashes_it(site):
     assert workers[0].returncode == -signal.SIGSEGV
     until(lambda: site.logged(f"entry {id} of queue 'a' is a dead letter"))
     assert site.logged("in resize")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("releases", ["old old", "old new", "new old"])
+def test_workers_beside_0_6_0_do_not_repeat_a_single_try(site, releases, tmp_path_factory):
+    site.install("""
+        @jobs.queue("x", ttl=2, max_tries=1)
+        def pay(_):
+            note(sys.modules["clusterconsensus"].__version__ == "0.6.0")
+            os.kill(os.getpid(), signal.SIGKILL)
+    """)
+    own, old = site.environment, {"PYTHONPATH": str(unpacked(RELEASES[6], tmp_path_factory))}
+    first, second = (own | old if each == "old" else own for each in releases.split())
+    site.store.queue("x").put("100")
+    site.environment = first
+    assert site.worker("shop").wait(PATIENCE) == -signal.SIGKILL
+    site.environment = second
+    site.worker("shop")
+    until(site.store.queue("x").dead)
+    assert site.lines("notes") == [str(releases.startswith("old"))]
 
 
 EXITING = """
@@ -184,6 +205,29 @@ def test_sentry_receives_failures_with_the_documented_setting(site):
     site.store.queue("x", str).put("ada")
     site.worker("shop")
     until(lambda: set(site.lines("notes")) == {"ConnectionError mail", "KeyError report"})
+
+
+def test_django_jobs_share_a_persistent_connection_but_no_language_or_time_zone(site):
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db", "CONN_MAX_AGE": None}
+    site.write("settings.py", f"DATABASES = {{'default': {database}}}; TIME_ZONE = 'UTC'")
+    site.environment["DJANGO_SETTINGS_MODULE"] = "settings"
+    site.install("""
+        from django.db import connection
+        from django.utils import timezone, translation
+
+        @jobs.queue("x", concurrency=1)
+        def remind(_):
+            is_open = connection.connection is not None
+            note(translation.get_language(), timezone.get_current_timezone_name(), is_open)
+            connection.ensure_connection()
+            translation.activate("de")
+            timezone.activate("Asia/Tokyo")
+    """)
+    for value in "01":
+        site.store.queue("x").put(value)
+    site.worker("shop")
+    until(lambda: len(site.lines("notes")) == 2)
+    assert site.lines("notes") == ["en-us UTC False", "en-us UTC True"]
 
 
 @pytest.mark.parametrize("module", ["store", "sync"])
