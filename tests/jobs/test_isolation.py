@@ -4,6 +4,7 @@ import asyncio
 import collections
 import contextlib
 import itertools
+from functools import partial
 
 import pytest
 
@@ -11,18 +12,30 @@ from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Claim, Take
 from clusterconsensus.store.model.operations import RevokeLease, SetQuota
-from clusterconsensus.store.recipes.isolation import PATIENCE_SECONDS, Isolation
+from clusterconsensus.store.recipes import isolation
+from clusterconsensus.store.recipes.isolation import WAIT_SECONDS, WINDOW_SECONDS, Isolation
+from clusterconsensus.sync.wrapper import bridge_of, wrapped
+from clusterconsensus.testing import BlockingTemporaryStore
+from tests.patience import PATIENCE
 from tests.store.virtual import at_levels, hold, started, stop
+from tests.sync.helpers import until
 
 
 def now():
     return asyncio.get_running_loop().time()
 
 
+async def empty(queue, job, seconds=0):
+    with contextlib.suppress(WaitTimeoutError):
+        while True:
+            async with queue.take(timeout=seconds) as entry:
+                await job(entry)
+
+
 class Workers:
     """Supervised processes. An entry is the seconds that its job takes, and a "!" if it kills."""
 
-    def __init__(self, cluster, form="run", max_tries=1):
+    def __init__(self, cluster, form="run", max_tries=2):
         self.cluster, self.form, self.max_tries = cluster, form, max_tries
         self.store = cluster.process()
         self.runs = collections.Counter()
@@ -45,6 +58,12 @@ class Workers:
             while self.form == "take":
                 async with queue.take() as entry:
                     await job(entry)
+            while self.form == "poll":
+                await empty(queue, job)
+                await asyncio.sleep(0.5)
+            if self.form == "tick":
+                schedule = store.schedule(name, every=1, ttl=5)
+                await schedule.run(lambda _: empty(queue, job))
             await queue.run(job)
 
         async def handle(value, entry):
@@ -80,19 +99,19 @@ class Workers:
 async def lose(cluster, times=2, name=b"x"):
     """Have consumers claim the first entry of a queue and die."""
     for _ in range(times):
-        assert (await cluster.apply(Take(name, 1, 7, 5, isolates=True))).name
+        assert (await cluster.apply(Take(name, 99, 7, 5, isolates=True))).name
         await cluster.apply(RevokeLease(7))
 
 
-async def suspect(cluster, **options):
+async def suspect(cluster, losses=2, **options):
     queue = cluster.process().queue("x", **options)
     await queue.put("suspect")
-    await lose(cluster)
+    await lose(cluster, losses)
     return queue
 
 
 @pytest.mark.parametrize("form", ["run", "take", "jobs"])
-@pytest.mark.parametrize(("processes", "max_tries"), [(1, 1), (3, 1), (2, 5)])
+@pytest.mark.parametrize(("processes", "max_tries"), [(1, 2), (3, 2), (2, 5), (1, 12)])
 @at_levels(6)
 async def test_only_the_entry_that_kills_its_process_is_buried(
     cluster, form, processes, max_tries, caplog
@@ -105,32 +124,34 @@ async def test_only_the_entry_that_kills_its_process_is_buried(
     assert f"entry {letter.id} of queue 'a' is a dead letter" in caplog.text
 
 
-@pytest.mark.parametrize("entries", [("1!", "100"), ("100", "1!"), ("50!", "70"), ("1!", "2!")])
+@pytest.mark.parametrize("form", ["run", pytest.param("poll", marks=pytest.mark.slow), "tick"])
+@pytest.mark.parametrize("max_tries", [2, pytest.param(8, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("entries", [("1!", "100"), ("100", "1!"), ("1!", "2!")])
 @at_levels(6)
-async def test_culprit_is_found_although_jobs_outlast_the_patience(cluster, entries):
-    letters = await Workers(cluster).empty(a=entries, b=["3"] * 60)
+async def test_quick_culprit_is_found_beside_long_jobs_and_other_culprits(
+    cluster, form, max_tries, entries
+):
+    workers = Workers(cluster, form, max_tries)
+    letters = await workers.empty(a=entries, b=["3"] * 20)
     assert [each.value.decode() for each in letters] == [each for each in entries if "!" in each]
+    assert all(workers.runs[each.value] <= max(4, max_tries) for each in letters)
 
 
+@pytest.mark.parametrize(
+    "form", ["run", *(pytest.param(each, marks=pytest.mark.slow) for each in ("poll", "tick"))]
+)
 @at_levels(6)
-async def test_entry_that_was_only_claimed_ahead_survives_with_one_try(cluster):
-    async def job(entry):
-        store.response_seconds = 100  # the acknowledgement claims ahead, and is never answered
-
-    store, queue = cluster.process(), cluster.process().queue("x", max_tries=1)
-    for value in ("first", "ahead"):
-        await queue.put(value)
-    loop = await started(store.queue("x", ttl=5, max_tries=1).run(job))
-    store.is_partitioned = True
-    async with queue.take(timeout=10) as entry:
-        assert (entry.value, entry.tries, entry.is_last_try) == (b"ahead", 2, True)
-    await stop(loop)
+async def test_slow_culprit_is_buried_after_a_bounded_number_of_deaths(cluster, form):
+    workers = Workers(cluster, form)
+    letters = await workers.empty(a=["50!"], b=["3"] * 300)
+    assert [each.value for each in letters] == [b"50!"]
+    assert workers.runs[b"50!"] == workers.max_tries + 4
 
 
 @at_levels(6)
 async def test_one_death_delays_nothing_and_costs_no_change(cluster):
     store = cluster.process()
-    queue = store.queue("x", max_tries=1)
+    queue = store.queue("x", max_tries=2)
     for value in ("lost once", "long", "other"):
         await queue.put(value)
     await lose(cluster, 1)
@@ -154,33 +175,68 @@ async def test_deaths_leave_all_tries_for_exceptions(cluster):
     assert await queue.dead() == [b"suspect"]
 
 
+@pytest.mark.parametrize(("timeout", "waited"), [(None, WAIT_SECONDS), (1, 1), (0, 0)])
+@pytest.mark.parametrize("losses", [2, 3, 20])
 @at_levels(6)
-async def test_suspect_waits_for_a_long_job_only_until_its_patience_ends(cluster):
-    queue = await suspect(cluster)
+async def test_suspect_starts_beside_a_long_job_after_a_fixed_wait(
+    cluster, losses, timeout, waited
+):
+    queue = await suspect(cluster, losses)
     other = cluster.processes[0].queue("long")
     await other.put("long")
     long, began = await started(hold(other.take())), now()
-    with pytest.raises(WaitTimeoutError):
-        await hold(queue.take(timeout=1))
-    async with queue.take() as entry:
-        assert entry.tries == 3
-        assert now() - began == pytest.approx(PATIENCE_SECONDS, abs=0.5)
+    async with queue.take(timeout=timeout) as entry:
+        assert entry.tries == losses + 1
+        assert now() - began == pytest.approx(waited, abs=0.5)
     await stop(long)
+
+
+@at_levels(6)
+async def test_consumer_that_cancels_its_waits_gets_the_suspect(cluster):
+    queue, other = await suspect(cluster), cluster.processes[0].queue("long")
+    await other.put("long")
+    long = await started(hold(other.take()))
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(hold(queue.take(), 0), 1)
+    await asyncio.wait_for(hold(queue.take(), 0), 1)
+    assert not await queue.size()
+    await stop(long)
+
+
+@pytest.mark.parametrize("losses", [2, 3, 20])
+@pytest.mark.parametrize("kind", ["queue", "schedule"])
+@at_levels(6)
+async def test_polling_work_waits_one_window_including_the_wait_of_the_suspect(
+    cluster, kind, losses
+):
+    queue, store = await suspect(cluster, losses), cluster.processes[0]
+    for _ in range(2):
+        await store.queue("y").put("other")
+    tasks = [await started(hold(store.queue("y").take(), WAIT_SECONDS - 1))]
+    began, schedule = now(), store.schedule("y", every=0.5)
+    tasks.append(await started(hold(queue.take())))
+    while True:
+        with contextlib.suppress(WaitTimeoutError):
+            async with (store.queue("y").take if kind == "queue" else schedule.claim)(timeout=0):
+                break
+        await asyncio.sleep(0.2)
+    assert WINDOW_SECONDS <= now() - began < 30
+    await stop(*tasks)
 
 
 @pytest.mark.parametrize("kind", ["queue", "schedule"])
 @pytest.mark.parametrize("seconds", [10, 1000])
 @at_levels(6)
-async def test_other_work_waits_for_a_suspect_only_until_its_patience_ends(cluster, kind, seconds):
-    queue, store = await suspect(cluster, ttl=5, max_tries=1), cluster.processes[0]
+async def test_other_work_waits_for_a_suspect_only_until_its_window_ends(cluster, kind, seconds):
+    queue, store = await suspect(cluster, ttl=5, max_tries=2), cluster.processes[0]
     alone, began = await started(hold(queue.take(), seconds)), now()
     await store.queue("y").put("other")
     async with store.queue("y").take() if kind == "queue" else store.schedule("y", every=1).claim():
-        assert now() - began == pytest.approx(min(seconds, PATIENCE_SECONDS), abs=1.5)
+        assert now() - began == pytest.approx(min(seconds, WINDOW_SECONDS), abs=1.5)
     store.is_partitioned = True
     await asyncio.sleep(10)
     with contextlib.suppress(WaitTimeoutError):
-        await hold(cluster.process().queue("x", max_tries=1).take(timeout=0), 0)
+        await hold(cluster.process().queue("x", max_tries=2).take(timeout=0), 0)
     assert not await cluster.process().queue("x").dead()
     await stop(alone)
 
@@ -210,7 +266,7 @@ async def test_other_work_starts_only_after_the_suspect_is_acknowledged(cluster)
     queue, store = await suspect(cluster), cluster.processes[0]
     alone = await started(hold(queue.take(), 1))
     store.response_seconds = 2
-    await store.internals.singleton(Isolation).until_open()
+    await store.internals.singleton(Isolation).until_admitted()
     assert not cluster.state.leases
     await alone
 
@@ -247,52 +303,120 @@ async def test_cancelled_wait_of_a_suspect_lets_other_work_start(cluster):
     queue, other = await suspect(cluster), cluster.processes[0].queue("y")
     for value in "01":
         await other.put(value)
-    async with other.take():
-        await stop(await started(hold(queue.take())))
-        await hold(other.take(timeout=1), 0)
+    running = await started(hold(other.take(), 5))
+    await stop(await started(hold(queue.take())))
+    await hold(other.take(timeout=1), 0)
+    await running
     async with queue.take(timeout=0) as entry:
         assert entry.tries == 3
 
 
 @pytest.mark.parametrize("timeout", [0, 1])
 @at_levels(6)
-async def test_suspect_does_not_block_a_queue_that_ticks_poll(cluster, timeout):
+async def test_tick_takes_a_suspect_without_waiting_for_itself(cluster, timeout):
+    async def job(entry):
+        seen.append((entry.value, round(now() - began)))
+
     queue, seen = await suspect(cluster), []
     await queue.put("behind")
-    for _ in range(3):
-        async with cluster.processes[0].schedule("y", every=PATIENCE_SECONDS).claim():
-            with contextlib.suppress(WaitTimeoutError):
-                while True:
-                    async with queue.take(timeout=timeout) as entry:
-                        seen.append(entry.value)
-    assert seen == [b"suspect", b"behind"]
+    async with cluster.processes[0].schedule("y", every=1).claim():
+        began = now()
+        await asyncio.create_task(empty(queue, job, timeout))
+    assert seen == [(b"suspect", 0), (b"behind", 0)]
+
+
+@at_levels(6)
+async def test_suspect_is_not_blamed_for_a_suspect_that_it_takes(cluster):
+    outer, store = await suspect(cluster, ttl=5), cluster.processes[0]
+    inner = store.queue("y", ttl=5)
+    for value in ("culprit", "healthy"):
+        await inner.put(value)
+    await lose(cluster, name=b"y")
+
+    async def job():
+        async with outer.take(), inner.take(timeout=0):
+            await hold(inner.take(timeout=0), 0)
+            await asyncio.sleep(1000)
+
+    running = await started(job())
+    assert await inner.size() == 1
+    store.is_partitioned = True
+    await asyncio.sleep(10)
+    outer, inner = (cluster.process().queue(name, max_tries=2) for name in "xy")
+    for queue in (outer, inner):
+        await empty(queue, lambda _: asyncio.sleep(0))
+    assert (await outer.dead(), await inner.dead()) == ([], [b"culprit"])
+    await stop(running)
+
+
+@pytest.mark.parametrize("outer", ["block", "run", "jobs"])
+def test_thread_takes_a_suspect_without_waiting_for_its_own_tick(outer, monkeypatch):
+    def job(tick=None):
+        with store.queue("x").take(timeout=PATIENCE) as entry:
+            seen.append(entry.tries)
+        schedule.stop()
+
+    async def wait(*_):
+        seen.append("waited")
+
+    monkeypatch.setattr(isolation, "_wait", wait)
+    with BlockingTemporaryStore() as store:
+        schedule, seen = store.schedule("y", every=0.01), []
+        store.queue("x").put("suspect")
+        for lease in (7, 8):
+            for change in (Take(b"x", 5, lease, 5, isolates=True), RevokeLease(lease)):
+                bridge_of(store).call(partial(wrapped(store).change, change))
+        if outer == "block":
+            with schedule.claim():
+                job()
+        elif outer == "run":
+            schedule.run(job)
+        else:
+            jobs = Jobs(store)
+            jobs.schedule("y", every=0.01)(lambda: (job(), jobs.stop()))
+            with jobs:
+                until(lambda: seen)
+    assert seen == [3]
 
 
 @pytest.mark.parametrize("kind", ["queue", "schedule"])
+@pytest.mark.parametrize("seconds", [5, 1000])
+@pytest.mark.parametrize("timeout", [None, 0])
 @at_levels(6)
-async def test_other_work_starts_between_suspects(cluster, kind):
+async def test_other_work_gets_half_of_the_time_between_suspects(cluster, kind, seconds, timeout):
     async def other(work):
         starts.append(now())
-        await asyncio.sleep(2)
+        await asyncio.sleep(0.99)
 
-    store, leases = cluster.process(), range(7, 13)
-    queue, store.response_seconds = store.queue("x"), 0.002
+    async def consume():
+        while True:
+            await empty(queue, job, timeout)
+            await asyncio.sleep(0.5)
+
+    async def job(entry):
+        suspects.append(now())
+        await asyncio.sleep(seconds)
+
+    store, leases, suspects = cluster.process(), range(7, 11), []
+    queue = store.queue("x")
     for _ in leases:
         await queue.put("suspect")
-    for _ in range(2):
+    for _ in range(3):
         for lease in leases:
             await cluster.apply(Take(b"x", 5, lease, 5, isolates=True))
         for lease in leases:
             await cluster.apply(RevokeLease(lease))
-    for _ in range(20):
+    for _ in range(250):
         await store.queue("y").put("other")
-    source, starts = store.queue("y") if kind == "queue" else store.schedule("y", every=5), [now()]
-    loops = [asyncio.create_task(queue.run(lambda _: asyncio.sleep(20))) for _ in range(3)]
-    loops.append(asyncio.create_task(source.run(other)))
-    await asyncio.sleep(150)
+    source, starts = store.queue("y") if kind == "queue" else store.schedule("y", every=1), [now()]
+    loops = [
+        asyncio.create_task(work) for work in (source.run(other), *(consume() for _ in leases))
+    ]
+    while len(suspects) < len(leases):  # noqa: ASYNC110
+        await asyncio.sleep(1)
     await stop(*loops)
-    assert not await queue.size()
-    assert max(b - a for a, b in itertools.pairwise(starts)) < PATIENCE_SECONDS
+    assert max(b - a for a, b in itertools.pairwise([*starts, now()])) < 30
+    assert len(starts) >= (suspects[-1] - suspects[0]) / 2
 
 
 @at_levels(6)
@@ -301,7 +425,8 @@ async def test_suspect_that_loses_its_lease_stops_waiting(cluster):
     await store.queue("y").put("other")
     running, began = await started(hold(store.queue("y").take(), 10)), now()
     waiting = await started(hold(queue.take(), 0))
-    await cluster.apply(RevokeLease(store.internals.singleton(Isolation).suspect.id))
+    [claim] = (await store.range(queue.claims)).kvs
+    await cluster.apply(RevokeLease(claim.lease))
     await asyncio.gather(running, waiting)
     assert now() - began == pytest.approx(10, abs=0.5)
 
@@ -331,7 +456,7 @@ async def test_each_death_of_an_older_consumer_counts(cluster, kind, max_tries):
 @at_levels(6)
 async def test_older_consumer_does_not_bury_a_suspect(cluster):
     await suspect(cluster)
-    assert (await cluster.apply(Take(b"x", 1, 7, 5))).tries == 3
+    assert (await cluster.apply(Take(b"x", 2, 7, 5))).tries == 3
 
 
 @at_levels(4, 5)
