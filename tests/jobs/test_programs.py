@@ -71,9 +71,11 @@ def test_worker_buries_and_names_only_the_entry_that_crashes_it(site):
 @pytest.mark.parametrize("releases", ["old old", "old new", "new old"])
 def test_workers_beside_0_6_0_do_not_repeat_a_single_try(site, releases, tmp_path_factory):
     site.install("""
+        from clusterconsensus import __version__
+
         @jobs.queue("x", ttl=2, max_tries=1)
         def pay(_):
-            note(sys.modules["clusterconsensus"].__version__ == "0.6.0")
+            note(__version__ == "0.6.0")
             os.kill(os.getpid(), signal.SIGKILL)
     """)
     own, old = site.environment, {"PYTHONPATH": str(unpacked(RELEASES[6], tmp_path_factory))}
