@@ -87,7 +87,9 @@ def test_laptop_keeps_copied_sessions_and_waiting_tasks_through_a_restart(tmp_pa
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_killed_host_loses_no_session_or_task_and_exceeds_no_limit(tmp_path):
-    with three_hosts(tmp_path) as hosts:
+    # On a busy machine, the time limit would end the endless task before the kill does.
+    settings = FILES["shop/settings.py"] + 'del TASKS["default"]["OPTIONS"]["TIME_LIMIT"]'
+    with three_hosts(tmp_path, FILES | {"shop/settings.py": settings}) as hosts:
         for host in hosts:
             host.start_services()
         for host in hosts:
