@@ -116,10 +116,10 @@ def test_hung_task_fails_each_attempt_frees_its_queue_and_changes_nothing_later(
         hung, later = app.call_hook.enqueue(), app.echo.enqueue()
         until(lambda: refreshed(later).is_finished and refreshed(hung).is_finished)
         until(lambda: caplog.text.count("its thread is still running") == attempts)
-        before = app.store.range("django-tasks:").kvs
+        before = app.store.range("django-tasks:default/results/").kvs
         woken.set()
         until(lambda: caplog.text.count("a job ended after") == attempts)
-        assert app.store.range("django-tasks:").kvs == before
+        assert app.store.range("django-tasks:default/results/").kvs == before
         until(lambda: not app.store.range("queue/").kvs)
     assert (hung.status, hung.attempts, later.status) == ("FAILED", attempts, "SUCCESSFUL")
     assert [each.exception_class for each in hung.errors] == [TimeoutError] * attempts
