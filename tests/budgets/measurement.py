@@ -2,7 +2,7 @@
 
 A worker on a follower's host makes one operation at a time. Each sample lasts until all processes
 sleep, so it includes later work such as commit notices. A job is one ``put`` into a queue, and its
-way through one of two waiting consumers.
+way through one of two waiting consumers. A task is the same for ``django.tasks``.
 """
 
 import contextlib
@@ -12,7 +12,7 @@ from collections import Counter
 
 from tests.budgets.cluster import NAMES, Cluster, MeasurementError
 
-OPERATIONS = ("get", "put", "increment", "lock", "job")
+OPERATIONS = ("get", "put", "increment", "lock", "job", "task")
 WARM_UPS = 3
 SAMPLES = 25
 
@@ -26,9 +26,10 @@ def measure(operations):
         follower = min(set(NAMES) - {master})
         worker, calls = cluster.add_worker(follower, "caller"), {}
         for operation in sorted(operations, key=OPERATIONS.index):
-            if operation == "job":
+            if operation in ("job", "task"):
                 for _ in range(2):
-                    cluster.ask(cluster.add_worker(follower, "consumers"), "consume")
+                    consumer = cluster.add_worker(follower, f"consumers of a {operation}")
+                    cluster.ask(consumer, f"consume {operation}")
             calls[operation] = _usual_calls(cluster, worker, operation)
         if cluster.ask(worker, "waiting jobs"):
             raise MeasurementError("the consumers did not finish all jobs")

@@ -1,5 +1,6 @@
 """A blocking worker of a shared store. It answers each line of its input with a line of JSON."""
 
+import importlib
 import json
 import os
 import sys
@@ -15,12 +16,18 @@ SETTINGS = Settings(heartbeat_seconds=1.0, election_timeout_seconds=5.0)
 VALUE = b"v" * 100
 
 
+def django_task(store):
+    project = importlib.import_module("tests.budgets.tasks")
+    project.store = store
+    return project.nothing
+
+
 def main(options, counters, interpreter):
     if counters:
         probe.install(counters)
     sys.executable = interpreter  # the store starts the member's process with it
     store = sync.Store(**options, shared="process", settings=SETTINGS)
-    queue = store.queue("jobs", ttl=3600)
+    queue, task = store.queue("jobs", ttl=3600), None
     for line in sys.stdin:
         answer = None
         match line.strip():
@@ -35,10 +42,14 @@ def main(options, counters, interpreter):
                     pass
             case "job":
                 queue.put(VALUE)
-            case "consume":
+            case "task":
+                (task := task or django_task(store)).enqueue()
+            case "consume task":
+                django_task(store).get_backend().jobs(["default"]).start()
+            case "consume job":
                 threading.Thread(target=queue.run, args=[id], daemon=True).start()
             case "waiting jobs":
-                answer = queue.size()
+                answer = queue.size() + store.queue("django-tasks:default:default").size()
             case "master":
                 address = f"unix:{options['directory']}/workers/socket"
                 with sync.Client([address], "store", timeout=PATIENCE) as client:

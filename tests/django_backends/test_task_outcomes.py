@@ -132,3 +132,11 @@ def test_large_outcome_waits_for_room_and_keeps_its_entry(app, monkeypatch, capl
         set_quota(app, 10**6)
         until(lambda: refreshed(result).status == "SUCCESSFUL")
     assert (result.attempts, len(result.return_value)) == (1, 10_000)
+
+
+def test_outcome_of_two_kilobytes_needs_no_room(app, monkeypatch):
+    monkeypatch.setattr(app, "hook", lambda context: "x" * 2000)
+    results = [app.call_hook.enqueue() for _ in range(3)]
+    set_quota(app, 1000)
+    with backend(app).jobs(["default"], grace=0):
+        until(lambda: all(refreshed(each).status == "SUCCESSFUL" for each in results))
