@@ -77,5 +77,11 @@ ISOLATION_LEVEL = 6
 
 # -- level 7
 
+EVICTION_LEVEL = 7
+"""A full cache evicts the oldest write, instead of the entry that expires soonest."""
+
+SINGLE_TRY_LEVEL = 7
+"""With ``max_tries=1`` every death makes a dead letter, also that of a consumer of 0.6.0."""
+
 FINISH_LEVEL = 7
 """A store also executes ``Finish``."""

@@ -1,4 +1,4 @@
-"""The tasks of ``test_tasks``. Importing this module needs Django's settings."""
+"""The tasks of ``task_app``. Importing this module needs Django's settings."""
 
 import asyncio
 import sys
@@ -30,6 +30,11 @@ async def describe(context, text):
 @task(takes_context=True)
 def call_hook(context):
     return hook(context)
+
+
+@task
+def needs_argument(name):
+    calls.append(name)
 
 
 @task

@@ -9,12 +9,12 @@ from clusterconsensus import OutcomeUnknownError
 from clusterconsensus.store.model.atomic_operations import Finish
 from clusterconsensus.store.model.operations import SetQuota
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
-from tests.django_backends import test_tasks
-from tests.django_backends.test_tasks import QUEUE, backend, keys, refreshed, work
+from tests.django_backends import task_app
+from tests.django_backends.task_app import QUEUE, backend, keys, refreshed, work
 from tests.patience import PATIENCE
 from tests.sync.helpers import Background, until
 
-app, own_settings, signalled = test_tasks.app, test_tasks.own_settings, test_tasks.signalled
+app, own_settings, signalled = task_app.app, task_app.own_settings, task_app.signalled
 
 
 @pytest.fixture(autouse=True)
@@ -86,6 +86,8 @@ def test_outcome_of_a_lost_claim_is_saved_if_no_other_attempt_has_started(
 
     monkeypatch.setattr(app, "hook", lose_claim)
     result = app.call_hook.enqueue()
+    with backend(app).jobs(["default"]):
+        until(lambda: app.calls and len(keys(app)) == 1)
     work(app)
     assert (refreshed(result).status, app.calls, len(keys(app))) == ("SUCCESSFUL", [1], 1)
     assert statuses(signalled) == ["READY", "RUNNING", "SUCCESSFUL"]
@@ -127,7 +129,7 @@ def test_large_outcome_waits_for_room_and_keeps_its_entry(app, monkeypatch, capl
     result = app.call_hook.enqueue()
     set_quota(app, 1000)
     with backend(app).jobs(["default"]):
-        until(lambda: "is waiting for the store" in caplog.text)
+        until(lambda: f"{result.id!r} is waiting for the store" in caplog.text)
         assert refreshed(result).status == "RUNNING"
         set_quota(app, 10**6)
         until(lambda: refreshed(result).status == "SUCCESSFUL")

@@ -4,12 +4,14 @@ import json
 import re
 import signal
 from pathlib import Path
+from unittest import mock
 
 import django
 import pytest
 
 from tests.jobs.processes import Site
 from tests.patience import BUSY, PATIENCE
+from tests.processes.releases import RELEASES, unpacked
 from tests.sync.helpers import served, until
 
 IS_BACKPORT = django.VERSION < (6,)
@@ -167,6 +169,17 @@ def test_task_that_keeps_killing_its_worker_fails_with_the_reason(site):
 
 
 @pytest.mark.slow
+def test_task_with_one_try_fails_instead_of_running_again_after_a_death(site):
+    configure(site, CLAIM_TTL=2 * BUSY, MAX_TRIES=1)
+    run(site, "crash.enqueue()")
+    assert worker(site).wait(PATIENCE) == 9
+    successor = worker(site)
+    until(site.store.queue("django-tasks:default:default").dead)
+    run(site, f"assert crash.get_result({records(site)[0]['id']!r}).status == 'FAILED'")
+    assert (successor.poll(), len(records(site)[0]["worker_ids"])) == (None, 1)
+
+
+@pytest.mark.slow
 def test_worker_serves_only_its_queues_and_transactions_delay_only_on_commit(site):
     configure(site, queues=["default", "mails"])
     site.write("release", "")
@@ -203,6 +216,49 @@ def test_wrong_option_is_explained(site, arguments, options, message):
     assert worker(site, *arguments).wait(PATIENCE) != 0
     assert site.logged(message)
     assert not site.logged("Traceback")
+
+
+@pytest.mark.slow
+def test_reload_finishes_the_running_task_survives_an_error_and_loads_the_new_code(site):
+    def save(path, text):
+        site.write("draft", text)
+        (site.directory / "draft").replace(site.directory / path)
+
+    process = worker(site, "--reload", "--grace", "1h")
+    settings = (site.directory / "settings.py").read_text()
+    run(site, "hold.enqueue()")
+    until(lambda: site.lines("began"))
+    # The watcher may not have seen the file yet.
+    until(lambda: site.logged("`check` failed") or save("settings.py", "syntax error"))
+    save("shop.py", TASKS.replace("no luck", "new code"))
+    save("settings.py", settings)
+    until(lambda: site.logged("for the running jobs"))
+    run(site, "fail.enqueue()")
+    site.write("release", "")
+    until(lambda: statuses(site) == ["FAILED", "SUCCESSFUL"])
+    until(lambda: site.logged("ValueError: new code"))
+    assert site.lines("began") == ["1"]
+    process.terminate()
+    assert process.wait(PATIENCE) == 0
+
+
+@pytest.mark.slow
+def test_worker_of_0_6_0_runs_scheduled_and_rerun_tasks(site, tmp_path_factory):
+    def old_worker():
+        with mock.patch.dict(site.environment, PYTHONPATH=str(released)):
+            return worker(site)
+
+    released = unpacked(RELEASES[6], tmp_path_factory)
+    configure(site, ["default", "idle"], SCHEDULES={"shop.fail": "* * * * * *"})
+    scheduler = worker(site, "--queue", "idle")
+    until(lambda: records(site))
+    scheduler.terminate()
+    assert scheduler.wait(PATIENCE) == 0
+    configure(site)
+    old_worker()
+    until(lambda: set(statuses(site)) == {"FAILED"})
+    assert site.python("-m", "django", "clusterconsensus_failed", "--retry-all").wait(PATIENCE) == 0
+    until(lambda: {len(each["errors"]) for each in records(site)} == {2})
 
 
 @pytest.mark.slow
