@@ -48,6 +48,7 @@ NEEDS = {
         atomic.CacheWrite(b"c", atomic.CacheAction.INCREMENT, ((b"k", b"0"),), None, 1, 1),
         atomic.Claim(b"q", 1, 1),
         atomic.Take(b"q", 1, 1),
+        atomic.Finish(b"q", 1, 1, key=b"k", value=b"", revision=0),
         atomic.Enqueue(b"l/", b"a", b"", 1),
         atomic.TryEnqueue(b"l/", b"a", b"", 1),
     ],
