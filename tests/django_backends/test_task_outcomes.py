@@ -129,8 +129,16 @@ def test_large_outcome_waits_for_room_and_keeps_its_entry(app, monkeypatch, capl
     result = app.call_hook.enqueue()
     set_quota(app, 1000)
     with backend(app).jobs(["default"]):
-        until(lambda: "is waiting for the store" in caplog.text)
+        until(lambda: f"{result.id!r} is waiting for the store" in caplog.text)
         assert refreshed(result).status == "RUNNING"
         set_quota(app, 10**6)
         until(lambda: refreshed(result).status == "SUCCESSFUL")
     assert (result.attempts, len(result.return_value)) == (1, 10_000)
+
+
+def test_outcome_of_two_kilobytes_needs_no_room(app, monkeypatch):
+    monkeypatch.setattr(app, "hook", lambda context: "x" * 2000)
+    results = [app.call_hook.enqueue() for _ in range(3)]
+    set_quota(app, 1000)
+    with backend(app).jobs(["default"], grace=0):
+        until(lambda: all(refreshed(each).status == "SUCCESSFUL" for each in results))
