@@ -8,6 +8,8 @@ import contextlib
 import json
 import sys
 
+from msgspec.structs import replace
+
 from clusterconsensus import ApplyError, ConsensusError, Participant, Settings
 from clusterconsensus.store import Compare, CompareResult, CompareTarget, Put, Range, Store
 from tests.machine.versions import summary, trade, version
@@ -111,6 +113,13 @@ class DeployedApplication(MachineApplication):
         await self.participant.call(self.app.Shop.place, self.app.Order(7))
         return await asyncio.gather(*calls)
 
+    async def count(self):
+        return await self.participant.call(self.app.Shop.count)
+
+    async def lead(self):
+        await self.participant.ping_master()
+        await self.participant.transfer_master(self.participant.member.id)
+
     async def dump(self):
         return await self.participant.read(
             lambda shop: [shop.receipts.copy(), shop.total, [each.cents for each in shop.orders]]
@@ -146,7 +155,7 @@ async def main(order):
         order["id"],
         members=order["members"],
         directory=order["directory"],
-        settings=SETTINGS,
+        settings=replace(SETTINGS, **order.get("settings", {})),
         **order.get("options", {}),
     )
     reader = asyncio.StreamReader()

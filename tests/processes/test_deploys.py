@@ -5,9 +5,12 @@ import random
 
 import pytest
 
-from tests.patience import eventually
+from clusterconsensus.consensus.trust import certain
+from clusterconsensus.runtime.versions.replay import records
+from clusterconsensus.storage.files import RealFiles
+from tests.patience import eventually, until
 from tests.processes.children import SOURCE
-from tests.processes.releases import ask, run, unpacked
+from tests.processes.releases import RELEASES, ask, run, unpacked
 from tests.searches import how_many
 
 RECEIPTS = (
@@ -69,6 +72,49 @@ def test_release_that_ignores_the_version_in_force_is_kept_in_quarantine(
         assert await ask(group, "c", "dump") == await ask(group, "a", "dump")
 
     run(tmp_path, "abc", unpacked("1c0359d", tmp_path_factory), story)
+
+
+def certain_seq(directory):
+    """Return the sequence up to which a member has recorded its copy as certainly right."""
+    path = f"{directory}/{records.CHECKPOINTS}"
+    found = records.read(RealFiles(), path, list[records.Checkpoint]) or []
+    return max([0, *(each.changed for each in found if each.trust >= certain(each.changed))])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("old", ["c", "ab"])
+def test_failed_replay_deposes_no_master_while_some_members_run_level_6(
+    tmp_path, tmp_path_factory, old
+):
+    """Members of level 6 report a rank after a failed replay, and as master they yield to one."""
+    large = (*RECEIPTS, "    def place", "    codes: list[str] = list(9000 * 'x')\n\n    def place")
+    removed = (*large, "(Machine", "(Machine, version=2", "def count", "def _count")
+
+    async def story(group):
+        group.program, options = "tests.processes.application", {"edits": large}
+        group.arguments = {"kind": "deployed", "members": group.addresses, "options": options}
+        group.arguments["settings"] = {"snapshot_replay_seconds": 600}
+        group.sources.update(dict.fromkeys(old, group.old))
+        await asyncio.gather(*map(group.start, "abc"))
+        await ask(group, "a", "count")
+        options["edits"] = removed
+        for name in "ab":
+            await ask(group, name, "dump")
+            await group.running.pop(name).leave()
+            await group.start(name)
+        await ask(group, "c", "lead")
+        before = certain_seq(group.directory("c"))
+        await ask(group, "c", "work")
+        await until(lambda: certain_seq(group.directory("c")) > before)
+        expected = await ask(group, "c", "dump")
+        await group.kill("c")
+        await group.master("a", "b")
+        await group.start("c")
+        for name in "abc":
+            assert await ask(group, name, "dump") == expected
+            assert (await group.running[name].ask("status"))["divergences"] == (name == "c")
+
+    run(tmp_path, "abc", unpacked(RELEASES[6], tmp_path_factory), story)
 
 
 @pytest.mark.slow
