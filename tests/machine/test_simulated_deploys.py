@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from clusterconsensus import ApplyError, DivergedError, Participant, ReplayError
 from clusterconsensus.runtime.versions.repair.digester import Digester
+from clusterconsensus.simulation.checkers.invariants import BrokenError
 from clusterconsensus.simulation.world.network import kind_of
 from clusterconsensus.verification.deploys import process, versions
 from clusterconsensus.verification.deploys.deployment import UNCONFIRMED, Deployment
@@ -16,10 +17,13 @@ from clusterconsensus.verification.deploys.scenarios import (
     crash_the_only_old_member,
     incompatible_deploys,
     lost_master,
+    removed_method,
     traffic,
 )
 from clusterconsensus.verification.deploys.versions import CHARGING, FIRST, deployed
+from clusterconsensus.verification.mutants import apply
 from tests.machine.declared import Rollouts, treat_as_large
+from tests.machine.documented import run_documented_deploys
 from tests.machine.random_deploys import Renamed, Unloadable, random_deploys
 from tests.patience import until
 from tests.searches import how_many
@@ -33,7 +37,8 @@ pytestmark = pytest.mark.usefixtures("ranks")
 @pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize(
-    "scenario", [compatible_deploys, incompatible_deploys, changed_method, lost_master]
+    "scenario",
+    [compatible_deploys, incompatible_deploys, changed_method, lost_master, removed_method],
 )
 @pytest.mark.parametrize("seed", range(how_many(1, 20)))
 def test_deploys_with_crashes_keep_every_acknowledged_call(seed, scenario):
@@ -57,6 +62,27 @@ def test_declared_deploys_differ_in_no_copy_and_corruption_never_wins(monkeypatc
         lambda cluster: Rollouts(cluster).run()
     )
     assert ranks.checks
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("seed", SEEDS)
+def test_documented_deploys_end_in_a_cluster_that_serves(monkeypatch, seed):
+    run_documented_deploys(monkeypatch, seed)
+
+
+@pytest.mark.slow
+def test_simulator_finds_a_failed_replay_that_deposes_the_healthy_members():
+    def search():
+        for seed in range(100):
+            with pytest.MonkeyPatch.context() as monkeypatch:
+                run_documented_deploys(monkeypatch, seed)
+
+    with apply("failed-replay-keeps-its-rank"), pytest.raises(BrokenError, match="no master supp"):
+        search()
+
+
+def test_killed_master_that_cannot_replay_a_removed_method_is_repaired():
+    Deployment(1).run(removed_method)
 
 
 def test_operator_can_elect_a_diverged_member_if_the_master_is_lost():

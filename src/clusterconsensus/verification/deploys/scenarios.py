@@ -13,7 +13,9 @@ from clusterconsensus.verification.deploys.versions import (
     CHARGING,
     COMPATIBLE,
     FIRST,
+    REMOVED,
     REWRITING,
+    SWITCHED,
 )
 
 
@@ -92,6 +94,22 @@ async def changed_method(cluster: Deployment) -> None:
         expect(not cluster.status(successor.id).diverged, "V4", "the successor has another state")
     await cluster.book("a")
     await cluster.start("c", FIRST)
+
+
+async def removed_method(cluster: Deployment) -> None:
+    """Remove a method, and kill the master last. It cannot replay its log, and needs a repair."""
+    await cluster.deploy("c", SWITCHED)
+    await cluster.lead("c")
+    await cluster.book("a")  # the last call of the old method
+    await cluster.deploy("ab", SWITCHED)
+    await cluster.deploy("ab", REMOVED)
+    await asyncio.sleep(1)
+    await cluster.book("c", is_checked=False)
+    await asyncio.sleep(0.01)  # the master records its rank, and no comparison passes it on yet
+    cluster.processes["c"].crash(power_share=0)
+    error = await cluster.start("c", REMOVED)
+    expect(error is None, "V6", f"the former master was not repaired: {error}")
+    expect(cluster.divergences == 1, "V6", "a failed replay has quarantined another member")
 
 
 async def crash_the_only_old_member(cluster: Deployment) -> None:
