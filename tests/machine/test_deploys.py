@@ -186,6 +186,26 @@ def test_documented_procedure_replaces_a_method_and_admits_a_new_member(tmp_path
     run(main())
 
 
+@pytest.mark.parametrize("snapshot", ["clean stop", "call"])
+def test_only_voter_can_remove_a_method_once_it_has_taken_a_snapshot(tmp_path, snapshot):
+    app, removed = version(), version("(Machine", "(Machine, version=2", "def pay", "def _gone")
+    killed = replace(LOG_ONLY, snapshot_replay_seconds=600)
+
+    async def main():
+        async with cluster(tmp_path, "a", state=app.Shop(), settings=killed) as members:
+            await trade(members["a"], app)
+        with pytest.raises(ReplayError, match=r"no method 'pay'.*take a snapshot"):
+            await reopen(tmp_path, removed.Shop())
+        settings = replace(killed, snapshot_on_close=snapshot == "clean stop")
+        async with cluster(tmp_path, settings=settings) as members:
+            member = await members.start("a", state=app.Shop())
+            if snapshot == "call":
+                await member.snapshot()
+        assert await reopen(tmp_path, removed.Shop()) == TRADED
+
+    run(main())
+
+
 def test_old_member_is_repaired_after_a_call_of_a_newer_method(tmp_path):
     new = version(*NEW_METHOD)
 
