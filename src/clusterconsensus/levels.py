@@ -74,3 +74,11 @@ APPEND_WITH_LEVEL = 6
 
 ISOLATION_LEVEL = 6
 """A store records ``Deliveries``, and buries an entry for a death only if it ran alone."""
+
+# -- level 7
+
+EVICTION_LEVEL = 7
+"""A full cache evicts the oldest write, instead of the entry that expires soonest."""
+
+SINGLE_TRY_LEVEL = 7
+"""With ``max_tries=1`` every death makes a dead letter, also that of a consumer of 0.6.0."""
