@@ -156,6 +156,17 @@ def test_request_needs_the_permissions_of_its_row_with_each_field(kind):
                 assert hooks_of(StoreState()).permissions_for(plain) == needs(changed)
 
 
+@each_of(REQUESTS)
+def test_operation_without_a_row_is_denied_even_if_its_base_class_has_one(kind):
+    derived = msgspec.defstruct("Derived", [], bases=(kind,), frozen=True)
+    with pytest.raises(DeniedError, match="Derived"):
+        required_permissions(derived(*msgspec.structs.astuple(valid(kind))))
+
+
+def test_empty_transaction_needs_read():
+    assert needs(op.Transaction()) == {*row_of(op.Transaction).permissions.split()}
+
+
 @each_of([kind for kind in typing.get_args(op.Operation) if kind is not op.Transaction])
 @pytest.mark.parametrize("branch", ["success", "failure"])
 def test_transaction_needs_what_its_operations_need_at_any_depth(kind, branch):

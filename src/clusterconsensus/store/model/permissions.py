@@ -4,29 +4,44 @@ from __future__ import annotations
 
 from clusterconsensus.calls import Permission
 from clusterconsensus.errors import DeniedError
-from clusterconsensus.store.model.atomic_operations import Add, CacheWrite, Claim, Enqueue
-from clusterconsensus.store.model.operations import (
-    Announce,
-    Change,
-    CheckpointLeases,
-    Compare,
-    CompareTarget,
-    Delete,
-    Follow,
-    Put,
-    Question,
-    Range,
-    SetQuota,
-    Transaction,
-)
+from clusterconsensus.store.model import atomic_operations as atomic
+from clusterconsensus.store.model import operations as op
 from clusterconsensus.store.model.validation import changes_something, walk
 
 _READ = frozenset({Permission.READ})
 _SUBMIT = frozenset({Permission.SUBMIT})
-_ADMIN = frozenset({Permission.ADMIN})
+
+_NEEDED: dict[type, frozenset[Permission]] = {
+    op.Range: _READ,
+    op.Follow: _READ,
+    op.Put: _SUBMIT,
+    op.Delete: _SUBMIT,
+    op.Transaction: _SUBMIT,
+    op.Compact: _SUBMIT,
+    op.GrantLease: _SUBMIT,
+    op.RenewLease: _SUBMIT,
+    op.RevokeLease: _SUBMIT,
+    op.SetQuota: frozenset({Permission.ADMIN}),
+    atomic.Add: _SUBMIT | _READ,
+    atomic.PutExpiring: _SUBMIT,
+    atomic.PutIf: _SUBMIT,
+    atomic.CacheWrite: _SUBMIT | _READ,
+    atomic.Enqueue: _SUBMIT | _READ,
+    atomic.TryEnqueue: _SUBMIT | _READ,
+    atomic.Release: _SUBMIT,
+    atomic.QueuePut: _SUBMIT,
+    atomic.Append: _SUBMIT,
+    atomic.AppendWith: _SUBMIT,
+    atomic.Claim: _SUBMIT | _READ,
+    atomic.Take: _SUBMIT | _READ,
+    atomic.Settle: _SUBMIT,
+    atomic.Reject: _SUBMIT,
+    atomic.RenewLeases: _SUBMIT,
+}
+"""What a request needs by its exact type. No client may send a type that is not listed."""
 
 
-def required_permissions(request: Change | Question) -> frozenset[Permission]:
+def required_permissions(request: op.Change | op.Question) -> frozenset[Permission]:
     """Return the permissions that a client needs, all of them, to send a request.
 
     A request needs ``submit`` if it can write, and ``read`` if its result can reveal stored values
@@ -36,30 +51,29 @@ def required_permissions(request: Change | Question) -> frozenset[Permission]:
         DeniedError: only members may send the request.
         InvalidOperationError: a transaction is too large or too deeply nested.
     """
-    if type(request) is Put and not request.want_previous:
-        return _SUBMIT
-    if isinstance(request, (Range, Follow)):
-        return _READ
-    if isinstance(request, (Announce, CheckpointLeases)):
+    if (needed := _NEEDED.get(type(request))) is None:
         raise DeniedError(f"only members may submit the change {type(request).__name__}")
-    if isinstance(request, SetQuota):
-        return _ADMIN
-    if isinstance(request, Transaction) and not changes_something(request):
+    if isinstance(request, (op.Put, op.Delete)) and request.want_previous:
+        return needed | _READ
+    if not isinstance(request, op.Transaction):
+        return needed
+    if not changes_something(request):
         return _READ
-    return _SUBMIT | _READ if any(map(_reveals_data, walk(request))) else _SUBMIT
+    return needed | _READ if any(map(_reveals_data, walk(request))) else needed
 
 
-def returns_entries(change: Change) -> bool:
+def returns_entries(change: op.Change) -> bool:
     """Return whether the result of a change can contain ranges or previous values."""
     return any(
-        isinstance(part, (Put, Delete, Range)) and _reveals_data(part) for part in walk(change)
+        isinstance(part, (op.Put, op.Delete, op.Range)) and _reveals_data(part)
+        for part in walk(change)
     )
 
 
-def _reveals_data(part: Change | Range | Compare) -> bool:
-    if isinstance(part, (Put, Delete)):
+def _reveals_data(part: op.Change | op.Range | op.Compare) -> bool:
+    if isinstance(part, (op.Put, op.Delete)):
         return part.want_previous
-    if isinstance(part, Compare):
+    if isinstance(part, op.Compare):
         # Repeated comparisons find a value, or the keys of a range, by binary search.
-        return part.target == CompareTarget.VALUE or bool(part.range_end)
-    return isinstance(part, (Range, Add, CacheWrite, Claim, Enqueue))
+        return part.target == op.CompareTarget.VALUE or bool(part.range_end)
+    return not isinstance(part, op.Transaction)
