@@ -74,3 +74,8 @@ APPEND_WITH_LEVEL = 6
 
 ISOLATION_LEVEL = 6
 """A store records ``Deliveries``, and buries an entry for a death only if it ran alone."""
+
+# -- level 7
+
+TOO_LARGE_LEVEL = 7
+"""An atomic operation with an oversized value fails with ``RequestTooLargeError``, not its base."""

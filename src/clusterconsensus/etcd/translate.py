@@ -8,7 +8,6 @@ from typing import Any
 from clusterconsensus.etcd.errors import (
     EMPTY_KEY,
     LEASE_PROVIDED,
-    REQUEST_TOO_LARGE,
     TOO_MANY_OPERATIONS,
     VALUE_PROVIDED,
     invalid,
@@ -27,7 +26,7 @@ from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.model.limits import (
     MAX_OPERATIONS,
     MAX_TOTAL_OPERATIONS,
-    MAX_VALUE_BYTES,
+    check_value,
 )
 from clusterconsensus.store.model.operations import (
     Compare,
@@ -82,8 +81,7 @@ def put_of(request: messages.PutRequest) -> Put:
         raise invalid(VALUE_PROVIDED)
     if request.ignore_lease and request.lease:
         raise invalid(LEASE_PROVIDED)
-    if len(request.value) > MAX_VALUE_BYTES:
-        raise invalid(REQUEST_TOO_LARGE)
+    check_value(request.value)
     return Put(
         request.key,
         request.value,

@@ -92,11 +92,11 @@ def check_key(key: bytes, range_end: bytes = b"") -> None:
         )
 
 
-def check_value(value: bytes) -> None:
+def check_value(value: bytes, max_bytes: int = MAX_VALUE_BYTES) -> None:
     """Raise ``RequestTooLargeError`` if a value is too long."""
-    if len(value) > MAX_VALUE_BYTES:
+    if len(value) > max_bytes:
         raise RequestTooLargeError(
-            f"a value of {len(value)} bytes exceeds the limit of {MAX_VALUE_BYTES}"
+            f"a value of {len(value)} bytes exceeds the limit of {max_bytes}"
         )
 
 
