@@ -134,7 +134,7 @@ class Rig:
         await asyncio.sleep(0.5)
         return [self.stores[name] for name in names]
 
-    async def start(self, names, members, *, legacy=False, **settings):
+    async def start(self, names, members, *, legacy=False, directory="/data", **settings):
         """Start members. With ``legacy`` they offer only the protocol of feature level 3."""
         loop = self.world.outside
         for name in names:
@@ -145,7 +145,7 @@ class Rig:
                 members={each: f"{each}:1" for each in members},
                 state=state,
                 codec=StoreCodec(),
-                directory="/data",
+                directory=directory,
                 settings=Settings(segment_bytes=65536, snapshot_on_close=False, **settings),
                 transport=self.network.transport(loop, f"{name}:1"),
                 environment=Environment(

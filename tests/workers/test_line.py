@@ -358,6 +358,23 @@ def test_restore_is_reported_once_and_the_line_is_used_again(options, tmp_path, 
             wait_for_line(store, http)
 
 
+def test_worker_that_only_watches_follows_a_restore(options, tmp_path):
+    directory, backup = str(options["directory"]), str(tmp_path / "backup")
+    who = ["--cluster", "store", "--member", "a", "--address", options["members"]["a"]]
+    with sync.Store("a", **options) as store:
+        watch = store.watch("k", revision=store.put("k", "v"))
+        next(watch)
+        store._call(store._async._supervision.aclose)
+        assert cli(["snapshot", "save", directory, backup]) == 0
+        shutil.rmtree(directory)
+        assert cli(["snapshot", "restore", backup, directory, *who]) == 0
+        with sync.Store("a", **options) as restored:
+            revision = restored.put("k", "new")
+            with pytest.raises(WrongClusterError, match="later calls use the restored"):
+                next(watch)
+            assert next(store.watch("k", revision=revision))[0] == revision
+
+
 @pytest.mark.parametrize("is_short", [True, False])
 def test_only_a_long_wait_opens_a_watch_stream(store, host, http, monkeypatch, is_short):
     monkeypatch.setattr(line_client, "WAIT_SECONDS", 10.0 if is_short else 0.01)

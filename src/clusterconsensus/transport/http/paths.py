@@ -49,7 +49,8 @@ ACKED_HEADER = "Clusterconsensus-Acked-Below"
 CLUSTER_ID_HEADER = "Clusterconsensus-Cluster-Id"
 """The id of the cluster that a request is meant for. A member of another cluster refuses it."""
 INFO_HEADER = "Clusterconsensus-Cluster"
-"""``ClusterInfo``, in a successful response. Members below feature level 4 do not send it."""
+"""``ClusterInfo``, in a successful response or the refusal of a cluster id. Members below feature
+level 4 do not send it."""
 
 WATCH_ENDPOINT = "watch"
 """Opens or updates a store's watch stream."""

@@ -147,6 +147,7 @@ class WatchFeed:
         self._failures[address] = failure
         self._attempts += 1
         failover.leave(address)
+        failover.follow_restore(self._failures, self._current_at)
         # A bare ConsensusError comes from a proxy, or from an old member that got an update.
         if isinstance(failure, ConsensusError) and type(failure) is not ConsensusError:
             may_pass = failure.retryable or isinstance(failure, MEMBER_ERRORS)
