@@ -77,6 +77,9 @@ ISOLATION_LEVEL = 6
 
 # -- level 7
 
+TOO_LARGE_LEVEL = 7
+"""An atomic operation with an oversized value fails with ``RequestTooLargeError``, not its base."""
+
 EVICTION_LEVEL = 7
 """A full cache evicts the oldest write, instead of the entry that expires soonest."""
 
