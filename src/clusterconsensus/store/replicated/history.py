@@ -13,6 +13,7 @@ from itertools import groupby
 from operator import attrgetter, itemgetter
 
 from clusterconsensus.store.model.operations import Event
+from clusterconsensus.util.memory import release_soon
 
 Revision = tuple[int, tuple[Event, ...]]
 """A revision number and its events."""
@@ -23,6 +24,9 @@ EVENT_BYTES = 200
 SEGMENT_EVENTS = 1024
 SCANNED_EVENTS = 32
 """Up to this many events are scanned instead of indexed."""
+
+FREED_AT_ONCE_BYTES = 4 * 1024 * 1024
+"""Freeing more history than this is worth the overhead of slices."""
 
 _revision = attrgetter("kv.mod_revision")
 _number = itemgetter(0)
@@ -130,15 +134,19 @@ class History:
             self._tail += events
 
     def discard_before(self, revision: int) -> None:
-        """Remove all revisions below this one."""
+        """Remove all revisions below this one. Many of them are freed in slices of the loop."""
+        count = bisect_left(self._revisions, revision, key=_number)
+        discarded: list[object] = []
+        if self._totals[count] - self._totals[0] > FREED_AT_ONCE_BYTES:
+            discarded += self._segments, self._revisions[:count], self._totals[:count]
         segments = self._segments[self._segment_of(revision) :]
         if segments and (start := bisect_left(segments[0].events, revision, key=_revision)):
             segments[0] = _Segment(segments[0].events[start:])
         self._segments, self._tail_index = segments, None
         del self._tail[: bisect_left(self._tail, revision, key=_revision)]
-        count = bisect_left(self._revisions, revision, key=_number)
         del self._revisions[:count], self._totals[:count]
         self.size_bytes = self._totals[-1] - self._totals[0]
+        release_soon(discarded)
 
     def revision_within(self, size: int) -> int:
         """Return the revision to compact at so that at most ``size`` bytes remain, if possible."""
