@@ -16,7 +16,7 @@ from typing import NoReturn
 
 import msgspec
 
-from bench import etcd, expiry, growth, large, limits, many, ours, restart, theirs
+from bench import etcd, expiry, growth, large, limits, many, ours, pauses, restart, theirs
 from bench.figures import Figures
 from bench.processes import BenchError
 from bench.report import build_report, console, print_table
@@ -44,6 +44,7 @@ STAGES = (
     "restart",
     "expiry",
     "large",
+    "pauses",
 )
 
 
@@ -112,6 +113,8 @@ class Benchmark:
             self._attempt("expiry", self._expiry)
         if "large" in self._stages:
             self._attempt("large", self._large)
+        if "pauses" in self._stages:
+            self._attempt("pauses", self._pauses)
 
     def _store(self, path: Path) -> None:
         seconds = self._plan.load_seconds / 3
@@ -154,6 +157,9 @@ class Benchmark:
 
     def _large(self) -> None:
         large.measure(self.figures, self._directory / "large", quick=self._plan.rounds == 1)
+
+    def _pauses(self) -> None:
+        pauses.measure(self.figures, self._directory / "pauses", quick=self._plan.rounds == 1)
 
     def _with_cluster(self, path: Path, stages: tuple[str, ...]) -> None:
         """Run the selected ones of these stages in order, on one fresh cluster."""

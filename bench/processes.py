@@ -64,14 +64,20 @@ def environment() -> dict[str, str]:
 
 
 class Child(Process):
-    """One child process. Leaving the ``with`` block ends it."""
+    """One child process. Leaving the ``with`` block ends it.
 
-    def __init__(self, name: str, module: str, arguments: list[str], log: Path) -> None:
+    With ``source``, the child imports the library from that directory.
+    """
+
+    def __init__(
+        self, name: str, module: str, arguments: list[str], log: Path, source: Path | None = None
+    ) -> None:
         self.name = name
         self._is_paused = False
         command = [sys.executable, "-m", f"bench.{module}", os.getpid(), *arguments]
+        variables = environment() | ({"PYTHONPATH": str(source)} if source else {})
         # In its own group, a Ctrl-C reaches only the parent, which then ends its children.
-        super().__init__(command, log, cwd=ROOT, env=environment(), process_group=0, **PIPES)
+        super().__init__(command, log, cwd=ROOT, env=variables, process_group=0, **PIPES)
 
     def __exit__(self, *_: object) -> None:
         self.close()

@@ -1,0 +1,231 @@
+"""Measures the longest block of a member's event loop, and its memory, in a large store.
+
+Three ``serve`` processes hold the sessions, queue entries and task results of a large site. They go
+through each phase with this version, and then with the baseline release from the git history.
+Blocks are in CPU time, so the machine's load hardly changes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import subprocess
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from bench.figures import Figures, resident_bytes
+from bench.processes import BenchError, Child, Command
+from bench.workload import closed_loop
+from clusterconsensus.store import StoreClient
+from tests.harness.ports import free_ports
+from tests.harness.processes import ROOT
+
+BASELINE, BASELINE_COMMIT = "0.6.0", "1d1296a3"
+
+SESSIONS = 400_000
+QUICK_SESSIONS = 40_000
+"""There are a quarter as many queue entries, of which half are delayed, and as many results."""
+
+MAX_BLOCK_MS = 100
+MAX_MEMORY_RATIO = 1.1
+
+SESSION, TICKET, RESULT = b"s" * 200, b"t" * 80, b"r" * 400
+FILLED_AT_ONCE = 500
+TTL_SECONDS = 86_400
+PATIENCE_SECONDS = 300.0
+
+
+def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
+    """Measure the ``pauses.*`` figures, and record a failure for each missed target."""
+    sessions = QUICK_SESSIONS if quick else SESSIONS
+    directory.mkdir(parents=True)
+    try:
+        for name, source in (("current", ROOT / "src"), (BASELINE, _baseline(directory))):
+            with contextlib.closing(Cluster(directory / name, source)) as cluster:
+                asyncio.run(Scenario(figures, name, cluster, sessions).run())
+    finally:
+        shutil.rmtree(directory)
+    ratio = "ratio.pauses.memory.current_vs_baseline"
+    figures.ratio(ratio, ["pauses.current.memory"], [f"pauses.{BASELINE}.memory"])
+    for each in figures.summaries():
+        is_block = each.name.startswith("pauses.current.") and each.name.endswith("longest_block")
+        limit = MAX_BLOCK_MS if is_block else MAX_MEMORY_RATIO
+        if (is_block or each.name == ratio) and each.max > limit:
+            figures.fail(each.name, f"{each.max:.2f} {each.unit} exceeds the target of {limit}")
+
+
+def _baseline(directory: Path) -> Path:
+    """Unpack the source of the baseline release, and return its path."""
+    command = ["git", "archive", BASELINE_COMMIT, "src"]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        raise BenchError(f"this clone lacks {BASELINE_COMMIT}: run 'git fetch --unshallow'")
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=directory, check=True)
+    return directory / "src"
+
+
+class Cluster:
+    """Three members, which run the library in ``source``. Calls block."""
+
+    def __init__(self, directory: Path, source: Path) -> None:
+        directory.mkdir()
+        addresses = [f"127.0.0.1:{port}" for port in free_ports(6)]
+        self.clients = dict(zip("abc", addresses[3:], strict=True))
+        self.running: dict[str, Child] = {}
+        self._peers = ",".join(map("{}={}".format, "abc", addresses))
+        self._directory = directory
+        self._source = source
+        self._longest: list[dict[str, float]] = []
+
+    def start(self) -> None:
+        """Start the members that are down, and wait until all are current."""
+        for name in sorted(self.clients.keys() - self.running.keys()):
+            arguments = [
+                *("serve", f"--name={name}", f"--members={self._peers}"),
+                *(f"--directory={self._directory / name}", f"--client={self.clients[name]}"),
+            ]
+            log = self._directory / f"{name}.log"
+            self.running[name] = Child(name, "pauses_child", arguments, log, self._source)
+        self.catch_up()
+
+    def catch_up(self) -> list[str]:
+        """Wait until all members are current, and return their names with the master's last."""
+        command = Command("catch_up", seconds=PATIENCE_SECONDS)
+        return sorted(
+            self.running, key=lambda name: self.running[name].call(command, bool, PATIENCE_SECONDS)
+        )
+
+    def snapshot(self) -> None:
+        """Let each member take a snapshot."""
+        for member in self.running.values():
+            member.send(Command("snapshot"))
+        for member in self.running.values():
+            member.receive(object, PATIENCE_SECONDS)
+
+    def kill(self, *names: str) -> None:
+        """Kill members, and keep their measurements."""
+        self._fetch_longest()
+        for name in names:
+            self.running.pop(name).end()
+
+    def longest(self) -> dict[str, float]:
+        """Return the maxima of all members since the last call."""
+        self._fetch_longest()
+        found, self._longest = self._longest, []
+        return {kind: max(each[kind] for each in found) for kind in found[0]}
+
+    def _fetch_longest(self) -> None:
+        for member in self.running.values():
+            self._longest.append(member.call(Command("longest"), dict[str, float]))
+
+    def close(self) -> None:
+        while self.running:
+            self.running.popitem()[1].end()
+
+
+class Scenario:
+    """The phases of one version, and the client that loads its cluster."""
+
+    def __init__(self, figures: Figures, version: str, cluster: Cluster, sessions: int) -> None:
+        self._figures = figures
+        self._version = version
+        self._cluster = cluster
+        self._sessions = sessions
+        self._store = StoreClient(list(cluster.clients.values()), timeout=PATIENCE_SECONDS)
+        self._cache = self._store.cache("sessions", max_entries=2 * sessions, max_bytes=2**40)
+        self._queue = self._store.queue("tasks")
+        self._writes = 0
+
+    async def run(self) -> None:
+        cluster = self._cluster
+        await asyncio.to_thread(cluster.start)
+        found = cluster.running["a"].call(Command("version"), str)
+        if (found == BASELINE) != (self._version == BASELINE):
+            raise BenchError(f"the members for {self._version} run version {found}")
+        phases = self.fill, self.catch_up, self.restart, self.election, self.writes, self.clear
+        async with self._store:
+            for phase in phases:
+                await phase()
+                await asyncio.to_thread(cluster.catch_up)
+                for kind, seconds in cluster.longest().items():
+                    self._add(f"{phase.__name__}.longest_{kind}", 1000 * seconds, "ms")
+
+    async def fill(self) -> None:
+        """Fill the store while a follower is down, which saves a third of the work."""
+
+        async def put_sessions(number: int) -> None:
+            numbers = range(number * FILLED_AT_ONCE, (number + 1) * FILLED_AT_ONCE)
+            await self._cache.set(dict.fromkeys(map(_key, numbers), SESSION), ttl=TTL_SECONDS)
+
+        async def put_task(number: int) -> None:
+            await self._queue.put(TICKET, delay=TTL_SECONDS if 2 * number < tasks else 0)
+            await self._store.put(f"results/{_key(number)}", RESULT, ttl=TTL_SECONDS)
+
+        tasks = self._sessions // 4
+        self._cluster.kill(self._cluster.catch_up()[0])
+        await _repeat(put_sessions, self._sessions // FILLED_AT_ONCE, 2)
+        await _repeat(put_task, tasks, 256)
+
+    async def catch_up(self) -> None:
+        """Start that follower, after two snapshots have replaced the log that it has missed."""
+        for _ in range(2):
+            await self._work(10)
+            await asyncio.to_thread(self._cluster.snapshot)
+        await asyncio.to_thread(self._cluster.start)
+        await self._work(200)
+
+    async def restart(self) -> None:
+        """Kill all members, and start them again."""
+        self._cluster.kill(*self._cluster.running)
+        await asyncio.to_thread(self._cluster.start)
+        await self._work(200)
+
+    async def election(self) -> None:
+        """Kill the master, and start it again under its successor."""
+        self._cluster.kill(self._cluster.catch_up()[-1])
+        await self._work(200)
+        await asyncio.to_thread(self._cluster.start)
+
+    async def writes(self) -> None:
+        """Write steadily, through compactions and a snapshot. Then measure the memory."""
+        await asyncio.gather(
+            self._work(self._sessions // 10), asyncio.to_thread(self._cluster.snapshot)
+        )
+        members = self._cluster.running.values()
+        self._add("memory", max(resident_bytes(each.pid) for each in members) / 2**20, "MiB")
+
+    async def clear(self) -> None:
+        """Clear the sessions, and write until the history of that has been compacted."""
+        await self._cache.clear()
+        if left := (await self._store.range(".caches/", limit=1)).count:
+            raise BenchError(f"clear has left {left} sessions")
+        await self._work(self._sessions // 100)
+
+    async def _work(self, count: int) -> None:
+        """Overwrite this many sessions. Every tenth also enqueues a task, and finishes one."""
+
+        async def write(number: int) -> None:
+            self._writes += 1
+            key = _key(self._writes * 7_919 % self._sessions)
+            await self._cache.set({key: SESSION}, ttl=TTL_SECONDS)
+            if number % 10 == 0:
+                await self._queue.put(TICKET)
+                async with self._queue.take(timeout=PATIENCE_SECONDS):
+                    await self._store.put(f"results/{key}", RESULT, ttl=TTL_SECONDS)
+
+        await _repeat(write, count, 32)
+
+    def _add(self, name: str, value: float, unit: str) -> None:
+        self._figures.add(f"pauses.{self._version}.{name}", value, unit)
+
+
+def _key(number: int) -> str:
+    """Return a key whose order is unrelated to that of the numbers."""
+    return f"{number * 0x9E3779B97F4A7C15F39CC0605CEDC835 % 2**128:032x}"
+
+
+async def _repeat(call: Callable[[int], Awaitable[None]], count: int, outstanding: int) -> None:
+    load = await closed_loop(call, outstanding=outstanding, count=count)
+    if load.failures:
+        raise BenchError(f"{load.failures} calls failed, the first with {load.first_error}")
