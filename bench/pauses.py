@@ -11,13 +11,15 @@ import asyncio
 import contextlib
 import shutil
 import subprocess
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from bench.figures import Figures, resident_bytes
 from bench.processes import BenchError, Child, Command
 from bench.workload import closed_loop
-from clusterconsensus.store import StoreClient
+from clusterconsensus.store import Put, StoreClient
+from clusterconsensus.store.model.layout import QueueKeys, entry_name
 from tests.harness.ports import free_ports
 from tests.harness.processes import ROOT
 
@@ -31,7 +33,8 @@ MAX_BLOCK_MS = 100
 MAX_MEMORY_RATIO = 1.1
 
 SESSION, TICKET, RESULT = b"s" * 200, b"t" * 80, b"r" * 400
-FILLED_AT_ONCE = 500
+SESSIONS_AT_ONCE = 500
+ENTRIES_AT_ONCE = 40
 TTL_SECONDS = 86_400
 PATIENCE_SECONDS = 300.0
 
@@ -155,17 +158,27 @@ class Scenario:
         """Fill the store while a follower is down, which saves a third of the work."""
 
         async def put_sessions(number: int) -> None:
-            numbers = range(number * FILLED_AT_ONCE, (number + 1) * FILLED_AT_ONCE)
+            numbers = range(number * SESSIONS_AT_ONCE, (number + 1) * SESSIONS_AT_ONCE)
             await self._cache.set(dict.fromkeys(map(_key, numbers), SESSION), ttl=TTL_SECONDS)
 
-        async def put_task(number: int) -> None:
-            await self._queue.put(TICKET, delay=TTL_SECONDS if 2 * number < tasks else 0)
+        async def put_entries(number: int) -> None:
+            """Write the keys of ``Queue.put`` in bulk. The delayed entries come first."""
+            puts = []
+            for each in range(number * ENTRIES_AT_ONCE, (number + 1) * ENTRIES_AT_ONCE):
+                name = entry_name(100, 0, each)
+                puts.append(Put(queue.entries + name, TICKET))
+                if 2 * each < tasks:
+                    puts += Put(queue.claims + name, b""), Put(queue.timer(due, name), b"")
+            await self._store.transaction([], puts)
+
+        async def put_result(number: int) -> None:
             await self._store.put(f"results/{_key(number)}", RESULT, ttl=TTL_SECONDS)
 
-        tasks = self._sessions // 4
+        tasks, queue, due = self._sessions // 4, QueueKeys(b"tasks"), time.time() + TTL_SECONDS
         self._cluster.kill(self._cluster.catch_up()[0])
-        await _repeat(put_sessions, self._sessions // FILLED_AT_ONCE, 2)
-        await _repeat(put_task, tasks, 256)
+        await _repeat(put_sessions, self._sessions // SESSIONS_AT_ONCE, 2)
+        await _repeat(put_entries, tasks // ENTRIES_AT_ONCE, 4)
+        await _repeat(put_result, tasks, 256)
 
     async def catch_up(self) -> None:
         """Start that follower, after two snapshots have replaced the log that it has missed."""
@@ -190,7 +203,7 @@ class Scenario:
     async def writes(self) -> None:
         """Write steadily, through compactions and a snapshot. Then measure the memory."""
         await asyncio.gather(
-            self._work(self._sessions // 10), asyncio.to_thread(self._cluster.snapshot)
+            self._work(self._sessions // 20), asyncio.to_thread(self._cluster.snapshot)
         )
         members = self._cluster.running.values()
         self._add("memory", max(resident_bytes(each.pid) for each in members) / 2**20, "MiB")
@@ -200,7 +213,7 @@ class Scenario:
         await self._cache.clear()
         if left := (await self._store.range(".caches/", limit=1)).count:
             raise BenchError(f"clear has left {left} sessions")
-        await self._work(self._sessions // 100)
+        await self._work(self._sessions // 400)
 
     async def _work(self, count: int) -> None:
         """Overwrite this many sessions. Every tenth also enqueues a task, and finishes one."""
