@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 
 import msgspec
 
@@ -33,6 +33,9 @@ MAX_TIMERS = 256
 
 MAX_EXAMINED_TIMERS = 10_000
 """Bounds the time that the master spends at once on timers that were renewed or dropped."""
+
+MAX_SCHEDULED_TIMERS = 5_000
+"""The same for a new master. After a restore or a burst of writes, any number can be undated."""
 
 GRACE_SECONDS = 3.0
 """How long a new master lets holders renew."""
@@ -76,10 +79,15 @@ class LeaseExpiry:
         self._leases = Leases()
         """The table that the timers belong to; installing a snapshot replaces it."""
         self._timers: dict[int, _Timer] = {}
+        self._inherited: dict[int, LeaseRecord] = {}
+        """The undated leases of the installed snapshot. Each gets its timer on first use."""
+        self._installed_at = 0.0
         self._origin = 0.0
         """The local time at which the lease clock was 0. A later one only delays expiry."""
         self._due: list[tuple[float, int]] = []
         """On the master, a heap of the earliest time at which each timer can run out."""
+        self._unscheduled: list[int] = []
+        """The leases that are yet to be added to that heap. Until then, nothing is proposed."""
         self._master_since: float | None = None
         self._grace_until = -math.inf
         self._spare_after_ms = 0
@@ -94,6 +102,8 @@ class LeaseExpiry:
         """When ``expired`` and ``checkpoints`` should be called next."""
         if self._master_since is None:
             return math.inf
+        if self._unscheduled:
+            return -math.inf
         checkpoint_at = -math.inf if self._round or self._is_crowded else self._sweep_at
         return min(self._next_timer, max(checkpoint_at, self._pause_until))
 
@@ -108,11 +118,17 @@ class LeaseExpiry:
     def seconds_left(self, id: int) -> float:
         """Return how long a lease lasts without another renewal, as far as this member knows."""
         self._follow_install()
-        lease, timer = self._leases.get(id), self._timers.get(id)
+        lease, timer = self._leases.get(id), self._timer(id)
         if lease is None:
             return 0.0
         ends_at = self._ends_at(lease) if timer is None else timer.ends_at
         return max(0.0, min(lease.ttl, ends_at - self._clock()))
+
+    def _timer(self, id: int) -> _Timer | None:
+        if id in self._inherited:
+            lease = self._inherited.pop(id)
+            self._timers[id] = _Timer(lease, self._installed_at - lease.age_ms / 1000)
+        return self._timers.get(id)
 
     def _ends_at(self, dated: LeaseRecord) -> float:
         ends_at = self._origin + dated.deadline_ms / 1000
@@ -124,7 +140,7 @@ class LeaseExpiry:
     def on_lease(self, id: int) -> None:
         """Update the timer of a lease that was granted, renewed, checkpointed or revoked."""
         self._follow_install()
-        lease, timer = self._leases.get(id), self._timers.get(id)
+        lease, timer = self._leases.get(id), self._timer(id)
         if lease is None or lease.deadline_ms:
             self._timers.pop(id, None)
             if lease is not None and timer is not None:
@@ -162,20 +178,27 @@ class LeaseExpiry:
             self._master_since = self._round_at = now = self._clock()
             self._grace_until = now + GRACE_SECONDS
             self._spare_after_ms = self._leases.clock_ms - int(1000 * GRACE_SECONDS)
-            for timer in self._timers.values():  # each member grants this once per renewal
-                grace_until = now + min(timer.lease.ttl, GRACE_SECONDS)
-                if timer.grace_until == -math.inf and timer.ends_at < grace_until:
-                    timer.grace_until = grace_until
             self._schedule_all()
             self._schedule_sweep()
 
     def _resign(self) -> None:
-        self._master_since, self._due, self._round = None, [], []
+        self._master_since, self._due, self._round, self._unscheduled = None, [], [], []
         self._grace_until = self._pause_until = -math.inf
 
     def _schedule_all(self) -> None:
-        self._due = [(timer.ends_at, id) for id, timer in self._timers.items()]
-        heapify(self._due)
+        self._due, self._unscheduled = [], [*reversed(self._timers), *reversed(self._inherited)]
+        self._schedule_some()
+
+    def _schedule_some(self) -> None:
+        """Add the next timers to the heap, each with the grace period of a new master."""
+        assert self._master_since is not None
+        ids = self._unscheduled[-MAX_SCHEDULED_TIMERS:]
+        del self._unscheduled[-MAX_SCHEDULED_TIMERS:]
+        for timer in filter(None, map(self._timer, reversed(ids))):
+            grace_until = self._master_since + min(timer.lease.ttl, GRACE_SECONDS)
+            if timer.grace_until == -math.inf and timer.ends_at < grace_until:
+                timer.grace_until = grace_until  # each member grants this once per renewal
+            heappush(self._due, (timer.ends_at, timer.lease.id))
 
     def _drop_stale_entries(self) -> None:
         """Rebuild the heap if most of its entries are for revoked or dated leases."""
@@ -188,11 +211,9 @@ class LeaseExpiry:
     def _follow_install(self) -> None:
         leases = self._state.leases
         if leases is not self._leases:
-            replaced: list[object] = [self._leases, self._timers]
+            replaced: list[object] = [self._leases, self._timers, self._inherited]
             now, self._leases = self._clock(), leases
-            self._timers = {
-                id: _Timer(lease, now - lease.age_ms / 1000) for id, lease in leases.undated.items()
-            }
+            self._timers, self._inherited, self._installed_at = {}, leases.undated.copy(), now
             self._origin = now - leases.clock_ms / 1000
             self._resign()
             release_soon(replaced)
@@ -201,6 +222,9 @@ class LeaseExpiry:
 
     def expired(self) -> list[RevokeLease]:
         """Return the changes that end the undated leases whose time is up."""
+        if self._unscheduled:
+            self._schedule_some()
+            return []
         now = self._clock()
         changes: dict[int, RevokeLease] = {}
         for _ in range(MAX_EXAMINED_TIMERS):
@@ -220,7 +244,7 @@ class LeaseExpiry:
     def checkpoints(self) -> list[CheckpointLeases]:
         """Return the next checkpoint, if one is due. It also ends dated leases whose time is up."""
         now, since, leases = self._clock(), self._master_since, self._leases
-        if since is None or now < self._pause_until:
+        if since is None or self._unscheduled or now < self._pause_until:
             return []
         interval = CHECKPOINT_SECONDS if leases.uses_deadlines else LEVEL_4_CHECKPOINT_SECONDS
         self._round_at = min(self._round_at, now + interval)  # the interval may have shrunk
