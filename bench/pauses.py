@@ -2,7 +2,7 @@
 
 Three ``serve`` processes hold the sessions, queue entries and task results of a large site. They go
 through each phase with this version, and then with the baseline release from the git history.
-Blocks are in CPU time, so the machine's load hardly changes them.
+Blocks are in CPU time; ``pauses_child`` defines them.
 """
 
 from __future__ import annotations

@@ -19,27 +19,30 @@ from clusterconsensus.cli.main import main
 from clusterconsensus.store import Store
 
 TICK_SECONDS = 0.002
+CLOCKS = {"block": time.thread_time, "block_with_threads": time.process_time}
 
 
 class Probe:
-    """Measures the CPU time between two timers of a member's loop.
+    """Measures the CPU time between two timers of a member's loop, and in garbage collections.
 
-    That is the time of the whole process, because a thread that holds the interpreter lock blocks
-    the loop too. It does not include waiting for a core.
+    ``block`` is the time of the loop's thread. ``block_with_threads`` is that of the process, so it
+    includes threads that hold the interpreter lock. It is too high on a busy machine, where such
+    threads also run while the loop waits for a core.
     """
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._loop = asyncio.get_running_loop()
-        self._ticked_at = self._collecting_since = time.process_time()
-        self._longest = {"block": 0.0, "collection": 0.0}
+        self._ticked_at = {kind: clock() for kind, clock in CLOCKS.items()}
+        self._collecting_since = 0.0
+        self._longest = dict.fromkeys((*CLOCKS, "collection"), 0.0)
         gc.callbacks.append(self._on_collection)
         self._tick()
 
     def _tick(self) -> None:
-        now = time.process_time()
-        self._longest["block"] = max(self._longest["block"], now - self._ticked_at)
-        self._ticked_at = now
+        for kind, clock in CLOCKS.items():
+            before, self._ticked_at[kind] = self._ticked_at[kind], clock()
+            self._longest[kind] = max(self._longest[kind], self._ticked_at[kind] - before)
         self._loop.call_later(TICK_SECONDS, self._tick)
 
     def _on_collection(self, phase: str, info: object) -> None:
@@ -50,7 +53,7 @@ class Probe:
             self._longest["collection"] = max(self._longest["collection"], seconds)
 
     async def longest(self, command: Command) -> dict[str, float]:
-        """Return the seconds of the longest block and garbage collection since the last call."""
+        """Return the longest time of each kind since the last call."""
         await asyncio.sleep(2 * TICK_SECONDS)  # a block that has just ended counts too
         longest, self._longest = self._longest, dict.fromkeys(self._longest, 0.0)
         return longest
