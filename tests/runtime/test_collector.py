@@ -1,0 +1,135 @@
+"""A member's own process collects cyclic garbage, but rarely in full."""
+
+import gc
+import subprocess
+import sys
+import sysconfig
+import textwrap
+
+import pytest
+
+from clusterconsensus import sync
+from tests.patience import PATIENCE
+
+pytestmark = pytest.mark.skipif(
+    bool(sysconfig.get_config_var("Py_GIL_DISABLED")), reason="Python keeps its own schedule"
+)
+
+PRELUDE = """
+import asyncio, gc, weakref
+from clusterconsensus.runtime import collector
+
+collector.INTERVAL_SECONDS = collector.COUNT_SECONDS = 0
+generations = []
+gc.callbacks.append(lambda phase, info: phase == "stop" and generations.append(info["generation"]))
+
+class Cycle:
+    def __init__(self):
+        self.itself = self
+
+async def tick():
+    for _ in range(3):
+        await asyncio.sleep(0)
+
+async def main():
+    task = asyncio.create_task(collector.collect_garbage())
+    await tick()
+    generations.clear()
+    await scenario(task)
+"""
+
+
+def run_alone(scenario):
+    """Run the body of a coroutine in an interpreter whose collector no test has influenced."""
+    body = textwrap.indent(textwrap.dedent(scenario), "    ")
+    program = f"{PRELUDE}\nasync def scenario(task):{body}\nasyncio.run(main())"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=PATIENCE)
+
+
+def test_growing_store_and_short_lived_garbage_cause_no_full_collection():
+    run_alone("""
+        keys = []
+        for _ in range(20):
+            keys += [(b"%d" % number,) for number in range(15_000)]
+            pending = [[] for _ in range(15_000)]
+            garbage = [weakref.ref(Cycle()) for _ in range(100)]
+            await tick()
+            assert not any(each() for each in garbage)
+        assert set(generations) == {0}
+    """)
+
+
+def test_long_lived_cyclic_garbage_is_bounded():
+    run_alone("""
+        collector.SPARE_OBJECTS = 10_000
+        live, most = len(gc.get_objects()), 0
+        for _ in range(50):
+            cycles = [Cycle() for _ in range(live // 5)]
+            await tick()
+            most = max(most, len(gc.get_objects()))
+        assert 1 <= generations.count(2) <= 12
+        assert most < 4 * live + 10_000
+    """)
+
+
+def test_many_live_objects_cause_one_full_collection():
+    run_alone("""
+        kept = [[] for _ in range(2 * len(gc.get_objects()) + collector.SPARE_OBJECTS)]
+        for _ in range(5):
+            await tick()
+        assert generations.count(2) == 1
+    """)
+
+
+def test_little_garbage_is_collected_after_a_day():
+    run_alone("""
+        cycle = Cycle()
+        reference = weakref.ref(cycle)
+        gc.collect(0)
+        del cycle
+        await tick()
+        assert reference()
+        collector.FULL_SECONDS = 0
+        await tick()
+        assert not reference()
+    """)
+
+
+def test_cancellation_restores_automatic_collections():
+    run_alone("""
+        assert not gc.isenabled()
+        task.cancel()
+        await tick()
+        assert gc.isenabled()
+    """)
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        "from clusterconsensus.store.shared.process import member\n"
+        "member._run = check\n"
+        "member.main(None, 0)",
+        "from clusterconsensus.cli import main\n"
+        "from clusterconsensus.cli.commands import serve\n"
+        "serve._serve = check\n"
+        "main('serve --name a --members a=127.0.0.1:1 --directory unused'.split())\n"
+        "assert gc.isenabled()",
+    ],
+    ids=["shared", "serve"],
+)
+def test_own_process_schedules_its_collections(start, tmp_path):
+    check = "import gc\nasync def check(*_): print(gc.isenabled(), flush=True)\n"
+    command = [sys.executable, "-c", check + start]
+    assert subprocess.check_output(command, cwd=tmp_path, timeout=PATIENCE) == b"False\n"
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_embedded_member_leaves_the_collector_alone(shared, tmp_path):
+    def settings():
+        return gc.isenabled(), gc.get_threshold(), gc.callbacks[:]
+
+    before = settings()
+    with sync.Store("a", members={"a": "127.0.0.1:0"}, directory=tmp_path, shared=shared) as store:
+        store.put("key", "value")
+        assert settings() == before

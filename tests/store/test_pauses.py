@@ -1,0 +1,184 @@
+"""The work of a change does not grow with the store, whatever its member did before."""
+
+import asyncio
+import random
+import sys
+
+import pytest
+
+from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.state import Context
+from clusterconsensus.store import StoreState
+from clusterconsensus.store.member import lease_expiry
+from clusterconsensus.store.model.atomic_operations import Append, Enqueue, Take
+from clusterconsensus.store.model.layout import QueueKeys, end_of_directory, waiter_name
+from clusterconsensus.store.model.operations import (
+    Compact,
+    Delete,
+    GrantLease,
+    Put,
+    RenewLease,
+    Transaction,
+)
+from clusterconsensus.store.replicated import history, indexes, keyspace
+from clusterconsensus.util import memory
+from tests.store.states import reloaded
+from tests.store.test_atomic import outcome, random_change
+from tests.store.test_lease_expiry import Cluster
+
+SIZES = (100, 1000)
+
+
+def apply(state, change):
+    return state.apply(change, Context(state.space.revision, 0, 1.0, 1, level=FEATURE_LEVEL))
+
+
+def filled(changes):
+    state = StoreState()
+    for change in changes:
+        apply(state, change)
+    return state
+
+
+def work(function, *arguments):
+    """Return the number of calls, also of built-in functions, that a function makes."""
+    events, earlier = [], sys.getprofile()
+    sys.setprofile(lambda frame, event, argument: events.append(event))
+    try:
+        function(*arguments)
+    finally:
+        sys.setprofile(earlier)
+    return events.count("call") + events.count("c_call")
+
+
+def assert_constant(states, change):
+    small, large = (work(apply, state, change) for state in states)
+    assert large < small + 50
+
+
+def waiters(count, prefix=b"lock/a/", first=1):
+    return [Enqueue(prefix, waiter_name(id), b"", id, 9) for id in range(first, first + count)]
+
+
+@pytest.mark.parametrize("prepare", [reloaded, lambda state: state], ids=["restarted", "running"])
+@pytest.mark.parametrize("held", ["delayed", "taken"])
+def test_claim_does_not_visit_held_entries(held, prepare):
+    def state_with(count):
+        entries = [Append(b"q", b"held", delay=60 * (held == "delayed"))] * count
+        claims = [Take(b"q", 5, id + 1, 9) for id in range(count) if held == "taken"]
+        return prepare(filled([*entries, *claims, Append(b"q", b"ready")]))
+
+    states = list(map(state_with, SIZES))
+    assert_constant(states, Take(b"q", 5, 10**6, 9))
+    assert not any(each.space.available.keys for each in states)
+
+
+def test_first_waiter_after_a_restart_does_not_index_the_wait_queue():
+    states = [reloaded(filled(waiters(count))) for count in SIZES]
+    assert_constant(states, *waiters(1, first=10**6))
+
+
+def test_short_wait_queues_do_not_displace_the_index_of_a_long_one(monkeypatch):
+    monkeypatch.setattr(indexes, "MAX_INDEXES", 2)
+    others = [each for n in (1, 2, 3) for each in waiters(20, b"lock/%d/" % n, n * 10**4)]
+    states = [filled(waiters(count) + others) for count in SIZES]
+    assert_constant(states, *waiters(1, first=10**6))
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_new_master_schedules_its_lease_timers_in_parts(is_restarted, monkeypatch):
+    def elected(count):
+        cluster = Cluster(1)
+        for id in range(1, count + 1):
+            cluster.apply(GrantLease(id, 5))
+        if is_restarted:
+            cluster.restart(0, from_snapshot=True)
+        return work(cluster.proposals, 0)
+
+    monkeypatch.setattr(lease_expiry, "MAX_SCHEDULED_TIMERS", 10)
+    small, large = map(elected, SIZES)
+    assert large < small + 50
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_leases_that_are_scheduled_late_get_their_grace_and_expire(is_restarted, monkeypatch):
+    monkeypatch.setattr(lease_expiry, "MAX_SCHEDULED_TIMERS", 10)
+    cluster = Cluster(1)
+    for id in range(1, 101):
+        cluster.apply(GrantLease(id, 5))
+    if is_restarted:
+        cluster.restart(0, from_snapshot=True)
+    expiry = cluster.members[0][1]
+    expiry.set_master(False)
+    cluster.now = 60.0
+    expiry.set_master(True)
+    assert expiry.next_due <= cluster.now
+    cluster.apply(RenewLease(100))
+    cluster.run(0, until=62.9)
+    assert len(cluster.leases) == 100
+    cluster.run(0, until=64.9)
+    assert list(cluster.leases) == [100]
+    cluster.run(0, until=65.2)
+    assert not cluster.leases
+
+
+def available_by_scan(state):
+    keys = state.space.keys
+    return [
+        kv.key
+        for queue in map(QueueKeys, (b"claims", b"q"))
+        for kv in keys.values(queue.entries + b"\0", end_of_directory(queue.entries))
+        if keys.get(queue.claims + kv.key.removeprefix(queue.entries)) is None
+    ]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_available_entries_are_those_without_a_claim(seed, monkeypatch):
+    monkeypatch.setattr(keyspace, "BULK_DELETE_KEYS", 2)
+    rng, state, most = random.Random(seed), StoreState(), 0
+    for step in range(1, 400):
+        part = rng.choice([b"queue/q/claims/", b"queue/q/entries/"])
+        bulk = Delete(part, end_of_directory(part))
+        outcome(state, bulk if step % 100 == 0 else random_change(rng, state), step)
+        assert list(state.space.available.keys.values()) == available_by_scan(state)
+        most = max(most, len(state.space.available.keys))
+    assert most > 5
+    assert list(reloaded(state).space.available.keys.values()) == available_by_scan(state)
+
+
+@pytest.mark.parametrize(
+    "change", [Take(b"q", 5, 1, 9), Append(b"q", b""), Delete(b"queue/", b"queue0")]
+)
+def test_interrupted_commit_leaves_the_available_entries_as_they_were(change, monkeypatch):
+    def fail(self, revision):
+        raise MemoryError
+
+    monkeypatch.setattr(keyspace, "BULK_DELETE_KEYS", 2)
+    state = filled([Append(b"q", b"")] * 3)
+    before = available_by_scan(state)
+    monkeypatch.setattr(history.History, "append", fail)
+    with pytest.raises(MemoryError):
+        apply(state, change)
+    assert list(state.space.available.keys.values()) == before
+
+
+def test_large_compaction_frees_its_history_over_several_iterations(monkeypatch):
+    monkeypatch.setattr(history, "FREED_AT_ONCE_BYTES", 100_000)
+    monkeypatch.setattr(memory, "SLICE_OBJECTS", 1000)
+    value, count = bytes(100), 3000
+    unused = sys.getrefcount(value)
+    puts = Transaction((), tuple(Put(b"%d" % number, value) for number in range(10)))
+    state = filled([*[puts] * (count // 10), Delete(b"\0", b"\0"), Put(b"other", b"")])
+    del puts
+    held = [count]
+
+    async def main():
+        apply(state, Compact(state.space.revision))
+        assert len(state.space.history) == 1
+        for _ in range(100):
+            held.append(sys.getrefcount(value) - unused)
+            await asyncio.sleep(0)
+
+    asyncio.run(main())
+    assert held[-1] == 0
+    assert max(map(int.__sub__, held, held[1:])) <= 1000
