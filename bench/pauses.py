@@ -36,7 +36,9 @@ SESSION, TICKET, RESULT = b"s" * 200, b"t" * 80, b"r" * 400
 SESSIONS_AT_ONCE = 500
 ENTRIES_AT_ONCE = 40
 TTL_SECONDS = 86_400
-PATIENCE_SECONDS = 300.0
+PATIENCE_SECONDS = 900.0
+SETTINGS = ("--set=election_timeout_seconds=10", "--set=disk_timeout_seconds=10")
+"""A busy machine, or the baseline's pauses, must not add elections to a phase."""
 
 
 def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
@@ -85,7 +87,7 @@ class Cluster:
         """Start the members that are down, and wait until all are current."""
         for name in sorted(self.clients.keys() - self.running.keys()):
             arguments = [
-                *("serve", f"--name={name}", f"--members={self._peers}"),
+                *("serve", f"--name={name}", f"--members={self._peers}", *SETTINGS),
                 *(f"--directory={self._directory / name}", f"--client={self.clients[name]}"),
             ]
             log = self._directory / f"{name}.log"

@@ -34,7 +34,7 @@ MAX_TIMERS = 256
 MAX_EXAMINED_TIMERS = 10_000
 """Bounds the time that the master spends at once on timers that were renewed or dropped."""
 
-MAX_SCHEDULED_TIMERS = 5_000
+MAX_SCHEDULED_TIMERS = 2_000
 """The same for a new master. After a restore or a burst of writes, any number can be undated."""
 
 GRACE_SECONDS = 3.0
