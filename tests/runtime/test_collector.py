@@ -32,17 +32,17 @@ async def tick():
         await asyncio.sleep(0)
 
 async def main():
-    task = asyncio.create_task(collector.collect_garbage())
-    await tick()
-    generations.clear()
-    await scenario(task)
+    with collector.Collector(asyncio.get_running_loop()):
+        generations.clear()
+        await scenario()
+    assert gc.isenabled()
 """
 
 
 def run_alone(scenario):
     """Run the body of a coroutine in an interpreter whose collector no test has influenced."""
     body = textwrap.indent(textwrap.dedent(scenario), "    ")
-    program = f"{PRELUDE}\nasync def scenario(task):{body}\nasyncio.run(main())"
+    program = f"{PRELUDE}\nasync def scenario():{body}\nasyncio.run(main())"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=PATIENCE)
 
 
@@ -92,15 +92,6 @@ def test_little_garbage_is_collected_after_a_day():
         collector.FULL_SECONDS = 0
         await tick()
         assert not reference()
-    """)
-
-
-def test_cancellation_restores_automatic_collections():
-    run_alone("""
-        assert not gc.isenabled()
-        task.cancel()
-        await tick()
-        assert gc.isenabled()
     """)
 
 

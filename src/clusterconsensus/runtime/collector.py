@@ -2,7 +2,7 @@
 
 A full collection visits every key of a store. Python schedules it by the number of objects that it
 tracks, which keys are not, so it runs as often as for a small heap. Its thresholds mean different
-things in different versions, so a task takes over instead.
+things in different versions, so a timer takes over instead.
 
 Cyclic garbage consists of tracked objects, and counting those does not visit the keys. A member
 that leaves no such garbage therefore needs no full collection, however much its store grows.
@@ -26,24 +26,33 @@ FULL_SECONDS = 24 * 3600.0
 """It is also due after this time, because a few objects of garbage can hold much memory."""
 
 
-async def collect_garbage() -> None:
-    """Replace Python's automatic collections until cancelled. Never run this in an application."""
-    if not gc.isenabled() or sysconfig.get_config_var("Py_GIL_DISABLED"):
-        return  # without the GIL, every collection is a full one
-    now = asyncio.get_running_loop().time
-    counted_at = collected_at = now()
-    survivors = len(gc.get_objects())
-    gc.disable()
-    try:
-        while True:
-            await asyncio.sleep(INTERVAL_SECONDS)
-            if gc.get_count()[0] >= YOUNG_OBJECTS:
-                gc.collect(0)
-            if now() - counted_at >= COUNT_SECONDS:
-                counted_at = now()
-                has_grown = len(gc.get_objects()) > 2 * survivors + SPARE_OBJECTS
-                if has_grown or counted_at - collected_at >= FULL_SECONDS:
-                    gc.collect()
-                    survivors, collected_at = len(gc.get_objects()), counted_at
-    finally:
-        gc.enable()
+class Collector:
+    """A replacement for Python's automatic collections. An application's process must have none."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._counted_at = self._collected_at = loop.time()
+        self._survivors = len(gc.get_objects())
+        self._timer: asyncio.TimerHandle | None = None
+
+    def __enter__(self) -> None:
+        # Without the GIL, every collection is a full one.
+        if gc.isenabled() and not sysconfig.get_config_var("Py_GIL_DISABLED"):
+            gc.disable()
+            self._tick()
+
+    def __exit__(self, *_: object) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            gc.enable()
+
+    def _tick(self) -> None:
+        self._timer = self._loop.call_later(INTERVAL_SECONDS, self._tick)
+        if gc.get_count()[0] >= YOUNG_OBJECTS:
+            gc.collect(0)
+        if (now := self._loop.time()) - self._counted_at >= COUNT_SECONDS:
+            self._counted_at = now
+            has_grown = len(gc.get_objects()) > 2 * self._survivors + SPARE_OBJECTS
+            if has_grown or now - self._collected_at >= FULL_SECONDS:
+                gc.collect()
+                self._survivors, self._collected_at = len(gc.get_objects()), now
