@@ -1,6 +1,7 @@
 """Drives, reloads and inspects a store's state machine without a cluster."""
 
 import io
+import sys
 from copy import deepcopy
 from itertools import count
 
@@ -38,3 +39,14 @@ def contents(state):
         (deepcopy(dict(leases)), dict(state.addresses), state.quota_bytes),
         deepcopy((leases.undated, list(leases.dated.items()), leases.clock_ms, leases.checkpoint)),
     )
+
+
+def work(function, *arguments):
+    """Return the number of calls, also of built-in functions, that a function makes."""
+    events, earlier = [], sys.getprofile()
+    sys.setprofile(lambda frame, event, argument: events.append(event))
+    try:
+        function(*arguments)
+    finally:
+        sys.setprofile(earlier)
+    return events.count("call") + events.count("c_call")

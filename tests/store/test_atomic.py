@@ -27,9 +27,11 @@ from clusterconsensus.store.model.atomic_operations import (
     Take,
     Verdict,
 )
+from clusterconsensus.store.model.layout import QueueKeys, end_of_directory
 from clusterconsensus.store.model.validation import check
-from clusterconsensus.store.replicated import indexes
+from clusterconsensus.store.replicated import indexes, keyspace
 from tests.searches import how_many
+from tests.store.states import reloaded
 
 
 def random_change(rng, state):
@@ -141,3 +143,27 @@ def test_indexed_work_queue_finds_returned_and_urgent_entries(monkeypatch):
     outcome(state, QueuePut(queue, b"urgent", 0), 6)
     values = [outcome(state, Claim(queue, 5, id, 9), id).value for id in (7, 8, 9)]
     assert values == [b"urgent", b"1", b""]
+
+
+def available_by_scan(state):
+    keys = state.space.keys
+    return [
+        kv.key
+        for queue in map(QueueKeys, (b"claims", b"q"))
+        for kv in keys.values(queue.entries + b"\0", end_of_directory(queue.entries))
+        if keys.get(queue.claims + kv.key.removeprefix(queue.entries)) is None
+    ]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_available_entries_are_those_without_a_claim(seed, monkeypatch):
+    monkeypatch.setattr(keyspace, "BULK_DELETE_KEYS", 2)
+    rng, state, most = random.Random(seed), StoreState(), 0
+    for step in range(1, 400):
+        part = rng.choice([b"queue/q/claims/", b"queue/q/entries/"])
+        bulk = Delete(part, end_of_directory(part))
+        outcome(state, bulk if step % 100 == 0 else random_change(rng, state), step)
+        assert list(state.space.available.keys.values()) == available_by_scan(state)
+        most = max(most, len(state.space.available.keys))
+    assert most > 5
+    assert list(reloaded(state).space.available.keys.values()) == available_by_scan(state)

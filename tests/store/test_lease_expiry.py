@@ -7,6 +7,7 @@ import pytest
 
 from clusterconsensus.state import Context, whole
 from clusterconsensus.store import StoreState
+from clusterconsensus.store.member import lease_expiry
 from clusterconsensus.store.member.lease_expiry import LeaseExpiry
 from clusterconsensus.store.model.atomic_operations import Add, PutExpiring
 from clusterconsensus.store.model.layout import expiry_lease
@@ -23,7 +24,7 @@ from clusterconsensus.store.model.operations import (
 )
 from clusterconsensus.store.replicated.history import events_bytes
 from tests.searches import how_many
-from tests.store.states import reloaded
+from tests.store.states import reloaded, work
 
 
 class Cluster:
@@ -464,3 +465,40 @@ def test_nothing_ends_early_and_everything_ends_whatever_the_members_do(small_sl
             state = cluster.members[master][0]
             assert whole(state.state_digest()) == whole(cluster.reference.state_digest())
     assert not cluster.ends_at
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_new_master_schedules_its_lease_timers_in_parts(is_restarted, monkeypatch):
+    def elected(count):
+        cluster = Cluster(1)
+        for id in range(1, count + 1):
+            cluster.apply(GrantLease(id, 5))
+        if is_restarted:
+            cluster.restart(0, from_snapshot=True)
+        return work(cluster.proposals, 0)
+
+    monkeypatch.setattr(lease_expiry, "MAX_SCHEDULED_TIMERS", 10)
+    small, large = map(elected, (100, 1000))
+    assert large < small + 50
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_leases_that_are_scheduled_late_get_their_grace_and_expire(is_restarted, monkeypatch):
+    monkeypatch.setattr(lease_expiry, "MAX_SCHEDULED_TIMERS", 10)
+    cluster = Cluster(1)
+    for id in range(1, 101):
+        cluster.apply(GrantLease(id, 5))
+    if is_restarted:
+        cluster.restart(0, from_snapshot=True)
+    expiry = cluster.members[0][1]
+    expiry.set_master(False)
+    cluster.now = 60.0
+    expiry.set_master(True)
+    assert expiry.next_due <= cluster.now
+    cluster.apply(RenewLease(100))
+    cluster.run(0, until=62.9)
+    assert len(cluster.leases) == 100
+    cluster.run(0, until=64.9)
+    assert list(cluster.leases) == [100]
+    cluster.run(0, until=65.2)
+    assert not cluster.leases

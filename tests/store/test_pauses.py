@@ -1,7 +1,6 @@
 """The work of a change does not grow with the store, whatever its member did before."""
 
 import asyncio
-import random
 import sys
 
 import pytest
@@ -9,22 +8,17 @@ import pytest
 from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.state import Context
 from clusterconsensus.store import StoreState
-from clusterconsensus.store.member import lease_expiry
 from clusterconsensus.store.model.atomic_operations import Append, Enqueue, Take
-from clusterconsensus.store.model.layout import QueueKeys, end_of_directory, waiter_name
+from clusterconsensus.store.model.layout import waiter_name
 from clusterconsensus.store.model.operations import (
     Compact,
     Delete,
-    GrantLease,
     Put,
-    RenewLease,
     Transaction,
 )
 from clusterconsensus.store.replicated import history, indexes, keyspace
 from clusterconsensus.util import memory
-from tests.store.states import reloaded
-from tests.store.test_atomic import outcome, random_change
-from tests.store.test_lease_expiry import Cluster
+from tests.store.states import reloaded, work
 
 SIZES = (100, 1000)
 
@@ -38,17 +32,6 @@ def filled(changes):
     for change in changes:
         apply(state, change)
     return state
-
-
-def work(function, *arguments):
-    """Return the number of calls, also of built-in functions, that a function makes."""
-    events, earlier = [], sys.getprofile()
-    sys.setprofile(lambda frame, event, argument: events.append(event))
-    try:
-        function(*arguments)
-    finally:
-        sys.setprofile(earlier)
-    return events.count("call") + events.count("c_call")
 
 
 def assert_constant(states, change):
@@ -85,67 +68,6 @@ def test_short_wait_queues_do_not_displace_the_index_of_a_long_one(monkeypatch):
     assert_constant(states, *waiters(1, first=10**6))
 
 
-@pytest.mark.parametrize("is_restarted", [False, True])
-def test_new_master_schedules_its_lease_timers_in_parts(is_restarted, monkeypatch):
-    def elected(count):
-        cluster = Cluster(1)
-        for id in range(1, count + 1):
-            cluster.apply(GrantLease(id, 5))
-        if is_restarted:
-            cluster.restart(0, from_snapshot=True)
-        return work(cluster.proposals, 0)
-
-    monkeypatch.setattr(lease_expiry, "MAX_SCHEDULED_TIMERS", 10)
-    small, large = map(elected, SIZES)
-    assert large < small + 50
-
-
-@pytest.mark.parametrize("is_restarted", [False, True])
-def test_leases_that_are_scheduled_late_get_their_grace_and_expire(is_restarted, monkeypatch):
-    monkeypatch.setattr(lease_expiry, "MAX_SCHEDULED_TIMERS", 10)
-    cluster = Cluster(1)
-    for id in range(1, 101):
-        cluster.apply(GrantLease(id, 5))
-    if is_restarted:
-        cluster.restart(0, from_snapshot=True)
-    expiry = cluster.members[0][1]
-    expiry.set_master(False)
-    cluster.now = 60.0
-    expiry.set_master(True)
-    assert expiry.next_due <= cluster.now
-    cluster.apply(RenewLease(100))
-    cluster.run(0, until=62.9)
-    assert len(cluster.leases) == 100
-    cluster.run(0, until=64.9)
-    assert list(cluster.leases) == [100]
-    cluster.run(0, until=65.2)
-    assert not cluster.leases
-
-
-def available_by_scan(state):
-    keys = state.space.keys
-    return [
-        kv.key
-        for queue in map(QueueKeys, (b"claims", b"q"))
-        for kv in keys.values(queue.entries + b"\0", end_of_directory(queue.entries))
-        if keys.get(queue.claims + kv.key.removeprefix(queue.entries)) is None
-    ]
-
-
-@pytest.mark.parametrize("seed", range(3))
-def test_available_entries_are_those_without_a_claim(seed, monkeypatch):
-    monkeypatch.setattr(keyspace, "BULK_DELETE_KEYS", 2)
-    rng, state, most = random.Random(seed), StoreState(), 0
-    for step in range(1, 400):
-        part = rng.choice([b"queue/q/claims/", b"queue/q/entries/"])
-        bulk = Delete(part, end_of_directory(part))
-        outcome(state, bulk if step % 100 == 0 else random_change(rng, state), step)
-        assert list(state.space.available.keys.values()) == available_by_scan(state)
-        most = max(most, len(state.space.available.keys))
-    assert most > 5
-    assert list(reloaded(state).space.available.keys.values()) == available_by_scan(state)
-
-
 @pytest.mark.parametrize(
     "change", [Take(b"q", 5, 1, 9), Append(b"q", b""), Delete(b"queue/", b"queue0")]
 )
@@ -155,7 +77,8 @@ def test_interrupted_commit_leaves_the_available_entries_as_they_were(change, mo
 
     monkeypatch.setattr(keyspace, "BULK_DELETE_KEYS", 2)
     state = filled([Append(b"q", b"")] * 3)
-    before = available_by_scan(state)
+    before = list(state.space.available.keys.values())
+    assert len(before) == 3
     monkeypatch.setattr(history.History, "append", fail)
     with pytest.raises(MemoryError):
         apply(state, change)
