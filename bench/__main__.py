@@ -16,9 +16,8 @@ from typing import NoReturn
 
 import msgspec
 
-from bench.django import scenarios as django
-
 from bench import etcd, expiry, growth, large, limits, many, ours, pauses, restart, theirs
+from bench.django import scenarios as django
 from bench.figures import Figures
 from bench.processes import BenchError
 from bench.report import build_report, console, print_table

@@ -34,6 +34,7 @@ _NEEDED: dict[type, frozenset[Permission]] = {
     atomic.AppendWith: _SUBMIT,
     atomic.Claim: _SUBMIT | _READ,
     atomic.Take: _SUBMIT | _READ,
+    atomic.Finish: _SUBMIT | _READ,
     atomic.Settle: _SUBMIT,
     atomic.Reject: _SUBMIT,
     atomic.RenewLeases: _SUBMIT,
