@@ -161,6 +161,7 @@ class Deployment:
         return {
             "INSTALLED_APPS": ["django_tasks", "clusterconsensus.django"],
             "MIDDLEWARE": [SESSIONS, "clusterconsensus.django.start_member"],
+            "SESSION_ENGINE": "clusterconsensus.django.sessions",
             "CACHES": {"default": cache, "sessions": cache | {"LOCATION": "sessions"}},
             "TASKS": {"default": {"BACKEND": "clusterconsensus.django.tasks.TaskBackend"}},
         }
