@@ -167,7 +167,7 @@ def test_request_needs_the_permissions_of_its_row_with_each_field(kind):
 def test_operation_without_a_row_is_denied_even_if_its_base_class_has_one(kind):
     derived = msgspec.defstruct("Derived", [], bases=(kind,), frozen=True)
     with pytest.raises(DeniedError, match="Derived"):
-        required_permissions(derived(*msgspec.structs.astuple(valid(kind))))
+        required_permissions(derived(**msgspec.structs.asdict(valid(kind))))
 
 
 def test_empty_transaction_needs_read():
