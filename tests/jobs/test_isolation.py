@@ -419,6 +419,81 @@ async def test_other_work_gets_half_of_the_time_between_suspects(cluster, kind, 
     assert len(starts) >= (suspects[-1] - suspects[0]) / 2
 
 
+async def suspects_in(cluster, name, count, value):
+    """Put entries that have lost two consumers each."""
+    leases = range(7, 7 + count)
+    for _ in leases:
+        await cluster.processes[0].queue(name).put(value)
+    for _ in range(2):
+        for lease in leases:
+            await cluster.apply(Take(name, 5, lease, 5, isolates=True))
+        for lease in leases:
+            await cluster.apply(RevokeLease(lease))
+
+
+@pytest.mark.parametrize("timeout", [None, 0])
+@pytest.mark.parametrize(("exports", "mails"), [(3, 2), (1, 4)])
+@at_levels(6)
+async def test_entries_behind_suspects_do_not_wait_for_their_turns(
+    cluster, timeout, exports, mails
+):
+    async def job(entry):
+        if entry.value == b"2":
+            starts.append(now())
+        else:
+            tries.append(entry.tries)
+        await asyncio.sleep(float(entry.value))
+
+    async def consume(name):
+        while True:
+            await empty(store.queue(name), job, timeout)
+            await asyncio.sleep(0.5)
+
+    store, starts, tries = cluster.process(), [now()], []
+    await suspects_in(cluster, b"exports", exports, "1000")
+    await suspects_in(cluster, b"mails", mails, "0.1")
+    for _ in range(150):
+        await store.queue("mails").put("2")
+    loops = [await started(consume(name)) for name in ["exports"] * exports + ["mails"]]
+    while len(tries) < exports + mails:  # noqa: ASYNC110
+        await asyncio.sleep(1)
+    await stop(*loops)
+    assert max(b - (a + 2) for a, b in itertools.pairwise([*starts, now()])) < 30
+    assert 2 * len(starts) >= (now() - starts[0]) / 2
+    assert tries == [3] * (exports + mails)
+
+
+@pytest.mark.parametrize("end", ["death", "close", "nothing"])
+@at_levels(6)
+async def test_suspect_that_waits_for_its_turn_returns_without_another_try(cluster, end):
+    store, other = cluster.process(), cluster.process().queue("y")
+    for name in (b"x", b"y"):
+        await suspects_in(cluster, name, 1, "suspect")
+    alone = await started(hold(store.queue("x").take()))
+    with pytest.raises(WaitTimeoutError):
+        await hold(store.queue("y", ttl=5).take(timeout=1))
+    store.is_partitioned = end == "death"
+    if end == "close":
+        await store.aclose()
+    async with other.take(timeout=1 if end == "close" else WAIT_SECONDS) as entry:
+        assert entry.tries == 3
+    await stop(alone)
+
+
+@at_levels(6)
+async def test_rare_polls_are_not_refused_in_one_window_after_another(cluster):
+    store = cluster.process()
+    await suspects_in(cluster, b"x", 3, "suspect")
+    await store.queue("y").put("other")
+    tasks = [await started(hold(store.queue("x").take())) for _ in range(3)]
+    await asyncio.sleep(WINDOW_SECONDS - 1)
+    with pytest.raises(WaitTimeoutError):
+        await hold(store.queue("y").take(timeout=0), 0)
+    await asyncio.sleep(20)
+    await hold(store.queue("y").take(timeout=0), 0)
+    await stop(*tasks)
+
+
 @at_levels(6)
 async def test_suspect_that_loses_its_lease_stops_waiting(cluster):
     queue, store = await suspect(cluster, ttl=3), cluster.processes[0]
