@@ -481,6 +481,15 @@ async def test_suspect_that_waits_for_its_turn_returns_without_another_try(clust
 
 
 @at_levels(6)
+async def test_many_suspects_cost_few_changes_each(cluster):
+    store, count = cluster.process(), 40
+    await suspects_in(cluster, b"x", count, "suspect")
+    cluster.reset_counts()
+    await asyncio.gather(*(hold(store.queue("x").take(), 0.2) for _ in range(count)))
+    assert len(cluster.changes) < 15 * count
+
+
+@at_levels(6)
 async def test_rare_polls_are_not_refused_in_one_window_after_another(cluster):
     store = cluster.process()
     await suspects_in(cluster, b"x", 3, "suspect")
