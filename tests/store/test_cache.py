@@ -276,6 +276,16 @@ async def test_clear_deletes_at_most_250_entries_in_a_change(cluster):
 
 
 @at_levels(7)
+async def test_concurrent_clears_do_not_each_repeat_every_step(cluster):
+    caches, keys = [cache_of(cluster.process(), max_entries=10**6) for _ in range(20)], 5000
+    await caches[0].set(dict.fromkeys(names(b"k", keys), "v"))
+    cluster.reset_counts()
+    await asyncio.gather(*(cache.clear() for cache in caches))
+    assert cluster.state.size_bytes == 0
+    assert len(cluster.changes) < keys / 250 + 3 * len(caches)
+
+
+@at_levels(7)
 async def test_clear_ends_and_removes_all_earlier_entries_while_others_write(cluster):
     async def write():
         for batch in range(20):
