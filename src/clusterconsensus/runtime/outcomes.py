@@ -83,7 +83,7 @@ def unpack_batch(outcome: bytes, decode_result: Callable[[bytes], Any]) -> list[
         try:
             results.append(unpack(part, decode_result))
         except ApplyError as error:
-            results.append(error)
+            results.append(error.with_traceback(None))  # or a cycle would keep the request
     return results
 
 

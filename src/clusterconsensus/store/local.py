@@ -236,8 +236,8 @@ class StoreOnParticipant(BaseStore):
         try:
             return self._acknowledged(await self.participant.submit(change, timeout=timeout))
         except ApplyError as error:
-            if not isinstance(refused := refusal(error), BatchLimitError):
-                raise refused from None
+            if not isinstance(refusal(error), BatchLimitError):
+                raise refusal(error) from None  # in a variable, its cycle would keep the change
         return await self._resubmit(change, started, timeout)
 
     async def _resubmit(self, change: Change, started: float, timeout: float | None) -> Result:
@@ -252,8 +252,8 @@ class StoreOnParticipant(BaseStore):
             try:
                 return self._acknowledged(await self.participant.submit(change, timeout=left))
             except ApplyError as error:
-                if not isinstance(refused := refusal(error), BatchLimitError):
-                    raise refused from None
+                if not isinstance(refusal(error), BatchLimitError):
+                    raise refusal(error) from None
         raise OverloadedError(f"the change timed out after {timeout} s and was not applied")
 
     async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> Result:

@@ -46,7 +46,10 @@ class SharedFuture:
             self._asyncio_future_blocking = True
             yield self
         if self.error is not None:
-            raise self.error.with_traceback(None)
+            try:
+                raise self.error.with_traceback(None)
+            finally:
+                del self  # or a cycle would keep the waiter's request
 
     def _wake_soon(self) -> None:
         if self._waiters and not self._is_waking:
