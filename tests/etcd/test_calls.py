@@ -24,6 +24,7 @@ from clusterconsensus.settings import Settings
 from clusterconsensus.store import Store
 from tests.etcd.differences import text
 from tests.etcd.helpers import caller, channel_to, ours
+from tests.garbage import left_in_cycles
 from tests.participant.helpers import FAST, Ports, run
 from tests.patience import until
 from tests.searches import how_many
@@ -121,6 +122,19 @@ def test_unread_responses_stay_within_budget_while_others_are_served(tmp_path, m
                 _, document = await here("/kv/range", key=text(b"k"))
                 assert document["kvs"][0]["value"] == text(bytes(200_000))
                 assert 0 < here.front._dispatcher.encoding.used <= 500_000
+
+    run(main())
+
+
+def test_abandoned_calls_leave_no_cycle_that_holds_their_responses(tmp_path):
+    async def main():
+        async with ours(tmp_path) as here:
+            await here.store.put("k", bytes(200_000))
+            with left_in_cycles(asyncio.CancelledError) as errors:
+                async with sending(here, UNREAD):
+                    await until(lambda: here.front._dispatcher.encoding.used)
+                await until(lambda: not here.front._dispatcher.running)
+            assert not errors
 
     run(main())
 

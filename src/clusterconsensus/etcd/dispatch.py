@@ -158,6 +158,7 @@ class Call(ABC):
             self._release()
             if self._task is not None:
                 self._task.cancel()
+                self._task = None  # or a cycle through its error would keep the response
 
     def fail(self, error: EtcdError) -> None:
         """Report an error to the client and cancel the handler."""
