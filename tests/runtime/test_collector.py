@@ -124,3 +124,25 @@ def test_embedded_member_leaves_the_collector_alone(shared, tmp_path):
     with sync.Store("a", members={"a": "127.0.0.1:0"}, directory=tmp_path, shared=shared) as store:
         store.put("key", "value")
         assert settings() == before
+
+
+def test_count_does_not_break_a_tuple_that_another_thread_is_building():
+    """Python cannot resize such a tuple while the result of ``gc.get_objects`` refers to it."""
+    run_alone("""
+        import sys, threading
+        sys.setswitchinterval(1e-5)
+        is_building, errors = True, []
+        def build():
+            try:
+                while is_building:
+                    tuple(each for each in range(1000))
+            except SystemError as error:
+                errors.append(error)
+        thread = threading.Thread(target=build)
+        thread.start()
+        for _ in range(30):
+            await tick()
+        is_building = False
+        thread.join()
+        assert not errors
+    """)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import sysconfig
+from operator import call
 
 INTERVAL_SECONDS = 0.1
 YOUNG_OBJECTS = 700
@@ -32,7 +33,7 @@ class Collector:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._counted_at = self._collected_at = loop.time()
-        self._survivors = len(gc.get_objects())
+        self._survivors = _count_tracked()
         self._timer: asyncio.TimerHandle | None = None
 
     def __enter__(self) -> None:
@@ -52,7 +53,12 @@ class Collector:
             gc.collect(0)
         if (now := self._loop.time()) - self._counted_at >= COUNT_SECONDS:
             self._counted_at = now
-            has_grown = len(gc.get_objects()) > 2 * self._survivors + SPARE_OBJECTS
+            has_grown = _count_tracked() > 2 * self._survivors + SPARE_OBJECTS
             if has_grown or now - self._collected_at >= FULL_SECONDS:
                 gc.collect()
-                self._survivors, self._collected_at = len(gc.get_objects()), now
+                self._survivors, self._collected_at = _count_tracked(), now
+
+
+def _count_tracked() -> int:
+    """Let no other thread run while the list exists: a listed tuple could not be completed."""
+    return sum(map(len, map(call, [gc.get_objects])))
