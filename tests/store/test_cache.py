@@ -34,6 +34,15 @@ def names(prefix, count):
     return [b"%b%d" % (prefix, number) for number in range(count)]
 
 
+@contract.on("embedded")
+async def test_oversized_key_or_value_among_many_writes_nothing(setup):
+    cache = cache_of(setup.store)
+    for last in ({"z": bytes(MAX_VALUE_BYTES)}, {bytes(MAX_KEY_BYTES): ""}):
+        with pytest.raises(InvalidOperationError, match="exceeds the limit"):
+            await cache.set({"a": bytes(MIB), **last})
+        assert await cache.get(["a"]) == {}
+
+
 @contract.on("embedded", "remote", "shared", *contract.BLOCKING)
 async def test_cache_works_on_every_kind_of_store(setup):
     cache, other = cache_of(setup.store), cache_of(setup.other)
@@ -145,7 +154,7 @@ async def test_evictions_are_counted_and_logged_once_per_cache(cluster, caplog, 
     assert cluster.state.usage()["cache_evictions"] == 9
     assert [each.partition(" began to evict")[0] for each in caplog.messages] == [
         "the cache 'a'",
-        "the cache 'b%0A'",
+        r"the cache 'b\n'",
     ]
 
 
@@ -320,7 +329,7 @@ async def test_bad_input_is_refused_with_its_limit(cluster):
     cache, largest = cache_of(cluster.process()), bytes(MAX_VALUE_BYTES - 12)
     await cache.set({"a": largest, "b": largest, "n": "9" * 600})
     for call, error, text in [
-        (cache.set({"a": largest + b"x"}), InvalidOperationError, f"to {len(largest)}"),
+        (cache.set({"a": largest + b"x"}), InvalidOperationError, f"of {len(largest)}$"),
         (cache.add(bytes(MAX_KEY_BYTES), ""), InvalidOperationError, "length of a key"),
         (cache.increment("n"), InvalidOperationError, "600 digits"),
         (cache.increment("n", 1.5), TypeError, "integer"),

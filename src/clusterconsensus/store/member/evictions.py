@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from urllib.parse import unquote_to_bytes
 
 from clusterconsensus.listings import display
 from clusterconsensus.store.model.layout import cache_of
@@ -30,5 +31,5 @@ class Evictions:
                 logger.warning(
                     "the cache '%s' began to evict entries before they expire; to keep them, raise "
                     "its max_entries or max_bytes, or the store's quota",
-                    display(name.partition(b"%3A%2F%2F")[0]),  # a URL may hold a password
+                    display(unquote_to_bytes(name).partition(b"://")[0]),  # without a password
                 )
