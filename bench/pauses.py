@@ -2,6 +2,8 @@
 
 Three ``serve`` processes hold the sessions, queue entries and task results of a large site. They go
 through each phase with this version, and then with the baseline release from the git history.
+The client is always of this version, so it also clears the baseline's cache in steps.
+
 Blocks are in CPU time; ``pauses_child`` defines them.
 """
 

@@ -187,7 +187,7 @@ def build_report(figures: Figures, directory: Path, *, quick: bool, seconds: flo
         "etcd is measured if it is on the PATH; etcd.put.* uses one network connection per "
         "outstanding put, whereas submit.* are in-process calls to a minimal state machine",
         "a round trip between two cores approximates one between hosts; on one core it is faster",
-        "clusterconsensus runs with its default settings",
+        "clusterconsensus runs with its default settings; pauses.* have longer timeouts",
     ]
     if file_system in ("tmpfs", "ramfs"):
         notes.append(f"{directory} is in memory ({file_system}): a sync costs nothing here")
