@@ -82,6 +82,41 @@ def test_tries_of_a_worker_that_lacks_the_task_use_up_no_attempt(app, monkeypatc
     assert refreshed(result).return_value == 2
 
 
+@pytest.mark.parametrize(
+    ("max_tries", "deaths", "status"),
+    [(1, 1, "FAILED"), (2, 2, "SUCCESSFUL"), (4, 3, "SUCCESSFUL"), (4, 4, "FAILED")],
+)
+def test_deaths_count_towards_max_tries_and_not_towards_the_attempts(
+    app, signalled, max_tries, deaths, status
+):
+    def hook(context):
+        if 1 < context.attempt <= 1 + deaths:
+            app.store.expire_leases()
+        if context.attempt <= 1 + deaths:
+            raise ValueError("no luck")
+
+    app.hook = hook
+    with configured(MAX_ATTEMPTS=100, MAX_TRIES=max_tries):
+        result = app.call_hook.enqueue()
+        work(app)
+    assert (refreshed(result).status, signalled[-1][1]) == (status, status)
+    assert result.attempts == 1 + deaths + (status == "SUCCESSFUL")
+    assert ("TaskAbandonedError" in result.errors[-1].traceback) == (status == "FAILED")
+
+
+@pytest.mark.parametrize("max_tries", [1, 3])
+def test_task_that_no_worker_imports_gets_max_tries_whatever_its_attempts_are(
+    app, monkeypatch, max_tries
+):
+    with configured(MAX_ATTEMPTS=20, MAX_TRIES=max_tries):
+        result = app.echo.enqueue()
+        with monkeypatch.context() as old_version:
+            old_version.setattr(app, "echo", app.plain)
+            work(app)
+    [error] = refreshed(result).errors
+    assert f"in {max_tries} tries: ImportError" in error.traceback
+
+
 def test_invalid_return_value_is_not_retried(app):
     app.hook = lambda context: {1}
     with configured(MAX_ATTEMPTS=3):

@@ -25,7 +25,7 @@ MAX_ERRORS_BYTES = 256 * 1024
 
 
 class TaskAbandonedError(Exception):
-    """The error of a task whose queue entry became a dead letter, or was removed."""
+    """The error of a task that has used up ``MAX_TRIES``, or whose queue entry was removed."""
 
 
 def as_json(what: str, value: object) -> Any:
