@@ -11,6 +11,7 @@ SHARED = {
     "clusterconsensus_worker.py": {"cli.commands.worker", "cli.parsers"},  # the worker process
     "clusterconsensus_failed.py": {"util.printable"},
     "records.py": {"store.model.layout"},  # to add a queue entry in a conditional transaction
+    "time_limit.py": {"util.clock"},  # which freezegun does not move
     "schedules.py": {
         "store.model.schedule_record",  # to find a tick whose runner has died
         "store.recipes.timetable",  # to check a cron rule without a store

@@ -183,6 +183,21 @@ def test_task_that_returns_just_after_its_limit_has_failed_that_attempt(app):
     assert (refreshed(result).return_value, len(result.errors)) == (2, 1)
 
 
+@pytest.mark.slow
+def test_hang_after_a_slow_start_is_recorded_before_the_entry_is_released(app):
+    def start_slowly(**kwargs):
+        woken.wait(1.5 * BUSY)
+
+    app.hook, woken = lambda context: woken.wait(PATIENCE), threading.Event()
+    app.framework.signals.task_started.connect(start_slowly)
+    with configured(TIME_LIMIT=3 * BUSY, MAX_TRIES=1), backend(app).jobs(["default"]):
+        result = app.call_hook.enqueue()
+        until(lambda: refreshed(result).is_finished)
+        woken.set()
+    app.framework.signals.task_started.disconnect(start_slowly)
+    assert [each.exception_class for each in result.errors] == [TimeoutError]
+
+
 def test_task_within_its_limit_leaves_no_timer(app):
     with configured(TIME_LIMIT=3600):
         result = app.echo.enqueue()
