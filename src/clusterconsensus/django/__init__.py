@@ -3,6 +3,7 @@
 ``stores`` finds the store of a backend, and ``cache`` is the cache backend.
 ``cache_settings`` reads ``CACHES``, ``checks`` reports its problems, and ``sessions`` is an engine.
 ``tasks`` is the task backend, and ``management`` has its worker command.
+``apps`` registers Django's check of ``TASKS``.
 ``testing`` gives each test of a project an empty store.
 """
 

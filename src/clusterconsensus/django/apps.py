@@ -1,0 +1,17 @@
+"""The configuration of the app ``clusterconsensus.django``."""
+
+from importlib import import_module
+
+from django.apps import AppConfig
+from django.conf import settings
+
+
+class Config(AppConfig):
+    """Makes ``manage.py check`` examine ``TASKS``, which Django 6 does only once it is imported."""
+
+    name = "clusterconsensus.django"
+
+    def ready(self) -> None:
+        backends = getattr(settings, "TASKS", {}).values()
+        if any(each.get("BACKEND", "").startswith(self.name) for each in backends):
+            import_module(f"{self.name}.tasks.framework")

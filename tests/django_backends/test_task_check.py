@@ -1,0 +1,36 @@
+"""``manage.py check`` examines ``TASKS`` even if nothing has imported a task."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.patience import PATIENCE
+
+SETTINGS = """
+import django
+
+SECRET_KEY, DEBUG = "test", True
+INSTALLED_APPS = ["clusterconsensus.django"] + ["django_tasks"] * (django.VERSION < (6,))
+TASKS = {
+    "default": {
+        "BACKEND": "clusterconsensus.django.tasks.TaskBackend",
+        "OPTIONS": {"SCHEDULES": {"shop.tasks.misspelt": "@daily"}},
+    }
+}
+"""
+
+
+@pytest.mark.slow
+def test_check_names_a_bad_schedule_in_a_project_whose_urls_import_no_task(tmp_path):
+    (tmp_path / "settings.py").write_text(SETTINGS)
+    done = subprocess.run(
+        [sys.executable, "-m", "django", "check"],
+        cwd=tmp_path,
+        env=os.environ | {"DJANGO_SETTINGS_MODULE": "settings"},
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+    )
+    assert "(clusterconsensus.E002) invalid item 'shop.tasks.misspelt'" in done.stderr
