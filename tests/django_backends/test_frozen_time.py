@@ -1,5 +1,7 @@
 """A project's tests run under freezegun, which affects no clock of the store."""
 
+import dataclasses
+import datetime
 import os
 import re
 import subprocess
@@ -150,3 +152,19 @@ def test_store_that_starts_under_frozen_time_keeps_its_own_time():
         assert not cache.get(["code"])
         with pytest.raises(WaitTimeoutError), store.queue("empty", str).take(timeout=0.01):
             pass
+
+
+@pytest.mark.parametrize("zone", [None, datetime.UTC])
+@pytest.mark.parametrize("is_defined_frozen", [False, True])
+def test_typed_value_can_hold_the_frozen_time(zone, is_defined_frozen):
+    def define():
+        fields = [("paid", datetime.datetime | None), ("due", datetime.date)]
+        return dataclasses.make_dataclass("Invoice", fields)
+
+    kind = define()
+    with freeze_time("2024-02-29"), BlockingTemporaryStore() as store:
+        kind = define() if is_defined_frozen else kind
+        invoice = kind(datetime.datetime.now(zone), datetime.date.today())
+        store.queue("invoices", kind).put(invoice)
+        with store.queue("invoices", kind).take() as entry:
+            assert entry.value == invoice
