@@ -2,6 +2,7 @@
 
 from importlib import import_module
 
+import django
 from django.apps import AppConfig
 from django.conf import settings
 
@@ -13,5 +14,6 @@ class Config(AppConfig):
 
     def ready(self) -> None:
         backends = getattr(settings, "TASKS", {}).values()
-        if any(each.get("BACKEND", "").startswith(self.name) for each in backends):
+        is_used = any(each.get("BACKEND", "").startswith(self.name) for each in backends)
+        if is_used and django.VERSION >= (6,):  # before that, the backport may be missing
             import_module(f"{self.name}.tasks.framework")
