@@ -117,6 +117,31 @@ def test_task_that_no_worker_imports_gets_max_tries_whatever_its_attempts_are(
     assert f"in {max_tries} tries: ImportError" in error.traceback
 
 
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_task_is_abandoned_once_despite_a_timeout_and_can_be_rerun(app, monkeypatch, is_applied):
+    def time_out(*arguments, **options):
+        monkeypatch.setattr(app.store, "put_if", write)
+        if is_applied:
+            write(*arguments, **options)
+        raise OutcomeUnknownError("timed out")
+
+    def die(context):
+        if context.attempt == 1:
+            app.store.expire_leases()
+            raise ValueError("interrupted")
+
+    app.hook, write = die, app.store.put_if
+    monkeypatch.setattr(app.store, "put_if", time_out)
+    monkeypatch.setattr(f"{TASKS}.execution.RETRY_SECONDS", 0.01)
+    with configured(MAX_ATTEMPTS=3, MAX_TRIES=1):
+        result = app.call_hook.enqueue()
+        work(app)
+        assert (refreshed(result).status, len(result.errors)) == ("FAILED", 1)
+        failed_command("--retry-all")
+        work(app)
+    assert refreshed(result).status == "SUCCESSFUL"
+
+
 def test_invalid_return_value_is_not_retried(app):
     app.hook = lambda context: {1}
     with configured(MAX_ATTEMPTS=3):
