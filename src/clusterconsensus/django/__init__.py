@@ -1,4 +1,4 @@
-"""Django backends, which need the extra ``django`` and use only the public interface.
+"""Django backends, which need the extra ``django`` and make only public requests to the store.
 
 ``stores`` finds the store of a backend, and ``cache`` is the cache backend.
 ``cache_settings`` reads ``CACHES``, ``checks`` reports its problems, and ``sessions`` is an engine.
