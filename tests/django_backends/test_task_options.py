@@ -82,6 +82,7 @@ def test_tries_of_a_worker_that_lacks_the_task_use_up_no_attempt(app, monkeypatc
     assert refreshed(result).return_value == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("max_tries", "deaths", "status"),
     [(1, 1, "FAILED"), (2, 2, "SUCCESSFUL"), (4, 3, "SUCCESSFUL"), (4, 4, "FAILED")],
@@ -96,9 +97,9 @@ def test_deaths_count_towards_max_tries_and_not_towards_the_attempts(
             raise ValueError("no luck")
 
     app.hook = hook
-    with configured(MAX_ATTEMPTS=100, MAX_TRIES=max_tries):
+    with configured(MAX_ATTEMPTS=100, MAX_TRIES=max_tries), backend(app).jobs(["default"]):
         result = app.call_hook.enqueue()
-        work(app)
+        until(lambda: not app.store.queue(QUEUE).size())
     assert (refreshed(result).status, signalled[-1][1]) == (status, status)
     assert result.attempts == 1 + deaths + (status == "SUCCESSFUL")
     assert ("TaskAbandonedError" in result.errors[-1].traceback) == (status == "FAILED")
@@ -133,13 +134,12 @@ def test_task_is_abandoned_once_despite_a_timeout_and_can_be_rerun(app, monkeypa
     app.hook, write = die, app.store.put_if
     monkeypatch.setattr(app.store, "put_if", time_out)
     monkeypatch.setattr(f"{TASKS}.execution.RETRY_SECONDS", 0.01)
-    with configured(MAX_ATTEMPTS=3, MAX_TRIES=1):
+    with configured(MAX_ATTEMPTS=3, MAX_TRIES=1), backend(app).jobs(["default"]):
         result = app.call_hook.enqueue()
-        work(app)
+        until(lambda: not app.store.queue(QUEUE).size())
         assert (refreshed(result).status, len(result.errors)) == ("FAILED", 1)
         failed_command("--retry-all")
-        work(app)
-    assert refreshed(result).status == "SUCCESSFUL"
+        until(lambda: refreshed(result).status == "SUCCESSFUL")
 
 
 def test_invalid_return_value_is_not_retried(app):
