@@ -82,6 +82,66 @@ def test_tries_of_a_worker_that_lacks_the_task_use_up_no_attempt(app, monkeypatc
     assert refreshed(result).return_value == 2
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("max_tries", "deaths", "status"),
+    [(1, 1, "FAILED"), (2, 2, "SUCCESSFUL"), (4, 3, "SUCCESSFUL"), (4, 4, "FAILED")],
+)
+def test_deaths_count_towards_max_tries_and_not_towards_the_attempts(
+    app, signalled, max_tries, deaths, status
+):
+    def hook(context):
+        if 1 < context.attempt <= 1 + deaths:
+            app.store.expire_leases()
+        if context.attempt <= 1 + deaths:
+            raise ValueError("no luck")
+
+    app.hook = hook
+    with configured(MAX_ATTEMPTS=100, MAX_TRIES=max_tries), backend(app).jobs(["default"]):
+        result = app.call_hook.enqueue()
+        until(lambda: not app.store.queue(QUEUE).size())
+    assert (refreshed(result).status, signalled[-1][1]) == (status, status)
+    assert result.attempts == 1 + deaths + (status == "SUCCESSFUL")
+    assert ("TaskAbandonedError" in result.errors[-1].traceback) == (status == "FAILED")
+
+
+@pytest.mark.parametrize("max_tries", [1, 3])
+def test_task_that_no_worker_imports_gets_max_tries_whatever_its_attempts_are(
+    app, monkeypatch, max_tries
+):
+    with configured(MAX_ATTEMPTS=20, MAX_TRIES=max_tries):
+        result = app.echo.enqueue()
+        with monkeypatch.context() as old_version:
+            old_version.setattr(app, "echo", app.plain)
+            work(app)
+    [error] = refreshed(result).errors
+    assert f"in {max_tries} tries: ImportError" in error.traceback
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_task_is_abandoned_once_despite_a_timeout_and_can_be_rerun(app, monkeypatch, is_applied):
+    def time_out(*arguments, **options):
+        monkeypatch.setattr(app.store, "put_if", write)
+        if is_applied:
+            write(*arguments, **options)
+        raise OutcomeUnknownError("timed out")
+
+    def die(context):
+        if context.attempt == 1:
+            app.store.expire_leases()
+            raise ValueError("interrupted")
+
+    app.hook, write = die, app.store.put_if
+    monkeypatch.setattr(app.store, "put_if", time_out)
+    monkeypatch.setattr(f"{TASKS}.execution.RETRY_SECONDS", 0.01)
+    with configured(MAX_ATTEMPTS=3, MAX_TRIES=1), backend(app).jobs(["default"]):
+        result = app.call_hook.enqueue()
+        until(lambda: not app.store.queue(QUEUE).size())
+        assert (refreshed(result).status, len(result.errors)) == ("FAILED", 1)
+        failed_command("--retry-all")
+        until(lambda: refreshed(result).status == "SUCCESSFUL")
+
+
 def test_invalid_return_value_is_not_retried(app):
     app.hook = lambda context: {1}
     with configured(MAX_ATTEMPTS=3):
@@ -146,6 +206,21 @@ def test_task_that_returns_just_after_its_limit_has_failed_that_attempt(app):
         result = app.call_hook.enqueue()
         work(app)
     assert (refreshed(result).return_value, len(result.errors)) == (2, 1)
+
+
+@pytest.mark.slow
+def test_hang_after_a_slow_start_is_recorded_before_the_entry_is_released(app):
+    def start_slowly(**kwargs):
+        woken.wait(1.5 * BUSY)
+
+    app.hook, woken = lambda context: woken.wait(PATIENCE), threading.Event()
+    app.framework.signals.task_started.connect(start_slowly)
+    with configured(TIME_LIMIT=3 * BUSY, MAX_TRIES=1), backend(app).jobs(["default"]):
+        result = app.call_hook.enqueue()
+        until(lambda: refreshed(result).is_finished)
+        woken.set()
+    app.framework.signals.task_started.disconnect(start_slowly)
+    assert [each.exception_class for each in result.errors] == [TimeoutError]
 
 
 def test_task_within_its_limit_leaves_no_timer(app):
