@@ -1,6 +1,7 @@
 """Retries, time limits and schedules of tasks, and the command that reruns the failed ones."""
 
 import io
+import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
@@ -321,7 +322,9 @@ def test_check_does_not_import_the_module_of_the_store(app, monkeypatch, tmp_pat
 # -- clusterconsensus_failed
 
 
-def test_failed_tasks_are_listed_oldest_first_with_escaped_errors(app, monkeypatch):
+def test_failed_tasks_are_listed_oldest_first_with_escaped_errors(app, monkeypatch, request):
+    logging.disable()  # pytest-xdist cannot send a captured log that has a surrogate
+    request.addfinalizer(lambda: logging.disable(logging.NOTSET))
     monkeypatch.setattr(f"{TASKS}.records.RECORDS_PAGE", 2)
     results = [failing(app, 1, "a\x1b[2J\nb\u202e\ud800") for _ in range(5)]
     app.echo.enqueue("FAILED")
