@@ -10,6 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.patience import BUSY
+
 MOST_WORK_SECONDS = 60.0
 """The CPU time limit of one test, including its subprocesses. It is independent of the machine's
 load; pytest's timeout only ends tests that hang."""
@@ -19,6 +21,7 @@ def pytest_configure() -> None:
     """Set up the environment, which subprocesses inherit. Skip the system's CA certificates, which
     take 0.1 s to load. Restore SIGINT, which shells ignore in background jobs."""
     os.environ["SSL_CERT_FILE"] = os.devnull
+    os.environ["TEST_BUSY_FACTOR"] = str(BUSY)  # parallel workers must sort by the same timeouts
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 

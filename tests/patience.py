@@ -6,7 +6,9 @@ import asyncio
 import os
 from collections.abc import Callable
 
-BUSY = min(6.0, max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1)))
+_LOAD = min(6.0, max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1)))
+
+BUSY = float(os.environ.get("TEST_BUSY_FACTOR", _LOAD))
 """A factor for timeouts that allows for load on the machine."""
 
 PATIENCE = 40.0 * BUSY
