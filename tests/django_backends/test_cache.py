@@ -13,6 +13,7 @@ from clusterconsensus.django.cache import Cache
 from clusterconsensus.store import QuotaExceededError
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.django_backends.hosts import SETTINGS
+from tests.django_backends.project import project
 from tests.sync.helpers import until
 
 STORE = None
@@ -120,8 +121,8 @@ def test_options_limit_the_cache(frequency, left):
 
 
 def test_wrong_options_are_named():
-    with pytest.raises(ImproperlyConfigured, match="CLIENT_CLASS"):
-        backend(options={"CLIENT_CLASS": "x"})
+    with project(), pytest.raises(ImproperlyConfigured, match="CLIENT_CLASS"):
+        Cache("redis://127.0.0.1", {"OPTIONS": {"CLIENT_CLASS": "x"}}).get("k")
     for path in ("os.sep", "no.such.store", STORE):
         with pytest.raises(ImproperlyConfigured, match="STORE"):
             backend(options={"STORE": path}).get("k")

@@ -12,6 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 from clusterconsensus.django.testing import temporary_store
 from tests.django_backends.project import BACKEND, project
 
+ENGINE, ENGINES = "clusterconsensus.django.sessions", "django.contrib.sessions.backends"
 PASSWORD = "s3cret"
 URL = f"redis://:{PASSWORD}@127.0.0.1:6379/1"
 
@@ -119,7 +120,48 @@ def test_project_without_the_app_gets_each_warning_once_in_its_log(caplog):
     assert caplog.text.count("MAX_ENTRIES must be None or a number of at least 1") == 1
 
 
-def test_check_ignores_other_backends_and_does_not_import_the_store():
+def test_check_ignores_other_backends_and_does_not_import_the_store(monkeypatch, tmp_path):
+    (tmp_path / "starts_a_member.py").write_text("raise AssertionError")
+    monkeypatch.syspath_prepend(tmp_path)
     local = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "LOCATION": URL}
-    with checked(default={"OPTIONS": {"STORE": "no.such.store"}}, local=local) as messages:
+    with checked(default={"OPTIONS": {"STORE": "starts_a_member.store"}}, local=local) as messages:
         assert messages == []
+
+
+@pytest.mark.parametrize("path", ["no.such.store", "os.missing", "os.sep", "store", 5])
+def test_path_that_names_no_store_is_a_warning(path):
+    with checked(default={"OPTIONS": {"STORE": path}}) as [message]:
+        assert (message.id, message.is_serious()) == ("clusterconsensus.W006", False)
+        assert repr(path) in message.msg
+
+
+def test_unknown_option_is_an_error_that_lists_the_options():
+    with checked(default={"OPTIONS": {"CLIENT_CLASS": "x", "PASSWORD": PASSWORD}}) as [message]:
+        assert message.is_serious()
+        assert "['CLIENT_CLASS', 'PASSWORD']; the options are ['STORE'," in message.msg
+        assert PASSWORD not in message.msg
+
+
+@pytest.mark.parametrize(
+    ("engine", "alias", "expected"),
+    [
+        (ENGINE, "sessions", []),
+        (ENGINE, "local", []),
+        (ENGINE, "misspelt", ["W007"]),
+        (ENGINE, "default", ["W009"]),
+        (ENGINE, "shared", ["W009"]),
+        (f"{ENGINES}.cache", "sessions", ["W008"]),
+        (f"{ENGINES}.cache", "default", ["W008", "W009"]),
+        (f"{ENGINES}.cache", "local", []),
+        (f"{ENGINES}.cached_db", "default", []),
+        (f"{ENGINES}.db", "misspelt", []),
+    ],
+)
+def test_settings_that_can_end_sessions_are_warnings(engine, alias, expected):
+    names = {"default": "", "sessions": "sessions", "shared": "one", "throttles": "one"}
+    aliases = {alias: {"BACKEND": BACKEND, "LOCATION": name} for alias, name in names.items()}
+    aliases["local"] = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}
+    with project(CACHES=aliases, SESSION_ENGINE=engine, SESSION_CACHE_ALIAS=alias):
+        messages = checks.run_checks(tags=[checks.Tags.caches])
+    assert [each.id.removeprefix("clusterconsensus.") for each in messages] == expected
+    assert not any(each.is_serious() for each in messages)

@@ -69,7 +69,7 @@ def test_failed_attempt_shows_its_error_during_the_backoff(app, caplog):
         until(lambda: refreshed(result).status == "SUCCESSFUL")
 
 
-def test_tries_of_a_worker_that_lacks_the_task_use_up_no_attempt(app, monkeypatch):
+def test_tries_of_a_worker_that_lacks_the_task_use_up_no_attempt(app, monkeypatch, caplog):
     def import_task(path):
         if next(lacks, False):
             raise ImportError(path)
@@ -80,6 +80,9 @@ def test_tries_of_a_worker_that_lacks_the_task_use_up_no_attempt(app, monkeypatc
         monkeypatch.setattr(f"{TASKS}.results.import_task", import_task)
         work(app)
     assert refreshed(result).return_value == 2
+    name = f"task {result.id} ('{MODULE}.call_hook')"
+    assert caplog.text.count(f"{name} was not imported: ImportError") == 2
+    assert caplog.text.count(f"{name} will be retried after ValueError('no luck 1')") == 1
 
 
 @pytest.mark.slow
@@ -187,13 +190,15 @@ def test_hung_task_fails_each_attempt_frees_its_queue_and_changes_nothing_later(
     assert [each for _, each in signalled].count("FAILED") == 1
 
 
-def test_async_task_is_cancelled_at_the_limit_of_each_attempt(app):
+def test_async_task_is_cancelled_at_the_limit_of_each_attempt(app, caplog):
     with configured(TIME_LIMIT=0.05, MAX_ATTEMPTS=2):
         result = app.wait_for_ever.enqueue()
         work(app)
     until(lambda: app.calls == ["waiting", "cancelled"] * 2)
     assert (refreshed(result).status, len(result.errors)) == ("FAILED", 2)
     assert result.errors[1].traceback.endswith("exceeded its TIME_LIMIT of 0.05 s\n")
+    line = f"{result.id} ('{MODULE}.wait_for_ever'): the task exceeded its TIME_LIMIT of 0.05 s"
+    assert caplog.text.count(line) == 2
 
 
 def test_task_that_returns_just_after_its_limit_has_failed_that_attempt(app):
@@ -293,6 +298,8 @@ def test_tick_whose_runner_failed_is_enqueued_once_by_the_next_sweep_or_tick(
         ({"TIME_LIMIT": 0}, "TIME_LIMIT"),
         ({"TIME_LIMIT": float("nan")}, "TIME_LIMIT"),
         ({"MAX_ATTEMPTS": 1001}, "1000"),
+        ({"TIMELIMIT": 60}, "`TIMELIMIT`; the options are ['STORE', 'RESULT_TTL',"),
+        ({"SCHEDULES": {"nightly": {"task": "a.b"}}}, "the form is {'shop.tasks.report': '0 3"),
         ({"SCHEDULES": ["a.b"]}, "SCHEDULES"),
         ({"SCHEDULES": {"a.b": 60}}, "SCHEDULES"),
         ({"SCHEDULES": {"missing.task": "@daily"}}, "No module named 'missing'"),
@@ -309,6 +316,15 @@ def test_check_names_a_bad_option_without_a_store(app, monkeypatch, options, tex
     with configured(**{"STORE": None, **options}):
         [error] = backend(app).check()
     assert text in error.msg
+
+
+@pytest.mark.parametrize("key", ["ENQUEUE_ON_COMMIT", "TIME_LIMIT", "SCHEDULES"])
+def test_key_beside_the_options_is_a_warning(app, key):
+    with override_settings(TASKS={"default": {"BACKEND": f"{TASKS}.TaskBackend", key: True}}):
+        [message] = backend(app).check()
+    assert (message.obj, message.is_serious()) == ("TASKS['default']", False)
+    assert message.msg.startswith(f"{key!r} is ignored")
+    assert "'ON_COMMIT'" in message.msg
 
 
 def test_check_does_not_import_the_module_of_the_store(app, monkeypatch, tmp_path):

@@ -13,7 +13,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from django.core import checks
-from django.core.exceptions import ImproperlyConfigured
 
 DEFAULT_OPTIONS = {"STORE": None, "MAX_ENTRIES": 100_000, "MAX_BYTES": 2**27, "CULL_FREQUENCY": 3}
 
@@ -29,16 +28,19 @@ _SERVER = re.compile(r"://|@|:\d{4,5}\b")
 
 
 class CacheSettings:
-    """The values that a cache uses. ``problems`` has the messages for ``manage.py check``."""
+    """The values that a cache uses. ``problems`` has the messages for ``manage.py check``.
+
+    If the cache is unusable, ``name`` is None and the first problem says why.
+    """
 
     def __init__(self, location: Any, params: Mapping[str, Any]) -> None:
         options: dict[str, Any] = DEFAULT_OPTIONS | params.get("OPTIONS", {})
-        if unknown := options.keys() - DEFAULT_OPTIONS.keys():
-            raise ImproperlyConfigured(
-                f"unknown cache OPTIONS {sorted(unknown)}; the options are {list(DEFAULT_OPTIONS)}"
-            )
         self.problems: list[Any] = []
         self.store, self.name = options["STORE"], self._name(location)
+        if unknown := sorted(options.keys() - DEFAULT_OPTIONS.keys()):
+            text = f"unknown cache OPTIONS {unknown}; the options are {list(DEFAULT_OPTIONS)}"
+            self.problems.insert(0, checks.Error(text, id="clusterconsensus.E003"))
+            self.name = None
         for key in sorted(params.keys() - {*_KEYS, *_OLD_KEYS}):
             self._warn(2, f"{key!r} is ignored; limits belong in OPTIONS, and the keys are {_KEYS}")
         given = options | {"TIMEOUT": params.get("TIMEOUT", _DEFAULTS["TIMEOUT"])}

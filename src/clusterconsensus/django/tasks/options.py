@@ -23,11 +23,17 @@ class Options(msgspec.Struct, rename="upper", forbid_unknown_fields=True):
     schedules: dict[str, str] = {}
 
 
+NAMES = [field.encode_name for field in msgspec.structs.fields(Options)]
+
+
 def options_of(backend: Any) -> Options:
     """Return the options of a backend, or raise ``ImproperlyConfigured``."""
     try:
         return msgspec.convert(backend.options, Options)
     except msgspec.ValidationError as error:
+        hint = f"; the options are {NAMES}" if "unknown field" in str(error) else ""
+        if "$.SCHEDULES" in str(error):
+            hint = "; the form is {'shop.tasks.report': '0 3 * * *'}"
         raise ImproperlyConfigured(
-            f"invalid OPTIONS in TASKS[{backend.alias!r}]: {error}"
+            f"invalid OPTIONS in TASKS[{backend.alias!r}]: {error}{hint}"
         ) from None
