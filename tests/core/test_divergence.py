@@ -70,11 +70,12 @@ def test_master_that_has_acknowledged_a_change_outranks_every_follower():
     assert sent(report(one, B, 99, trust=certain(2)), Quarantine)
 
 
-@pytest.mark.parametrize(("program", "yields"), [(PROGRAM, True), (PROGRAM + 1, False)])
-def test_master_yields_if_its_program_failed_to_replay_a_more_trusted_history(program, yields):
+@pytest.mark.parametrize("program", [PROGRAM, PROGRAM + 1])
+def test_master_ignores_the_rank_that_an_old_member_reports_from_quarantine(program):
     one = led()
     report(one, B, 0, condition=Condition.DIVERGED, trust=certain(1), program=program)
-    assert one.local.quarantined == yields != one.local.leads
+    assert one.local.leads
+    assert not one.local.quarantined
 
 
 def test_checksums_are_compared_only_at_equal_sequences():
