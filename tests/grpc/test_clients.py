@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
+from contextlib import AsyncExitStack
 from pathlib import Path
 
+from clusterconsensus import Participant
 from clusterconsensus.transport import grpc as package
-from tests.grpc.helpers import bank
+from tests.grpc.helpers import QUICK, member
+from tests.manual.pages import Page
 from tests.transport.helpers import run
 
 PACKAGE = Path(package.__file__).parent
@@ -38,8 +41,24 @@ def test_documented_client_works_with_only_the_proto_file(tmp_path: Path) -> Non
     client.mkdir()
     (client / "till.py").write_text(found[1] + ALONE)
 
+    http = Page("docs/http.md", None)
+    http.execute(http.remaining[0].partition("async def main")[0])
+    members = {name: member(name).address for name in "abc"}
+
     async def main() -> None:
-        async with bank(tmp_path, "abc") as members:
+        async with AsyncExitStack() as stack:
+            for name, address in members.items():
+                shop = Participant(
+                    cluster="shop",
+                    member=name,
+                    members=members,
+                    state=http["Stock"](),
+                    directory=tmp_path / name,
+                    transport=package.GrpcTransport(address),
+                    settings=QUICK,
+                )
+                await stack.enter_async_context(shop)
+            await shop.wait_for_master()
             generate = [
                 "-m",
                 "grpc_tools.protoc",
@@ -49,11 +68,11 @@ def test_documented_client_works_with_only_the_proto_file(tmp_path: Path) -> Non
             ]
             await call(*generate, "clients.proto", directory=client)
             # Start with a follower, which relays requests.
-            addresses = ",".join(members[name].member.address for name in "bca")
+            addresses = ",".join(members[name] for name in "bca")
             assert (await call("till.py", addresses, directory=client)).splitlines() == [
-                "5: ann has 5",
-                "20: ann has 25",
-                "-100: refused: ann has too little",
+                "5: 5 left",
+                "20: 25 left",
+                "-100: refused: only 25 of apple are left",
                 "25",
                 "INVALID_ARGUMENT invalid_change",
             ]

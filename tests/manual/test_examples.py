@@ -233,7 +233,7 @@ def test_replicated_class_accepts_the_generated_calls(page, capsys):
 @examples_of("docs/embedding.md")
 async def test_custom_state_starts_submits_reads_and_closes(page, tls):
     page.names |= {name: getattr(clusterconsensus, name) for name in clusterconsensus.__all__}
-    for marker in ("class Stock", "class LargeStock", "context.token", "Deposit", "def sell"):
+    for marker in ("class Stock", "class LargeStock", "context.token", "Deposit"):
         page.run(marker)
     claims, context = SimpleNamespace(taken={}), SimpleNamespace(token=7)
     assert [page["apply"](claims, ["job", 1], context) for _ in range(2)] == [7, None]
@@ -251,14 +251,14 @@ async def test_custom_state_starts_submits_reads_and_closes(page, tls):
             while await lines.get() != ("this member is now the master",):
                 pass
         await page.arun("submit_all")
-        assert (page["left"], page["results"], await page["sell"]("apple")) == (5, [4, 2], 3)
+        assert (page["left"], page["results"]) == (5, [4, 2])
     second = participant()
     closing = asyncio.create_task(page.arun("wait_closed", participant=second))
     await asyncio.to_thread(until, lambda: second.is_master)
     await page.arun("participant.read")
     await second.aclose()
     await closing
-    assert page["apples"] == 3
+    assert page["apples"] == 4
 
 
 @examples_of("docs/threads.md")
@@ -335,29 +335,34 @@ async def test_http_client_uses_the_member(page, tls):
 
 
 @examples_of("docs/grpc.md")
-async def test_grpc_client_pays_into_the_bank_and_reads_with_tls(page, tls, monkeypatch, capsys):
-    def balance(channel):
-        request = clients_pb2.ReadRequest(cluster="bank", question='"ann"')
+async def test_grpc_client_changes_the_stock_and_reads_with_tls(page, tls, monkeypatch, capsys):
+    def apples(channel):
+        request = clients_pb2.ReadRequest(cluster="shop", question='"apple"')
         with contextlib.suppress(grpc.RpcError):  # the member is still starting
             return clients_pb2_grpc.ClientsStub(channel).Read(request, timeout=PATIENCE).answer
 
-    address = page.localize("127.0.0.1:7001")
+    address = page.localize("127.0.0.1:8001")
     monkeypatch.setenv("no_grpc_proxy", "127.0.0.1")
     monkeypatch.setitem(sys.modules, "clients_pb2", clients_pb2)
     monkeypatch.setitem(sys.modules, "clients_pb2_grpc", clients_pb2_grpc)
     monkeypatch.setattr(sys, "argv", ["till.py", address])
-    async with background(page.arun("class Bank")):
+    page.run("GrpcTransport")
+    _, shop = FENCE.findall(read(ROOT / "docs/http.md"))[0]
+    shop = shop.replace("HttpTransport(address)", "transport").partition("\nwith contextlib")[0]
+    page.execute(page.localize(shop))
+    async with background(page["main"]()):
         with grpc.insecure_channel(address) as channel:
-            await asyncio.to_thread(until, lambda: balance(channel))
+            await asyncio.to_thread(until, lambda: apples(channel))
         await asyncio.to_thread(page.run, "till.py")
-    assert "20: ann has 25\n-100: refused: ann has too little\n" in capsys.readouterr().out
+    assert "20: 25 left\n-100: refused: only 25 of apple are left\n" in capsys.readouterr().out
 
     files = {"authority": "authority.pem", "key": "client-web.key", "certificate": "client-web.pem"}
-    options = one_member(page, "~/bank-data") | {"transport": GrpcTransport(address, tls=tls)}
-    async with Participant(cluster="bank", state=page["Bank"](), **options):
+    options = {"member": "a", "members": {"a": address}, "directory": "~/stock-data"}
+    transport = GrpcTransport(address, tls=tls)
+    async with Participant(cluster="shop", state=page["Stock"](), transport=transport, **options):
         page.run("credentials", **{k: read(Path("certs", v)).encode() for k, v in files.items()})
         with page["channel"] as channel:
-            assert await asyncio.to_thread(balance, channel) == "25"
+            assert await asyncio.to_thread(apples, channel) == "25"
 
 
 @examples_of("docs/etcd.md")

@@ -31,6 +31,10 @@ pytestmark = [
 INTRODUCTION, *SECTIONS = read(DOCS / "runbook.md").split("\n## ")
 BLOCK = re.compile(r"^```sh\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INCIDENTS = {section.partition("\n")[0]: BLOCK.findall(section) for section in SECTIONS}
+ADD_HOSTS = INCIDENTS.pop("Add the other hosts")
+for section in SECTIONS:
+    if "(#add-the-other-hosts)" in section:
+        INCIDENTS[section.partition("\n")[0]] += ADD_HOSTS
 NAMES = re.compile(r"^[A-Z_]+=.*\n", re.MULTILINE)
 EXPECTED_STATUS = re.compile(r"^(.*?) +# exits with (\d+)$", re.MULTILINE)
 STAND_INS = """

@@ -6,17 +6,14 @@ import signal
 import subprocess
 import sys
 
-import grpc
 import pytest
 
 from clusterconsensus.sync import Client
-from clusterconsensus.transport.grpc import clients_pb2, clients_pb2_grpc
 from tests.documents import FENCE, ROOT, TEXTS, read
 from tests.harness.processes import Process, at_home
 from tests.manual.pages import Page
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
-from tests.sync.helpers import until
 
 HANDLER = re.compile(r"add_signal_handler\(\S+, asyncio\.current_task\(\)\.cancel\)")
 LONG_RUNNING = re.compile(r"while True|wait_closed\(\)|Event\(\)\.wait\(\)")
@@ -34,24 +31,9 @@ def applies_an_http_change(process, page):
         assert client.submit(["apple", 5], timeout=PATIENCE) == 5
 
 
-def applies_a_grpc_change(process, page):
-    request = clients_pb2.SubmitRequest(cluster="bank", changes=['{"to": "ann", "amount": 1}'])
-    options = [("grpc.enable_http_proxy", 0)]
-
-    def is_applied():
-        with (
-            grpc.insecure_channel(page.localize("127.0.0.1:7001"), options) as channel,
-            contextlib.suppress(grpc.RpcError),  # the member is still starting
-        ):
-            return bool(clients_pb2_grpc.ClientsStub(channel).Submit(request, timeout=PATIENCE))
-
-    until(is_applied)
-
-
 PROGRAMS = {
     "README.md": ("a", prints("sold apple")),
     "docs/http.md": ("", applies_an_http_change),
-    "docs/grpc.md": ("", applies_a_grpc_change),
     "examples/apple_shop.py": ("a", prints("sold apple")),
     "examples/replicated_map.py": (
         "-listen 127.0.0.1:7001 -initMaster -interval 0.05",
