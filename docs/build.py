@@ -7,6 +7,7 @@ page for each class and function of the API. Zensical then renders that copy.
 of its own, and a link takes its place. A directive that names a module stands for its classes.
 """
 
+import json
 import re
 import shutil
 import subprocess
@@ -129,6 +130,30 @@ def clean_docstrings(site: Path) -> None:
         page.write_text(html.replace("<p>::</p>", "").replace("::</p>", ":</p>"), "utf-8")
 
 
+def demote_api_in_search(site: Path) -> None:
+    """Index each API page as one text, so that the guides come first.
+
+    The search has no weights for pages. It ranks a match in a title above one in the navigation
+    path or the text, and an early match above a late one. Without this, every method is a title.
+    """
+    original = (site / "search.json").read_text("utf-8")
+    index = json.loads(original)
+    pages: dict[str, Any] = {}
+    for item in index["items"]:
+        if not item["location"].startswith("api/"):
+            pages[item["location"]] = item
+        elif (page := item["location"].partition("#")[0]) in pages:
+            pages[page]["text"] += f" <p>{item['title']}</p> {item['text']}"
+        else:
+            pages[page] = item | {"title": f"API reference of {item['title']}", "path": ["API"]}
+    index["items"] = list(pages.values())
+    for path in (site / "search.json", site / "search.js"):  # the second is used from disk
+        before, found, after = path.read_text("utf-8").partition(original)
+        if not found:
+            sys.exit(f"failed to find the search index in {path}")
+        path.write_text(before + json.dumps(index) + after, "utf-8")
+
+
 def write_redirects(site: Path) -> None:
     """Write a page for each moved page. Unlike the theme's redirects, these work from disk."""
     for old, new in MOVED.items():
@@ -144,6 +169,7 @@ def build(work: Path) -> Path:
     if subprocess.run([sys.executable, "-m", "zensical", "build", "--strict"], cwd=work).returncode:
         sys.exit("failed to build the site")
     clean_docstrings(work / "site")
+    demote_api_in_search(work / "site")
     write_redirects(work / "site")
     return work / "site"
 

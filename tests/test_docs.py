@@ -302,19 +302,14 @@ def test_every_example_compiles_and_imports_existing_names(path: Path) -> None:
                     assert alias.name in clusterconsensus.__all__, f"{path.name}: {alias.name}"
 
 
-# -- the first program
-
-
-def first_program() -> str:
-    blocks: list[tuple[str, str]] = FENCE.findall(read(ROOT / "README.md"))
-    return blocks[0][1]
+# -- the example with three members
 
 
 class Shop:
-    """The README's program, as processes."""
+    """The example that the README names, as processes."""
 
     def __init__(self, directory: Path) -> None:
-        code = first_program()
+        code = read(ROOT / "examples/apple_shop.py").replace("ttl=5", "ttl=1")
         assert "asyncio.sleep(1)" in code
         code = code.replace("asyncio.sleep(1)", "asyncio.sleep(0.02)")
         for old, new in zip((7001, 7002, 7003), free_ports(3), strict=True):
@@ -369,7 +364,7 @@ class Shop:
             await self.kill(name)
 
 
-def test_the_first_program_does_what_the_readme_says(tmp_path: Path) -> None:
+def test_the_apple_shop_does_what_the_readme_says(tmp_path: Path) -> None:
     async def run() -> list[int]:
         shop = Shop(tmp_path)
         try:

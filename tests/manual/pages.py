@@ -10,6 +10,21 @@ from tests.documents import FENCE, ROOT, read
 
 ADDRESS = re.compile(r"\b\d+\.\d+\.\d+\.(\d+):(\d+)")
 OTHER_MEMBERS = re.compile(r', "[bc]": "[\d.:]+"')
+PRINTS = re.compile(r"print\(.*\)  # (.*)")
+
+
+def stated_output(source):
+    """Return the output that an example states in the comments of its ``print`` calls."""
+    return "".join(f"{line}\n" for line in PRINTS.findall(source))
+
+
+def tabs(path):
+    """Return the blocking and the async form of a page's first example."""
+    found = re.findall(
+        r'^=== "(\w+)"\n\n    ```python\n(.*?)^    ```', read(ROOT / path), re.M | re.S
+    )
+    assert [title for title, _ in found] == ["Blocking", "Async"]
+    return [textwrap.dedent(source) for _, source in found]
 
 
 class Page:

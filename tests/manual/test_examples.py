@@ -29,7 +29,7 @@ from clusterconsensus.store import Store
 from clusterconsensus.transport.grpc import GrpcTransport, clients_pb2, clients_pb2_grpc
 from tests.documents import FENCE, PAGES, ROOT, TEXTS, read
 from tests.http.helpers import running
-from tests.manual.pages import ADDRESS, Page
+from tests.manual.pages import ADDRESS, Page, stated_output
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.store.documented import RECIPES
@@ -45,8 +45,8 @@ RUN_ELSEWHERE = {
     "keys.md": "store/documented.py",
     "locks.md": "store/test_documented.py",
     "queues.md": "store/test_documented.py",
-    "maps.md": "workers/test_documented.py",
-    "schedules.md": "workers/test_documented.py",
+    "maps.md": "manual/test_first_examples.py",
+    "schedules.md": "manual/test_first_examples.py",
     "web.md": "workers/test_documented.py",
     "three-hosts.md": "manual/test_three_hosts.py",
     "simulation.md": "test_simulation_docs.py",
@@ -137,9 +137,18 @@ def test_listeners_on_network_addresses_have_tls_or_allow_plain_text():
     assert [each for each in listeners if not re.search("tls=|plain_text=True", each)] == []
 
 
+def assert_sells_two_apples(page, capsys):
+    source = page.take("sold apple")
+    page.execute(source)
+    page.execute(source)
+    output = capsys.readouterr().out
+    assert output == "sold apple number 1\nsold apple number 2\n"
+    assert f"```text\n{output}```" in page.text
+
+
 @examples_of("README.md")
 def test_readme_programs_run_as_typed(page, monkeypatch, capsys):
-    page.take("sold apple")  # tests/test_docs.py runs it in three processes
+    assert_sells_two_apples(page, capsys)
     page.run("class Till")
     assert re.fullmatch(r"importing .* \d+\nleading\nsold 2\n", capsys.readouterr().out)
 
@@ -158,12 +167,7 @@ def test_readme_programs_run_as_typed(page, monkeypatch, capsys):
 
 @examples_of("docs/index.md")
 def test_introduction_prints_the_next_number_in_each_run(page, capsys):
-    source = page.take("main")
-    page.execute(source)
-    page.execute(source)
-    output = capsys.readouterr().out
-    assert output == "sold apple number 1\nsold apple number 2\n"
-    assert f"```text\n{output}```" in page.text
+    assert_sells_two_apples(page, capsys)
 
 
 @examples_of("examples/bank_accounts.py")
@@ -185,7 +189,7 @@ async def test_apple_shop_sells_consecutive_numbers(page):
 
 
 @examples_of("docs/store.md")
-async def test_store_opens_and_gets_the_sum_from_a_retry(page):
+async def test_store_opens_and_gets_the_sum_from_a_retry(page, capsys):
     async def work():
         async def lose_response(*arguments, **options):
             retry.return_value = await change(*arguments, **options)
@@ -198,25 +202,37 @@ async def test_store_opens_and_gets_the_sum_from_a_retry(page):
             await page.arun("retry")
         assert (page["total"], retry.await_count) == (2, 1)
 
-    await page.arun("MEMBERS", name="a", work=work)
+    page.run("MEMBERS")
+    blocking, asynchronous = page.take("sync import"), page.take("async with Store")
+    await asyncio.to_thread(page.execute, blocking.replace("store-data", "other"), name="a")
+    await page.execute(f"{asynchronous}    await work()", work=work)
+    assert capsys.readouterr().out == stated_output(blocking + asynchronous) == "1\n1\n"
     for source in RECIPES.values():  # these run in three processes
-        if source in page.remaining:  # the others are in keys.md
+        if source in page.remaining:  # the others are in keys.md and locks.md
             page.take(source)
 
 
 @examples_of("docs/store-client.md")
-async def test_store_client_writes_and_reads_a_key(page, capsys):
+async def test_store_clients_add_to_a_counter(page, capsys):
     store = Store(**one_member(page))
+    blocking, asynchronous = page.take("sync import"), page.take("async with")
     async with store, Admin(store, address=page.localize("10.0.0.1:7200")):
-        await page.arun("StoreClient")
-        assert await store.get("color") == b"red"
-    assert capsys.readouterr().out == "b'red'\n"
+        await asyncio.to_thread(page.execute, blocking)
+        await store.counter("orders").reset()
+        await page.execute(asynchronous)
+        assert await store.counter("orders").value() == 1
+    assert capsys.readouterr().out == stated_output(blocking + asynchronous) == "1\n1\n"
 
 
 @examples_of("docs/machine.md")
 def test_replicated_class_accepts_the_generated_calls(page, capsys):
-    page.run("class Till", __name__="__main__")
-    assert capsys.readouterr().out == "2\n"
+    page.run("class Till")
+    blocking, asynchronous = page.take("sync import"), page.take("async with")
+    for _ in range(2):
+        page.execute(blocking.replace("till-data", "other"))
+    assert capsys.readouterr().out == stated_output(blocking) + "4\n"
+    asyncio.run(page.execute(asynchronous))
+    assert capsys.readouterr().out == stated_output(asynchronous) == "2\n"
     page.run("any_call")
     options = one_member(page, "~/till-data")
     with sync.Participant(cluster="shop", state=page["Till"](), **options) as shop:
@@ -262,11 +278,7 @@ async def test_custom_state_starts_submits_reads_and_closes(page, tls):
 
 
 @examples_of("docs/threads.md")
-def test_blocking_store_participant_and_admin_listener_work(page, capsys):
-    page.run("with Store")
-    assert "importing with fencing token" in capsys.readouterr().out
-    page.run("with Participant", Stock=stock)
-    assert page["apples"] == 5
+def test_admin_listener_runs_beside_a_blocking_participant(page):
     page.execute(
         page.take("beside").replace("...", "status = get('http://127.0.0.1:7200/status')"),
         participant=sync.Participant(cluster="shop", state=stock(), **one_member(page)),

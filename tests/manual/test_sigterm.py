@@ -32,7 +32,6 @@ def applies_an_http_change(process, page):
 
 
 PROGRAMS = {
-    "README.md": ("a", prints("sold apple")),
     "docs/http.md": ("", applies_an_http_change),
     "examples/apple_shop.py": ("a", prints("sold apple")),
     "examples/replicated_map.py": (
@@ -69,7 +68,7 @@ def assert_stops_cleanly(process, folder):
 @pytest.mark.parametrize(
     "path",
     [
-        pytest.param(each, marks=[] if each == "README.md" else pytest.mark.slow)
+        pytest.param(each, marks=[] if each == "examples/apple_shop.py" else pytest.mark.slow)
         for each in PROGRAMS
     ],
 )

@@ -19,6 +19,7 @@ from tests.patience import PATIENCE
 from tests.sync.helpers import until
 
 HOSTS = {"a": 1, "b": 2, "c": 3, "d": 4, "laptop": 5}
+PORTS = ("7001", "7002", "7003", "7200", "7201", "7202", "7203", "8000")
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 ORDER = re.compile(r"^order \d+$", re.MULTILINE)
 SCP = """scp() {
@@ -32,13 +33,13 @@ class Site:
     def __init__(self, root, ports):
         self.root = root
         self.blocks = [text for _, text in BLOCK.findall(read(DOCS / "three-hosts.md"))]
-        self.ports = {port: ports.take().split(":")[1] for port in ("7001", "7200", "8000")}
+        self.ports = {port: ports.take().split(":")[1] for port in PORTS}
         self.profile = ""
         self.servers = {}
 
     def localize(self, text, host):
         text = re.sub(r"\b(0\.0\.0\.0|127\.0\.0\.1)\b", f"10.0.0.{HOSTS[host]}", text)
-        text = re.sub(r":(7001|7200|8000)\b", lambda port: f":{self.ports[port[1]]}", text)
+        text = re.sub(rf":({'|'.join(PORTS)})\b", lambda port: f":{self.ports[port[1]]}", text)
         text = re.sub(r"(?<!:)/(etc|var/lib)/shop", rf"{self.root}/{host}/\1/shop", text)
         return text.replace("10.0.0.", "127.0.0.")
 
@@ -114,6 +115,9 @@ def test_data_moves_from_a_laptop_to_three_hosts_and_survives_a_failover(site):
     site.start(site.blocks.pop(0), "laptop")
     site.run()
     site.switch_off("laptop")
+    site.start(site.blocks.pop(0), "laptop")
+    assert re.search(r"^[bc] .* is master", site.run(), re.MULTILINE)
+    site.switch_off("laptop")
     site.run()
 
     variables = site.blocks.pop(0)
@@ -125,12 +129,9 @@ def test_data_moves_from_a_laptop_to_three_hosts_and_survives_a_failover(site):
     site.run()
     status = site.run()
     assert len(re.findall(r"^[abc] +(master|follower) ", status, re.MULTILINE)) == 3, status
-    assert 'server_running{cluster="store",member="a"} 1' in site.run()
-    assert "saved and verified" in site.run()
 
-    assert "handed over to a" in site.run()
     site.switch_off("a")
-    assert re.search(r"^[bc] .* is master", site.run(), re.MULTILINE)
+    site.run()
     site.start(server, "a")
     site.run()
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import re
 import sys
 import textwrap
 from asyncio.subprocess import PIPE
@@ -10,6 +9,8 @@ from unittest.mock import patch
 
 import pytest
 
+from tests.documents import FENCE, read
+from tests.manual.pages import stated_output
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.store.documented import DOCS, RECIPES
@@ -79,21 +80,25 @@ def test_documented_recipes_survive_process_kills(tmp_path, members):
 
 @pytest.mark.parametrize(
     ("page", "expected"),
-    [("locks.md", [()] * 3), ("queues.md", [(b"reminder",), ("ada@example.org",)])],
+    [("locks.md", [()] * 3), ("queues.md", [("ada@example.org",)])],
 )
 @at_levels(4)
-async def test_examples_of_the_topic_pages_run(cluster, page, expected):
+async def test_examples_of_the_topic_pages_run(cluster, page, expected, capsys):
     calls = []
 
-    async def work(*arguments):
+    async def work(*arguments, **_):
         calls.append(arguments)
 
     async def call(function):  # virtual time cannot wait for a thread
         function()
 
-    for source in re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL):
-        names = {"store": cluster.process(), "name": "a", "work": work, "send": work}
+    for indentation, source in FENCE.findall(read(DOCS / page)):
+        if indentation:  # the tabs run in manual/test_first_examples.py
+            continue
+        names = {"store": cluster.process(), "name": "a"}
+        names |= dict.fromkeys(("work", "send", "run_jobs"), work)
         exec(f"async def example():\n{textwrap.indent(source, '    ')}", names)
         with patch("asyncio.to_thread", call):
             await names["example"]()
+        assert capsys.readouterr().out.endswith(stated_output(source))
     assert calls == expected

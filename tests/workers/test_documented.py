@@ -1,10 +1,9 @@
-"""The examples of the pages on web applications, schedules and maps run, and stay short."""
+"""The examples of the page on web applications run, and stay short."""
 
 import contextlib
 import os
 import queue
 import re
-import textwrap
 import threading
 from pathlib import Path
 
@@ -15,15 +14,14 @@ from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import LeaseLostError
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.patience import PATIENCE
-from tests.store.virtual import at_levels
 from tests.sync.helpers import until
 from tests.workers.helpers import stop_member
 
 DOCS = Path(__file__).parents[2] / "docs"
 
 
-def example(heading, lines, page="web.md", language="python"):
-    section = (DOCS / page).read_text().partition(f"# {heading}\n")[2]
+def example(heading, lines, language="python"):
+    section = (DOCS / "web.md").read_text().partition(f"# {heading}\n")[2]
     source = re.search(rf"```{language}\n(.*?)```", section, re.DOTALL)[1]
     assert len(source.splitlines()) <= lines
     return source
@@ -65,15 +63,15 @@ def test_two_workers_share_a_store(worker):
 
 
 def test_periodic_job(store, caplog):
-    def send_report(tick):
-        ticks.put(tick)
+    def send_report(time):
+        ticks.put(time)
         raise OSError("the printer is jammed")
 
     ticks = queue.Queue()
     store.put(".schedules/report", '{"rule": "0 3 * * * Europe/Berlin"}')  # last night is overdue
     with threads_end_with(store):
-        run(example("A periodic job", 4), store=store, send_report=send_report)["jobs"].start()
-        assert f"{ticks.get(timeout=PATIENCE).time:%H:%M %Z}" in ("03:00 CET", "03:00 CEST")
+        run(example("A periodic job", 8), store=store, send_report=send_report)["jobs"].start()
+        assert f"{ticks.get(timeout=PATIENCE):%H:%M %Z}" in ("03:00 CET", "03:00 CEST")
         until(lambda: b'"failed"' in store.get(".schedules/report"))
     assert "jammed" in caplog.text
 
@@ -119,19 +117,3 @@ def test_see_and_break_a_lock(worker, capsys):
 
     with worker() as shared, pytest.raises(LeaseLostError), shared.lock("import") as lock:
         operate(lock)
-
-
-@pytest.mark.parametrize(
-    ("page", "heading", "output"),
-    [("schedules.md", "Schedules", "03:00:00+01:00\n"), ("maps.md", "Maps and mirrors", "60\n")],
-)
-@at_levels(4)
-async def test_async_examples(cluster, page, heading, output, capsys):
-    async def send_report(time, fence):
-        print(time)
-        await process.aclose()
-
-    cluster.epoch += 17.9 * 3600  # shortly before the tick
-    process, body = cluster.process(), textwrap.indent(example(heading, 11, page), "    ")
-    await run(f"async def main():\n{body}", store=process, send_report=send_report)["main"]()
-    assert capsys.readouterr().out.endswith(output)

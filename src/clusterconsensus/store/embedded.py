@@ -67,9 +67,10 @@ class Store(LocalStore):
         event_handler: Is notified of masterships and commits.
         environment: Replaces clocks, files and randomness, for simulators.
         directory_timeout: Seconds that ``start`` waits for a directory that is in use.
-        shared: Lets several processes use this directory and share its member. ``"process"`` runs
-            it in a process of its own, and ``True`` in one of those processes. The result is
-            then a ``SharedStore``, which takes further arguments, such as ``admin``.
+        shared: Lets several processes use this directory and share its member. ``"process"``,
+            which is recommended, runs it in a process of its own, and ``True`` in one of those
+            processes. The result is then a ``SharedStore``, which takes further arguments, such as
+            ``admin``.
 
     Raises:
         SettingsError: an argument is invalid, or both ``tls`` and ``transport`` are given.

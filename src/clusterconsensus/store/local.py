@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from os import PathLike
-from typing import Any
+from typing import Any, Literal
 
 from clusterconsensus.errors import (
     ApplyError,
@@ -360,7 +360,7 @@ class LocalStore(StoreOnParticipant):
         event_handler: EventHandler | None = None,
         environment: Environment | None = None,
         directory_timeout: float = 0.0,
-        shared: bool = False,
+        shared: bool | Literal["process"] = False,
     ) -> None:
         if shared:
             raise SettingsError("a subclass of Store cannot be shared: derive from SharedStore")

@@ -1,0 +1,38 @@
+"""Both forms of the first example of each recipe's guide print what their comments state."""
+
+import asyncio
+
+import pytest
+
+from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
+from tests.manual.pages import Page, stated_output, tabs
+from tests.patience import PATIENCE
+
+GUIDES = ["keys.md", "locks.md", "maps.md", "queues.md", "schedules.md"]
+OVERDUE = ".schedules/report", '{"rule": "0 3 * * * Europe/Berlin"}'
+
+
+def without_waiting(source):
+    """Shorten the queue's delay, and leave the schedule's loop after one tick."""
+    return source.replace("delay=60", "delay=0.01") + "    break\n" * ("for tick" in source)
+
+
+@pytest.mark.parametrize("guide", GUIDES)
+def test_blocking_form_prints_the_stated_output(guide, capsys):
+    source, _ = tabs(f"docs/{guide}")
+    with BlockingTemporaryStore() as store:
+        store.put(*OVERDUE)
+        exec(without_waiting(source), {"store": store})
+    assert capsys.readouterr().out == stated_output(source) != ""
+
+
+@pytest.mark.parametrize("guide", GUIDES)
+def test_async_form_prints_the_stated_output(guide, capsys):
+    async def main():
+        async with asyncio.timeout(PATIENCE), TemporaryStore() as store:
+            await store.put(*OVERDUE)
+            await Page(f"docs/{guide}", None).execute(without_waiting(source), store=store)
+
+    _, source = tabs(f"docs/{guide}")
+    asyncio.run(main())
+    assert capsys.readouterr().out == stated_output(source) != ""
