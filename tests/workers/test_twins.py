@@ -26,7 +26,7 @@ from clusterconsensus.store.caller.remote import line_connections
 from clusterconsensus.store.caller.remote.line_client import LineClient
 from clusterconsensus.store.model import operations as op
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE, eventually
+from tests.patience import BUSY, PATIENCE, eventually
 from tests.store import states
 from tests.store.operations import OF_MEMBERS, valid
 from tests.workers.helpers import stop_member
@@ -224,7 +224,7 @@ def test_only_a_local_read_succeeds_without_a_majority(options, tmp_path, style,
             await other.aclose()
             assert await store.get("key", consistency="local") == b"value"
             with pytest.raises(ReadFailedError):
-                await store.get("key", timeout=0.2)
+                await store.get("key", timeout=BUSY)  # the refusal must arrive within it
 
     with contextlib.closing(Ports()) as ports:
         asyncio.run(main({name: ports.take() for name in "ab"}))
