@@ -107,8 +107,8 @@ BUGS = {
         "clear left",
         RECIPE,
         "Cache.clear",
-        "await self._write(CacheAction.SET, entries, 0, timeout)",
-        "await self._write(CacheAction.SET, entries[:1], 0, timeout)",
+        "found = entries and (await self._write(CacheAction.SET, entries, 0, timeout)).found",
+        "found = entries and (await self._write(CacheAction.SET, entries[:1], 0, timeout)).found",
     ),
 }
 
