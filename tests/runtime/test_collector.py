@@ -81,6 +81,20 @@ def test_many_live_objects_cause_one_full_collection():
     """)
 
 
+def test_loading_a_state_causes_no_collection_that_visits_it():
+    run_alone("""
+        from clusterconsensus.util.memory import long_lived_allocations
+        with long_lived_allocations():
+            state = [[] for _ in range(2 * len(gc.get_objects()) + collector.SPARE_OBJECTS)]
+            await tick()
+        await tick()
+        assert generations == []
+        garbage = [weakref.ref(Cycle()) for _ in range(1000)]
+        await tick()
+        assert generations == [0] and not any(each() for each in garbage)
+    """)
+
+
 def test_little_garbage_is_collected_after_a_day():
     run_alone("""
         cycle = Cycle()

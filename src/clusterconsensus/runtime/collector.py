@@ -13,6 +13,8 @@ from __future__ import annotations
 import asyncio
 import gc
 import sysconfig
+
+from clusterconsensus.util.memory import is_building, promote
 from operator import call
 
 INTERVAL_SECONDS = 0.1
@@ -34,6 +36,7 @@ class Collector:
         self._loop = loop
         self._counted_at = self._collected_at = loop.time()
         self._survivors = _count_tracked()
+        self._has_built = False
         self._timer: asyncio.TimerHandle | None = None
 
     def __enter__(self) -> None:
@@ -49,6 +52,12 @@ class Collector:
 
     def _tick(self) -> None:
         self._timer = self._loop.call_later(INTERVAL_SECONDS, self._tick)
+        if is_building():  # a state's new containers are large, and none of them is garbage
+            self._has_built = True
+            return
+        if self._has_built:
+            promote()
+            self._has_built, self._survivors = False, _count_tracked()
         if gc.get_count()[0] >= YOUNG_OBJECTS:
             gc.collect(0)
         if (now := self._loop.time()) - self._counted_at >= COUNT_SECONDS:

@@ -47,6 +47,11 @@ def promote() -> bool:
     return True
 
 
+def is_building() -> bool:
+    """Return whether any thread is in a ``long_lived_allocations`` block."""
+    return bool(_active)
+
+
 @contextmanager
 def long_lived_allocations() -> Iterator[None]:
     """Promote the survivors of each young collection, so that a block triggers no full one."""
