@@ -13,9 +13,9 @@ from __future__ import annotations
 import asyncio
 import gc
 import sysconfig
+from operator import call
 
 from clusterconsensus.util.memory import is_building, promote
-from operator import call
 
 INTERVAL_SECONDS = 0.1
 YOUNG_OBJECTS = 700
