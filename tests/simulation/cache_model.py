@@ -52,7 +52,7 @@ class CacheModel:
         self.versions = [{}]
         """The entries after each change."""
         self.outcomes = {}
-        """What each write has left in its entry, and whether it found one, by the write's mark."""
+        """By each write's mark: the entry's resulting value, and whether the entry existed."""
         self.time = 0.0
         self._store = StoreState()
         self._count = count

@@ -39,7 +39,7 @@ _NEEDED: dict[type, frozenset[Permission]] = {
     atomic.Reject: _SUBMIT,
     atomic.RenewLeases: _SUBMIT,
 }
-"""What a request needs by its exact type. No client may send a type that is not listed."""
+"""The permissions for each exact type of request. No client may send an unlisted type."""
 
 
 def required_permissions(request: op.Change | op.Question) -> frozenset[Permission]:
